@@ -1,10 +1,10 @@
-"""The two clocks that decisions are based on. Neither jumps, as the wall clock may."""
+"""The two clocks that decisions are based on, which never jump, and the wall clock."""
 
 from __future__ import annotations
 
 import time
 
-__all__ = ["boottime_s", "monotonic_s"]
+__all__ = ["boottime_s", "monotonic_s", "unix_s"]
 
 _BOOTTIME_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
@@ -23,3 +23,8 @@ def boottime_s() -> float:
     (CLOCK_BOOTTIME); there this is the monotonic one.
     """
     return time.clock_gettime(_BOOTTIME_CLOCK)
+
+
+def unix_s() -> int:
+    """Return the wall clock in whole seconds: only to date stored records. Any thread."""
+    return int(time.clock_gettime(time.CLOCK_REALTIME))

@@ -91,8 +91,8 @@ def flags() -> set[str]:
     found = set(FOREIGN_FLAGS)
     programs = (text for _, text in sources() if any(method in text for method in ADDING))
     for node in (node for text in programs for node in ast.walk(ast.parse(text))):
-        if isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ADDING:
-            found |= {str(each.value) for each in node.args if isinstance(each, ast.Constant)}
+        if isinstance(node, ast.Constant) and FLAG.fullmatch(str(node.value)):
+            found.add(str(node.value))
     return found
 
 

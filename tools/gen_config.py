@@ -20,7 +20,7 @@ from libevrpc.config.settings import KINDS, rules_of
 ROOT = Path(__file__).resolve().parent.parent
 CONFIG = ROOT / "config"
 PAGE = ROOT / "docs" / "configuration.md"
-TABLE = re.compile(r"(<!-- settings of a (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+TABLE = re.compile(r"(<!-- settings of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A part of the page that is generated."""
 UNITS = {"_s": "seconds", "_bytes": "bytes", "_bytes_max": "bytes", "_percent": "percent"}
 SPANS = {SPAN_MAX_S: "a week", CENTER_SPAN_MAX_S: "an hour"}
@@ -69,7 +69,7 @@ def values_text(name: str, rule: Rule) -> str:
 def lines_of(section: str) -> Iterator[str]:
     """Yield the lines of one ini file."""
     kind = KINDS[section]
-    yield f"# Every setting of a {section}, with its default. Arguments and environment variables"
+    yield f"# Every setting of [{section}], with its default. Arguments and environment variables"
     yield f"# (LIBEVRPC_{section.upper()}_...) take precedence over this file."
     yield "# A comment may follow a value; ~ at the beginning of a path is the home folder. Put a"
     yield "# value that contains ` #` or ` ;` in quotes."

@@ -1,4 +1,4 @@
-"""Real ZooKeeper and etcd on free loopback ports, alone or as clusters of three.
+"""Real MariaDB, ZooKeeper and etcd on free loopback ports; the latter also as clusters of three.
 
 The processes are started when first asked for and kept for the session, because a JVM takes
 its time; each test gets them mended: the dead started again, the frozen continued, a leader
@@ -17,6 +17,7 @@ from launch import etcd as etcd_kind
 from launch import zookeeper as zookeeper_kind
 from launch.cluster import Cluster
 from launch.etcd import EtcdCluster
+from launch.lars import MARIADB, MariaDb
 from launch.zookeeper import ZooKeeperCluster
 
 REQUIRED = "LIBEVRPC_TEST_SERVICES"
@@ -92,6 +93,21 @@ def etcd_cluster(etcd_cluster_kept: EtcdCluster) -> EtcdCluster:
     """Give three etcd servers with a leader, to be killed and frozen."""
     etcd_cluster_kept.mend()
     return etcd_cluster_kept
+
+
+@pytest.fixture(scope="session")
+def mariadb_kept(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MariaDb]:
+    """Give one server for the session."""
+    require("" if MARIADB else "mariadbd")
+    server = MariaDb(tmp_path_factory.mktemp("mariadb"))
+    yield server
+    server.kill()
+
+
+@pytest.fixture
+def mariadb(mariadb_kept: MariaDb) -> MariaDb:
+    """Give a MariaDB server that answers."""
+    return mariadb_kept if mariadb_kept.alive else mariadb_kept.start()
 
 
 @pytest.hookimpl(wrapper=True)

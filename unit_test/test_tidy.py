@@ -73,7 +73,7 @@ FOREIGN = {
 }
 """What shipped code may import beside the standard library, and which requirement brings it."""
 
-SAMPLE_IMPORTS = re.compile(r"(libevrpc(\.(errors|mprpc|tinyrpc))?|center\.embed)$")
+SAMPLE_IMPORTS = re.compile(r"(libevrpc(\.(errors|lars|mprpc|tinyrpc))?|center\.embed)$")
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -23,13 +23,16 @@ from types import MappingProxyType
 from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.breaker import NEVER_S, Breaker, BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.overload import HostQueues
 from libevrpc.balancing.slots import SlotTable
-from libevrpc.errors import ConfigError, UsageError
+from libevrpc.config.settings import AgentSettings
+from libevrpc.errors import ConfigError, StatusCode, UsageError
 
 __all__ = [
     "BALANCERS",
     "Balancer",
     "EndpointState",
+    "LarsBalancer",
     "P2cBalancer",
     "RandomBalancer",
     "RoundRobinBalancer",
@@ -147,8 +150,18 @@ class Balancer:
             set aside; False: the client sends pings, see `claim_probe`.
         on_error: called with an exception that a subclass raises in `refreshed`; None: it is
             raised to the caller of `update`.
+        counts_every_call: False: the client skips the balancer while there is only one endpoint.
+        faults: statuses that count against the server; the others are about the call.
+        aside_share_max: see ASIDE_SHARE_MAX.
     """
 
+    aside_share_max = ASIDE_SHARE_MAX
+    counts_every_call = False
+    faults: tuple[StatusCode, ...] = (
+        StatusCode.UNAVAILABLE,
+        StatusCode.DEADLINE_EXCEEDED,
+        StatusCode.RESOURCE_EXHAUSTED,
+    )
     on_error: Callable[[Exception], object] | None = None
     prefer_tags: tuple[str, ...] = ()
 
@@ -209,7 +222,7 @@ class Balancer:
             state.update(endpoint, self._weight_of(endpoint))
             if self.prefer_tags:
                 state.tier = self._tier_of(endpoint)
-            if not self._limited and len(endpoints.endpoints) == 1:
+            if len(endpoints.endpoints) == 1 and not (self._limited or self.counts_every_call):
                 state.in_flight = 0  # the client does not count calls where there is no choice
             self._states[endpoint.address] = state
         self._set = endpoints
@@ -295,7 +308,7 @@ class Balancer:
             if ok is None:
                 return
             state.failures += 1
-        may_open = ok or len(self._aside) < len(self._states) * ASIDE_SHARE_MAX
+        may_open = ok or len(self._aside) < len(self._states) * self.aside_share_max
         if state.breaker.result(ok, now_s, may_open):
             self._refresh()
         elif not state.breaker.closed:
@@ -610,6 +623,50 @@ class VnodeBalancer(P2cBalancer):
         return [state for state in ready if state.address in owners] or ready
 
 
+class LarsBalancer(Balancer):
+    """``lars``: one after the other; endpoints that fail get only probes. See `HostQueues`.
+
+    Only a failed connection sets an endpoint aside. While all are overloaded, any is called.
+    """
+
+    aside_share_max = 0.0
+    counts_every_call = True
+    faults = (*Balancer.faults, StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS)
+
+    def __init__(
+        self, rng: Randomness, *, policy: BreakerPolicy | None = None, probe_by_calls: bool = True
+    ) -> None:
+        super().__init__(rng, policy=policy, probe_by_calls=probe_by_calls)
+        self._queues: HostQueues[str] = HostQueues(AgentSettings())
+        self._by_address: dict[str, EndpointState] = {}
+
+    def suggestion(self, now_s: float) -> str:
+        """Return an address that takes precedence over the queues; empty: none."""
+        return ""
+
+    def refreshed(self, ready: Sequence[EndpointState], endpoints: EndpointSet) -> None:
+        """Queue the new endpoints."""
+        self._by_address = {state.address: state for state in ready}
+        self._queues.update(self._by_address)
+
+    def choose(self, ready: Sequence[EndpointState], now_s: float) -> EndpointState:
+        """Return the next idle endpoint, or an overloaded one as a probe."""
+        self._queues.expire(now_s)
+        if ready is not self._ready:  # a retry, which is no time for a probe
+            overloaded = set(self._queues.overloaded)
+            idle = [state for state in ready if state.address not in overloaded]
+            return super().choose(idle or ready, now_s)
+        find = self._by_address.get
+        state = find(self.suggestion(now_s)) or find(self._queues.choose() or "")
+        return state or super().choose(ready, now_s)
+
+    def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None) -> None:
+        """Count the result in the queues, too."""
+        super().finished(endpoint, now_s, latency_s, ok)
+        if ok is not None:
+            self._queues.report(endpoint.address, ok, now_s)
+
+
 BALANCERS: Mapping[str, type[Balancer]] = MappingProxyType(
     {
         "p2c": P2cBalancer,
@@ -617,6 +674,7 @@ BALANCERS: Mapping[str, type[Balancer]] = MappingProxyType(
         "random": RandomBalancer,
         "weighted": WeightedBalancer,
         "vnode": VnodeBalancer,
+        "lars": LarsBalancer,
     }
 )
 """Names that settings accept."""

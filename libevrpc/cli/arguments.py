@@ -12,6 +12,7 @@ from libevrpc.errors import UsageError
 __all__ = [
     "Parser",
     "add_client_arguments",
+    "add_log_level",
     "add_method_arguments",
     "add_target",
     "open_client",
@@ -50,6 +51,16 @@ def add_client_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_log_level(parser: argparse.ArgumentParser) -> None:
+    """Add the option of every command that serves."""
+    parser.add_argument(
+        "--log-level",
+        choices=("debug", "info", "warning", "error"),
+        default="info",
+        help="least severe messages that are logged to standard error (default: %(default)s)",
+    )
+
+
 def open_client(target: str, given: argparse.Namespace) -> RpcClient:
     """Return a client with the options that `add_client_arguments` has added."""
     return RpcClient(target, timeout_s=given.timeout, token_file=given.token_file)
@@ -60,7 +71,8 @@ def add_target(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "target",
         help="a server (host:port or unix:///path), several (list://host:port,host:port), or a"
-        " registry that knows them (center://host:port, zk://, etcd://, http://, dns://, file://)",
+        " registry that knows them (center://host:port, zk://, etcd://, http://, dns://, file://,"
+        " lars://)",
     )
 
 

@@ -2,26 +2,42 @@
 
 from __future__ import annotations
 
+import argparse
 import logging
 import os
 import sys
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 from libevrpc import __version__
-from libevrpc.cli import bench, call, keygen, listing, registry, status
+from libevrpc.cli import bench, call, keygen, lars, listing, registry, routes, status
 from libevrpc.cli.arguments import Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
 from libevrpc.errors import ConfigError, EvrpcError
 
 __all__ = ["main"]
 
-COMMANDS = {
+
+class Command(Protocol):
+    """A module or an object that implements one command."""
+
+    def add_arguments(self, parser: argparse.ArgumentParser) -> None:
+        """Add the command's arguments."""
+
+    def run(self, given: argparse.Namespace) -> ExitStatus:
+        """Run the command."""
+
+
+COMMANDS: dict[str, tuple[Command, str]] = {
     "call": (call, "call a method; the request is JSON"),
     "list": (listing, "list the services and methods of a server or of a cluster"),
     "bench": (bench, "measure how fast calls of one method are answered"),
     "status": (status, "show the state of a cluster: its centers and servers"),
     "registry": (registry, "run an HTTP registry for servers of libevrpc, TinyRPC and gee-rpc"),
     "keygen": (keygen, "make the key of a center, or the token of a cluster"),
+    "routes": (routes, "serve, show and change the routes of Lars"),
+    "agent": (lars.AGENT, "run the Lars agent of this host"),
+    "reporter": (lars.REPORTER, "run a Lars reporter, which stores what agents count"),
 }
 
 

@@ -6,7 +6,7 @@ import argparse
 import logging
 import sys
 
-from libevrpc.cli.arguments import positive_count
+from libevrpc.cli.arguments import add_log_level, positive_count
 from libevrpc.cli.output import ExitStatus
 from libevrpc.server.http_registry import EXPIRY_S, SERVERS_MAX, HttpRegistry
 from libevrpc.server.server import RpcServer
@@ -52,12 +52,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--config", metavar="FILE", help="ini file with further settings, section [server]"
     )
-    parser.add_argument(
-        "--log-level",
-        choices=("debug", "info", "warning", "error"),
-        default="info",
-        help="least severe messages that are logged to standard error (default: %(default)s)",
-    )
+    add_log_level(parser)
     parser.add_argument("--json", action="store_true", help="print an error as JSON")
 
 

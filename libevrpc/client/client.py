@@ -31,7 +31,7 @@ from libevrpc.client.options import CallOptions, CallSettings
 from libevrpc.client.router import Router
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import ShownToken
-from libevrpc.config.loading import load_settings
+from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import ConfigError, UsageError, with_article
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
@@ -41,7 +41,7 @@ from libevrpc.protocols.channel import Channel
 from libevrpc.protocols.client_connection import ConnectionOptions
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.protobufs import ContentType, message_class
-from libevrpc.registry.base import Resolver, open_resolver, require_adapter
+from libevrpc.registry.base import ChoosingResolver, Resolver, open_resolver, require_adapter
 from libevrpc.registry.targets import parse_target
 
 __all__ = ["RpcClient", "Stub", "StubMethod"]
@@ -66,11 +66,12 @@ class RpcClient:
     Args:
         target: ``host:port``, ``unix:///path``, ``list://a:1,b:2``,
             ``center://c1:8899,c2:8899[/pkg.Service]``, or another registry: ``zk://``,
-            ``etcd://``, ``http://``, ``dns://``, ``file://`` (docs/registries.md).
+            ``etcd://``, ``http://``, ``dns://``, ``file://`` (docs/registries.md), or
+            ``lars://agent:8888/MODID.CMDID`` (docs/lars.md).
         wire: protocol that the servers speak: prpc, mprpc, mprpc-be, tinyrpc, tinyrpc-http,
             geerpc, geerpc-http; ``prpc``. See docs/guide.md for what the others cannot carry.
-        balancer: name (p2c, round_robin, random, weighted, vnode) or a subclass of `Balancer`, of
-            which each service gets an object; ``p2c``.
+        balancer: name (p2c, round_robin, random, weighted, vnode, lars) or a subclass of
+            `Balancer`, of which each service gets an object; ``p2c``.
         timeout_s: deadline of calls without one of their own (5).
         config: an ini file; see config/client.ini for every key.
         settings: further keys of `ClientSettings` by name.
@@ -107,6 +108,10 @@ class RpcClient:
             )
         self._target = parse_target(target)
         require_adapter(self._target)
+        if self._target.scheme == "lars":
+            if balancer not in (None, "lars"):
+                raise ConfigError(f"target {target}: the agent chooses; leave balancer out")
+            self.settings = adjusted(self.settings, {"balancer": "lars"})
         self.client_protocol = open_protocol(self.settings, self._target)
         with self.settings.located():
             self._token = ShownToken(self.settings.token_file)
@@ -375,8 +380,8 @@ class RpcClient:
             resources = self._resources
             if resources is None:
                 resources = self._resources = _Resources(self._target.text)
-            router = self._make_router(service, resources.loop)
             resolver = open_resolver(self._target, self._lookup_name(service), self.settings)
+            router = self._make_router(service, resources.loop, resolver)
             resources.add(router, resolver)
             router.registry_error = resolver.error_state
             router.refresh = resolver.refresh
@@ -392,7 +397,7 @@ class RpcClient:
             return lookup
         return f"{named}/{method}" if method else named
 
-    def _make_router(self, service: str, loop: EventLoop) -> Router:
+    def _make_router(self, service: str, loop: EventLoop, resolver: Resolver) -> Router:
         settings = self.settings
         policy = BreakerPolicy(
             isolation_min_s=settings.set_aside_min_s, isolation_max_s=settings.set_aside_max_s
@@ -408,7 +413,9 @@ class RpcClient:
         )
         times = DialTimes(settings.resolve_timeout_s, settings.connect_timeout_s)
         connections = self.client_protocol.connections
-        if self._balancer_class is not None:
+        if isinstance(resolver, ChoosingResolver):
+            balancer = resolver.make_balancer(self._rng, policy)
+        elif self._balancer_class is not None:
             balancer = self._balancer_class(self._rng, policy=policy)
         else:
             balancer = balancer_named(settings.balancer, self._rng, policy=policy)

@@ -31,12 +31,6 @@ _REFRESH_EVERY_S = 1.0
 """How often the registry is asked for a new list because every server fails, at most."""
 _PROBE_S = 1.0
 """How long a probe waits for its reply."""
-_SERVER_AT_FAULT = (
-    StatusCode.UNAVAILABLE,
-    StatusCode.DEADLINE_EXCEEDED,
-    StatusCode.RESOURCE_EXHAUSTED,
-)
-"""Statuses that count against the server; the others are about the call."""
 _NEVER_S = float("inf")
 
 
@@ -175,7 +169,8 @@ class Router:
             self._retired = [each for each in self._retired if not each.ended] + retired
             self.only = None
             self._credit_calls()
-            if len(endpoints.endpoints) == 1 and not endpoints.endpoints[0].limit:
+            alone = len(endpoints.endpoints) == 1 and not self._balancer.counts_every_call
+            if alone and not endpoints.endpoints[0].limit:
                 endpoint = endpoints.endpoints[0]
                 self.only = (endpoint, self._channel(endpoint))
             if endpoints.endpoints:
@@ -321,7 +316,7 @@ class Router:
         self, endpoint: Endpoint, error: RpcError, now_s: float, latency_s: float, broken: bool
     ) -> None:
         """Count a started call as failed; `broken`: its connection failed, or the server stops."""
-        at_fault = broken or error.code in _SERVER_AT_FAULT
+        at_fault = broken or error.code in self._balancer.faults
         refreshes = at_fault and now_s >= self._refresh_at_s
         cancelled = error.code is StatusCode.CANCELLED
         if broken:

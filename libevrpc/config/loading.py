@@ -48,7 +48,7 @@ def load_settings(
     Thread-safe.
 
     Args:
-        kind: `ServerSettings`, `ClientSettings` or `CenterSettings`.
+        kind: one of KINDS, such as `ServerSettings`.
         config: an ini file. Its sections of other kinds are checked but not used.
         arguments: values by name; None means "not given". A list may be one string with commas.
         environ: environment variables; by default those of this process. Variables that name no
@@ -95,7 +95,8 @@ def parse_value(kind: type[Settings], name: str, text: str) -> object:
         else:
             value = _PARSERS[wanted](unquoted(plain))
     except ValueError as exc:
-        raise ConfigError(f"{name} = {text}: {exc}") from exc
+        shown = re.sub(r"://.*@", "://...@", text)  # a URL may hold a password
+        raise ConfigError(f"{name} = {shown}: {exc}") from exc
     if isinstance(value, str):
         value = value.lower() if rule.choices else _in_home(name, value)
         _refuse_literal_folder(name, text.strip(), value)

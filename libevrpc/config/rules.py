@@ -74,10 +74,11 @@ def setting(
     at_least: float | None = None,
     at_most: float | None = None,
     choices: tuple[str, ...] = (),
+    secret: bool = False,
 ) -> Any:
-    """Return the field of a setting."""
+    """Return the field of a setting; a `secret` one is left out of `repr`."""
     rule = Rule(about, at_least, at_most, choices)
-    return dataclasses.field(default=default, metadata={"rule": rule})
+    return dataclasses.field(default=default, repr=not secret, metadata={"rule": rule})
 
 
 def count(default: int, about: str, at_least: int = 1, at_most: int = 1_000_000) -> Any:

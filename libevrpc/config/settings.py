@@ -1,4 +1,4 @@
-"""The settings of server, client and center: name, default, purpose and range of each.
+"""All settings: name, default, purpose and range of each.
 
 Settings are checked when the object is made, and never change afterwards. Units are part of the
 names: `_s` seconds, `_bytes` bytes, `_percent` percent. `loading.py` finds the values;
@@ -21,8 +21,11 @@ from libevrpc.errors import ConfigError
 __all__ = [
     "KINDS",
     "WORKERS_MAX",
+    "AgentSettings",
     "CenterSettings",
     "ClientSettings",
+    "ReporterSettings",
+    "RoutesSettings",
     "ServerSettings",
     "Settings",
     "rules_of",
@@ -43,7 +46,7 @@ CODEC_NAMES = ("gob", "json", "msgpack")
 JSON_NAMES = ("auto", "proto", "camel")
 """Spellings of the field names of protobuf messages in JSON."""
 
-BALANCER_NAMES = ("p2c", "round_robin", "random", "weighted", "vnode")
+BALANCER_NAMES = ("p2c", "round_robin", "random", "weighted", "vnode", "lars")
 """The built-in balancers; a program may pass a class of its own instead."""
 
 
@@ -60,7 +63,7 @@ class _FromFile:
 
 @dataclass(frozen=True, slots=True)
 class Settings(_FromFile):
-    """Base of the three kinds of settings: checks every value when an object is made."""
+    """Base of all kinds of settings: checks every value when an object is made."""
 
     SECTION: ClassVar[str]
 
@@ -382,8 +385,143 @@ class CenterSettings(Settings):
             require(first < second, text, low, high)
 
 
+_LARS_SECURITY = (
+    "loopback: refuse addresses that other machines can reach, since Lars has no"
+    " authentication; none: listen anywhere"
+)
+_DATABASE = (
+    "path of an SQLite file, or mysql://USER:PASSWORD@HOST:PORT/DATABASE; empty: lars.db in the"
+    " user's state folder"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class AgentSettings(Settings):
+    """Settings of a Lars agent: section `[agent]`, variables `LIBEVRPC_AGENT_*`."""
+
+    SECTION: ClassVar[str] = "agent"
+
+    listen: str = rules.setting("127.0.0.1:8888", "host:port of the first of three UDP ports")
+    routes: tuple[str, ...] = rules.setting(
+        ("127.0.0.1:7778",), "host:port of the route services, with commas; one is used at a time"
+    )
+    reporter: tuple[str, ...] = rules.setting(
+        ("127.0.0.1:7779",), "host:port of the reporters, with commas; empty: none"
+    )
+    ip_order: str = rules.setting(
+        "host",
+        "byte order of addresses between agent and callers; network: for clients that copy the"
+        " number into an in_addr without htonl",
+        choices=("host", "network"),
+    )
+    caller: str = rules.setting(
+        "", "IPv4 address of this host in reports; empty: that of its connection to the reporter"
+    )
+    probe_num: int = rules.count(10, "requests between two probes of overloaded hosts")
+    init_succ_cnt: int = rules.count(180, "successes with which an idle host starts a window", 0)
+    init_err_cnt: int = rules.count(5, "errors with which an overloaded host starts", 0)
+    err_rate: float = rules.setting(0.1, "an idle host above this error rate is overloaded", 0, 1)
+    succ_rate: float = rules.setting(
+        0.92, "an overloaded host above this success rate is idle", 0, 1
+    )
+    contin_err_limit: int = rules.count(10, "errors in a row that make a host overloaded")
+    contin_succ_limit: int = rules.count(10, "successes in a row that make a host idle")
+    window_err_rate: float = rules.setting(
+        0.7,
+        "error rate of a whole window, without init_succ_cnt, that makes a host overloaded",
+        0.01,
+        1,
+    )
+    idle_timeout_s: float = rules.span(15.0, "length of an idle host's window")
+    overload_timeout_s: float = rules.span(15.0, "an overloaded host is idle again after this time")
+    update_timeout_s: float = rules.span(
+        15.0, "a route in use is asked for again after this time, besides the pushes", 0.01
+    )
+    route_wait_s: float = rules.span(
+        0.5, "how long the first requests for a module wait for its route", 0.0
+    )
+    routes_timeout_s: float = rules.span(
+        3.0, "a route service that is silent for this long is left for the next one", 0.1
+    )
+    report_s: float = rules.span(2.0, "how long results are collected for one report", 0.01)
+    modules_max: int = rules.count(50_000, "modules; requests for further ones get return code 2")
+    security: str = rules.security(_LARS_SECURITY)
+
+
+@dataclass(frozen=True, slots=True)
+class RoutesSettings(Settings):
+    """Settings of a Lars route service: section `[routes]`, variables `LIBEVRPC_ROUTES_*`."""
+
+    SECTION: ClassVar[str] = "routes"
+
+    listen: str = rules.setting("127.0.0.1:7778", "host:port to listen on")
+    database: str = rules.setting("", _DATABASE, secret=True)
+    registry: str = rules.setting(
+        "", "registries whose servers join modules by the tag lars=MODID.CMDID, separated by blanks"
+    )
+    token_file: str = rules.token_file("sent to the registries")
+    threads: int = rules.count(1, "loop threads, which share the connections", at_most=64)
+    poll_s: float = rules.span(
+        1.0,
+        "how often the database is asked for its version, and a registry for new services",
+        0.01,
+    )
+    reload_s: float = rules.span(
+        10.0, "all routes are loaded this often, whatever the version", 0.01
+    )
+    start_wait_s: float = rules.span(
+        5.0, "how long the start waits for the database and the registries", 0.0
+    )
+    subscriptions_max: int = rules.count(
+        100_000, "modules that one connection may ask for; at one more it is closed"
+    )
+    security: str = rules.security(_LARS_SECURITY)
+
+
+@dataclass(frozen=True, slots=True)
+class ReporterSettings(Settings):
+    """Settings of a Lars reporter: section `[reporter]`, variables `LIBEVRPC_REPORTER_*`."""
+
+    SECTION: ClassVar[str] = "reporter"
+
+    listen: str = rules.setting("127.0.0.1:7779", "host:port to listen on")
+    database: str = rules.setting("", _DATABASE, secret=True)
+    writers: int = rules.count(3, "threads that write to the database", at_most=64)
+    flush_s: float = rules.span(1.0, "how often each of them writes", 0.01)
+    queue_max: int = rules.count(
+        100_000,
+        "rows (module, host, caller) that wait for one writer; reports for further rows are dropped"
+        " and counted",
+    )
+    history_s: float = rules.setting(
+        86400.0, "how long the history of calls is kept", 3600.0, 366 * 86400.0
+    )
+    alert_window_s: float = rules.span(
+        10.0, "reports of this time are compared with the thresholds", 0.01
+    )
+    alert_calls_min: int = rules.count(10, "calls that a window needs for its error rate to count")
+    alert_err_rate: float = rules.setting(
+        0.1, "a module above this error rate is logged; 1: never", 0, 1
+    )
+    alert_overloaded: int = rules.count(
+        1, "a module with so many overloaded hosts at one agent is logged; 0: never", 0
+    )
+    alert_modules: tuple[str, ...] = rules.setting(
+        (), "these two thresholds for single modules: 1.1:0.05:2, 7.3:1:0"
+    )
+    security: str = rules.security(_LARS_SECURITY)
+
+
 KINDS: Mapping[str, type[Settings]] = {
-    kind.SECTION: kind for kind in (ServerSettings, ClientSettings, CenterSettings)
+    kind.SECTION: kind
+    for kind in (
+        ServerSettings,
+        ClientSettings,
+        CenterSettings,
+        AgentSettings,
+        RoutesSettings,
+        ReporterSettings,
+    )
 }
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import ipaddress
 import logging
 import os
 import socket
@@ -16,7 +17,7 @@ from libevrpc.errors import ConfigError
 from libevrpc.net.eventloop import READ, EventLoop
 from libevrpc.net.transport import tune_socket
 
-__all__ = ["Listener", "bind_endpoints", "unbind"]
+__all__ = ["Listener", "bind_endpoints", "is_loopback", "listen_error", "unbind"]
 
 log = logging.getLogger(__name__)
 
@@ -92,7 +93,7 @@ def _bind_host(endpoint: Endpoint, prepare: Prepare, *, ours: bool) -> list[sock
             return _bind_all(endpoint, hosts, prepare, ours=ours)
         except OSError as exc:
             if not tries or exc.errno != errno.EADDRINUSE:
-                raise _listen_error(endpoint, exc) from None
+                raise listen_error(endpoint, exc) from None
 
 
 def _bind_all(
@@ -170,7 +171,7 @@ def _bind_unix(endpoint: Endpoint, prepare: Prepare) -> socket.socket:
         _listen(sock, endpoint, prepare)
     except OSError as exc:
         sock.close()
-        raise _listen_error(endpoint, exc) from None
+        raise listen_error(endpoint, exc) from None
     return sock
 
 
@@ -187,6 +188,11 @@ def _remove_stale(path: str) -> None:
             os.unlink(path)
 
 
+def is_loopback(host: str) -> bool:
+    """Return True for a loopback address, and for a path (empty)."""
+    return not host or ipaddress.ip_address(host).is_loopback
+
+
 def unbind(sock: socket.socket, endpoint: Endpoint) -> None:
     """Stop listening: close what `bind_endpoints` made, and remove its file."""
     sock.close()
@@ -195,7 +201,8 @@ def unbind(sock: socket.socket, endpoint: Endpoint) -> None:
             os.unlink(endpoint.path)
 
 
-def _listen_error(endpoint: Endpoint, exc: OSError) -> ConfigError:
+def listen_error(endpoint: Endpoint, exc: OSError) -> ConfigError:
+    """Return the error for a failed bind, with what to do about it."""
     hint = ""
     if exc.errno == errno.EADDRINUSE:
         hint = "; another process listens there: choose another port, or 0 for a free one"

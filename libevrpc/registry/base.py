@@ -12,16 +12,22 @@ import importlib
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType, ModuleType
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, RpcError
 from libevrpc.registry.targets import Target
 
+if TYPE_CHECKING:
+    from libevrpc.balancing.backoff import Randomness
+    from libevrpc.balancing.balancers import Balancer
+    from libevrpc.balancing.breaker import BreakerPolicy
+
 __all__ = [
     "ANNOUNCING",
     "Announcement",
+    "ChoosingResolver",
     "FixedResolver",
     "LoadSample",
     "Registrar",
@@ -41,6 +47,7 @@ _ADAPTERS: Mapping[str, str] = MappingProxyType(
         "http": "http",
         "dns": "dns",
         "file": "file",
+        "lars": "lars",
     }
 )
 """Scheme -> module of this package."""
@@ -145,6 +152,14 @@ class Resolver(Protocol):
 
     def close(self) -> None:
         """Stop the updates. Once."""
+
+
+@runtime_checkable
+class ChoosingResolver(Protocol):
+    """The resolver of a registry that also chooses the server of each call."""
+
+    def make_balancer(self, rng: Randomness, policy: BreakerPolicy) -> Balancer:
+        """Return the balancer that asks the registry."""
 
 
 class FixedResolver:

@@ -415,6 +415,11 @@ class CenterResolver(_CenterThread):
         self._pass_on()
         self.begin()
 
+    @property
+    def newest_map(self) -> ClusterMap | None:
+        """The map, also an empty one; None until a center has answered. Any thread."""
+        return self._cache.map if self._cache.reached else None
+
     def refresh(self) -> None:
         """See `Resolver.refresh`."""
         self.post(lambda: self._do(self._cache.refresh(monotonic_s())))

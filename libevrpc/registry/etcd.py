@@ -107,7 +107,7 @@ REREAD_S = 20.0
 WATCHED_KEYS_MAX = 100_000
 """Most keys of one service."""
 OTHERS_MAX = 1000
-"""Keys that are searched for the names of other services."""
+"""Keys of one request for the names of other services."""
 WARNED_MAX = 1000
 """Most unreadable keys that get a warning of their own."""
 
@@ -580,17 +580,24 @@ class EtcdWatchSession:
         return tuple(each for each in self._copy.values() if each is not None)
 
     def others(self) -> set[str]:
-        """See `WatchSession.others`: those among the first OTHERS_MAX keys."""
+        """See `WatchSession.others`."""
         folder = self._layout.folder
         if not folder:
             return set()
         body = range_of(folder, keys_only=True, limit=str(OTHERS_MAX))
-        answer = self._gateway.ask("/v3/kv/range", body)
-        try:
-            keys = [each.key.removeprefix(folder) for each in key_values(answer)]
-        except ProtocolError as exc:
-            raise self._gateway.invalid_answer(exc) from None
-        names = {key.partition(b"/")[0].decode(errors="replace") for key in keys}
+        names: set[str] = set()
+        while True:
+            try:
+                keys = [each.key for each in key_values(self._gateway.ask("/v3/kv/range", body))]
+            except ProtocolError as exc:
+                raise self._gateway.invalid_answer(exc) from None
+            found = [key.removeprefix(folder).partition(b"/") for key in keys]
+            known = len(names)
+            names.update(name.decode(errors="replace") for name, _, _ in found)
+            if len(keys) < OTHERS_MAX or len(names) == known:
+                break
+            name, slash, _ = found[-1]  # go on after its keys: "0" follows "/"
+            body["key"] = range_of(folder + name + (b"0" if slash else b"\0"))["key"]
         return {each for each in names if folder + each.encode() + b"/" != self._prefix}
 
     def pending_error(self) -> str:

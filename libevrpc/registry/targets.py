@@ -2,7 +2,7 @@
 
 ``host:port`` and ``unix:///path`` are one server, ``list://`` is a fixed list, ``center://``
 a cluster of centers; ``zk://``, ``etcd://`` and ``http://`` are other registries, ``dns://`` is a
-name, ``file://`` a file. Options of a scheme follow a ``?``.
+name, ``file://`` a file, ``lars://`` a module at an agent. Options of a scheme follow a ``?``.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Target:
         endpoints: the servers (direct, list), the name and port (dns), none (file), else the
             addresses of the registry.
         path: the part after the addresses: a service's full name or nothing for ``center``, ``zk``
-            and ``etcd``, a path with its slash for ``http`` and ``file``.
+            and ``etcd``, a path with its slash for ``http`` and ``file``, the module for ``lars``.
         query: the valid options in ``?key=value&...``.
         text: the target as written, for messages.
     """
@@ -279,6 +279,7 @@ _OPTIONS: Mapping[str, Mapping[str, _OptionCheck]] = MappingProxyType(
         },
         "dns": {"every": _is_time, "family": _one_of("ipv4", "ipv6", "any")},
         "file": {"every": _is_time},
+        "lars": {"every": _is_time, "ip_order": _one_of("host", "network")},
     }
 )
 """Scheme -> its options."""
@@ -370,6 +371,19 @@ def _parse_file(text: str, rest: str) -> Target:
     return Target("file", (), path, query, text)
 
 
+def _parse_lars(text: str, rest: str) -> Target:
+    from libevrpc.protocols.lars.codec import AGENT, parse_module  # loads the messages of Lars
+
+    before, query = _split_query(text, rest)
+    agent, _, module = before.rpartition("/")
+    if parse_module(module) is None or "," in agent:
+        raise ConfigError(
+            f"target {text!r}: write lars://MODID.CMDID, or with the agent's first port"
+            f" lars://{AGENT}/MODID.CMDID"
+        )
+    return Target("lars", _unweighted(text, agent or AGENT), module, query, text)
+
+
 TARGET_PARSERS: Mapping[str, TargetParser] = MappingProxyType(
     {
         "list": _parse_list,
@@ -379,5 +393,6 @@ TARGET_PARSERS: Mapping[str, TargetParser] = MappingProxyType(
         "http": _parse_http,
         "dns": _parse_dns,
         "file": _parse_file,
+        "lars": _parse_lars,
     }
 )

@@ -238,6 +238,7 @@ class SessionResolver:
         self._on_update: Callable[[EndpointSet], object] | None = None
         self._session: WatchSession | None = None
         self._others: Collection[str] = ()
+        self._follows_services = False
         self._started_s = 0.0
         self._wait_lock = threading.Lock()
         self._waiting = False
@@ -256,6 +257,11 @@ class SessionResolver:
         except RegistryError as exc:
             log.warning("cached endpoints of %s are unreadable: %s", self._registry, exc)
             return ()
+
+    def follow_services(self, every_s: float) -> None:
+        """Keep `other_services` up to date, also while this one has servers. Before `start`."""
+        self._follows_services = True
+        self._machine = WatchMachine(random.Random(), WatchPolicy(refresh_s=every_s))
 
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
         """See `Resolver.start`: cached endpoints are passed on at once."""
@@ -372,8 +378,10 @@ class SessionResolver:
         machine = self._machine
         machine.fetching(monotonic_s())
         found = session.fetch()
-        # one more request, but only without servers: it lets the error name a similar service
-        self._others = () if found else _others_of(session)
+        if self._follows_services:
+            self._others = session.others()
+        else:  # one more request, but only without servers: the error can name a similar service
+            self._others = () if found else _others_of(session)
         failed_before = machine.error
         fresh = machine.fetched(found, monotonic_s())
         if failed_before:

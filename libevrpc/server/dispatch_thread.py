@@ -12,11 +12,11 @@ import socket
 import threading
 from collections.abc import Sequence
 from functools import partial
+from typing import Protocol
 
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener
-from libevrpc.server.thread_pool import PoolThread
 
 __all__ = ["DispatchThread", "SharedPort"]
 
@@ -27,6 +27,17 @@ _PUBLISH_S = 0.25
 _YIELDS_PER_S_MAX = 50
 """How often a process leaves a connection to the others. This bounds the delay that a frozen
 process causes; many connections in a second spread evenly by chance."""
+
+
+class PoolMember(Protocol):
+    """A thread that serves connections."""
+
+    @property
+    def closed(self) -> int:
+        """How many of its connections have ended."""
+
+    def add_connection(self, sock: socket.socket, peer: str) -> bool:
+        """Take a connection; return False if the thread has stopped. Any thread."""
 
 
 class SharedPort:
@@ -94,7 +105,7 @@ class DispatchThread:
     def __init__(
         self,
         sockets: Sequence[tuple[socket.socket, Endpoint]],
-        pool: Sequence[PoolThread],
+        pool: Sequence[PoolMember],
         connections_max: int,
         common: SharedPort | None = None,
     ) -> None:

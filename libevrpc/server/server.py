@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import logging
 import os
 import resource
@@ -25,7 +24,7 @@ from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError, EvrpcError, UsageError
 from libevrpc.net.eventloop import on_any_loop
-from libevrpc.net.listener import bind_endpoints, unbind
+from libevrpc.net.listener import bind_endpoints, is_loopback, unbind
 from libevrpc.protocols.adapter_context import AdapterContext
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.http.pages import Pages
@@ -651,8 +650,3 @@ def _connections_max(settings: ServerSettings) -> int:
     if soft == resource.RLIM_INFINITY:
         return settings.connections_max
     return max(1, min(settings.connections_max, soft - _SPARE_DESCRIPTORS))
-
-
-def is_loopback(host: str) -> bool:
-    """Return True for a loopback address, and for a path (empty)."""
-    return not host or ipaddress.ip_address(host).is_loopback

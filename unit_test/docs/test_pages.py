@@ -30,7 +30,7 @@ WAIT_S = 40.0
 END = "(end of a command)"
 
 
-@pytest.mark.parametrize("page", ["guide", "migrating"])
+@pytest.mark.parametrize("page", ["guide", "lars", "migrating"])
 def test_python_blocks_are_one_program(page: str, tmp_path: Path) -> None:
     text = (ROOT / "docs" / f"{page}.md").read_text()
     code = "\n".join(block for language, block in BLOCK.findall(text) if language == "python")
@@ -53,6 +53,9 @@ class Terminal:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         own = {"PATH": path, "PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(log / "state")}
         own["LIBEVRPC_SERVER_LISTEN"] = self.address = f"{NETWORK}1:9998"
+        for name, port in (("ROUTES", 7778), ("REPORTER", 7779)):
+            own[f"LIBEVRPC_{name}_LISTEN"] = own[f"LIBEVRPC_AGENT_{name}"] = f"{NETWORK}1:{port}"
+        own["LIBEVRPC_AGENT_LISTEN"] = f"{NETWORK}1:8888"
         self._out = log / "out"
         with self._out.open("w") as out, (log / "errors").open("w") as errors:
             self._shell = subprocess.Popen(
@@ -105,14 +108,14 @@ class Terminal:
 
 @pytest.mark.skipif(not all(map(shutil.which, ("bash", "curl"))), reason="needs bash and curl")
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md", "docs/guide.md"])
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md", "docs/guide.md", "docs/lars.md"])
 def test_commands_print_what_the_page_shows(page: str, tmp_path: Path) -> None:
     text = (ROOT / page).read_text().replace("127.0.0.", NETWORK)
     folder, log = tmp_path / "folder", tmp_path / "log"
     folder.mkdir()
     log.mkdir()
     ran = 0
-    terminal = Terminal(ROOT if page == "docs/guide.md" else folder, log)
+    terminal = Terminal(ROOT if page in ("docs/guide.md", "docs/lars.md") else folder, log)
     try:
         for language, block in BLOCK.findall(text):
             if name := FILE_NAME.match(block):

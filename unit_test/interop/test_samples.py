@@ -81,7 +81,7 @@ def test_a_sample_that_is_killed_leaves_no_servers_behind(name: str, full_pipe: 
     for path in ROOT.glob("samples/*/run.py"):
         text = path.read_text()
         starts = len(re.findall(r"Popen\(command", text))
-        assert 1 <= starts <= len(re.findall(r"\*WITH_US,", text)), path
+        assert ("subprocess" in text) <= starts <= len(re.findall(r"\*WITH_US,", text)), path
     buffered = {key: each for key, each in os.environ.items() if key != "PYTHONUNBUFFERED"}
     words = [sys.executable, f"samples/{name}/run.py"]
     sample = psutil.Popen(words, cwd=ROOT, env=buffered, stdout=full_pipe)

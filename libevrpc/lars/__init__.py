@@ -1,0 +1,34 @@
+"""Lars: load balancing by module, for callers in any language. See docs/lars.md."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from libevrpc.lars.agent import Agent
+from libevrpc.lars.reactor import Connection, Peer, TcpClient, TcpServer, UdpServer
+from libevrpc.protocols.lars.client import LarsClient
+
+if TYPE_CHECKING:
+    from libevrpc.lars.reporter import Reporter
+    from libevrpc.lars.routes import RouteService
+
+__all__ = [
+    "Agent",
+    "Connection",
+    "LarsClient",
+    "Peer",
+    "Reporter",
+    "RouteService",
+    "TcpClient",
+    "TcpServer",
+    "UdpServer",
+]
+
+
+def __getattr__(name: str) -> Any:
+    """Import the servers that need the extra `sql` at their first use."""
+    module = {"Reporter": "reporter", "RouteService": "routes"}.get(name)
+    if module is None:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(import_module(f"{__name__}.{module}"), name)

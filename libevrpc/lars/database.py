@@ -1,0 +1,429 @@
+"""The tables of Lars in SQLite, MariaDB or MySQL, and every statement on them.
+
+Six tables have the names and columns of Lars (base/sql/lars_dns.sql there), so that its database
+and its scripts can be used. RouteAudit and ServerCallHistory are additions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from libevrpc.clock import unix_s
+from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
+from libevrpc.observe.oneline import one_line
+from libevrpc.protocols.lars import codec
+from libevrpc.protocols.lars.codec import CallCounts, Module, Route
+from libevrpc.registry.state_file import state_folder
+
+_INSTALL = "the database needs {}, which is not installed: pip install 'libevrpc[sql]'"
+try:
+    import sqlalchemy as sa
+    from sqlalchemy.dialects import mysql, sqlite
+except ImportError:
+    raise ConfigError(_INSTALL.format("SQLAlchemy")) from None
+
+__all__ = ["Database", "DatabaseError", "Row"]
+
+CONNECT_S = 2
+STATEMENT_S = 30
+NAME_CHARS_MAX = 255
+CHANGED_MAX = 100
+_LIST_CHARS_MAX = 1_000_000
+"""Of the hosts of one module as text: over 60,000 hosts. MySQL's group_concat_max_len is 1024."""
+
+Row = dict[str, Any]
+
+_UNSIGNED = sa.Integer().with_variant(mysql.INTEGER(unsigned=True), "mysql")
+_NAME = sa.CHAR(NAME_CHARS_MAX)
+_TABLES = sa.MetaData()
+
+
+def _table(name: str, key: str, /, **columns: Any) -> sa.Table:
+    made = (sa.Column(each, kind, nullable=False) for each, kind in columns.items())
+    primary = sa.PrimaryKeyConstraint(*key.split())
+    return sa.Table(name, _TABLES, *made, primary, mysql_engine="InnoDB", mysql_charset="utf8mb4")
+
+
+_MODULE = {"id": _UNSIGNED, "modid": _UNSIGNED, "cmdid": _UNSIGNED}
+_COUNTS = {
+    **dict.fromkeys(("modid", "cmdid"), sa.Integer),
+    **dict.fromkeys(("ip", "port", "caller"), _UNSIGNED),
+    **dict.fromkeys(("succ_cnt", "err_cnt", "ts"), sa.BigInteger),
+    "overload": sa.CHAR(1),
+}
+ROUTES = _table("RouteData", "id", **_MODULE, serverip=_UNSIGNED, serverport=_UNSIGNED)
+VERSION = _table("RouteVersion", "id", id=_UNSIGNED, version=_UNSIGNED)
+CHANGES = _table("RouteChange", "id", **_MODULE, version=sa.BigInteger)
+NAMES = {
+    "modid": _table("ModIDConfig", "id", id=_UNSIGNED, modid=_UNSIGNED, content=_NAME),
+    "cmdid": _table("CmdIDConfig", "id", id=_UNSIGNED, cmdid=_UNSIGNED, content=_NAME),
+}
+STATUS = _table("ServerCallStatus", "modid cmdid ip port caller", **_COUNTS)
+AUDIT = _table(
+    "RouteAudit",
+    "id",
+    **_MODULE,
+    version=sa.BigInteger,
+    ts=sa.BigInteger,
+    author=_NAME,
+    action=sa.Text,
+)
+HISTORY = _table("ServerCallHistory", "batch line", batch=sa.CHAR(32), line=sa.Integer, **_COUNTS)
+sa.Index("RouteData_module", ROUTES.c.modid, ROUTES.c.cmdid, ROUTES.c.serverip, ROUTES.c.serverport)
+sa.Index("ServerCallHistory_ts", HISTORY.c.ts)
+
+# SQLite stores any value in any column. Text and blobs are greater than all numbers there
+# (sqlite.org/datatype3.html, 4.1), so the ranges exclude them; the cast excludes fractions.
+_VALID = sa.and_(
+    *(
+        sa.and_(column.between(low, high), column == sa.cast(column, sa.Integer))
+        for column, low, high in (
+            (ROUTES.c.modid, 0, codec.ID_MAX),
+            (ROUTES.c.cmdid, 0, codec.ID_MAX),
+            (ROUTES.c.serverip, codec.IP_MIN, codec.IP_MAX),
+            (ROUTES.c.serverport, 1, codec.PORT_MAX),
+        )
+    )
+)
+_HOST = sa.case((_VALID, sa.cast(ROUTES.c.serverip * 65536 + ROUTES.c.serverport, sa.Integer)))
+"""The host of a row; NULL if the row is invalid."""
+
+
+class DatabaseError(RpcError):
+    """The database cannot be reached (UNAVAILABLE), or refuses the data (INVALID_ARGUMENT)."""
+
+
+class Database:
+    """Connects when needed, and again after an error. Thread-safe; methods raise `DatabaseError`.
+
+    Args:
+        location: a URL, or the path of an SQLite file; empty: lars.db in the user's state folder.
+        create: an SQLite file that is missing is no error.
+
+    Attributes:
+        name: the location without its password.
+
+    Raises:
+        ConfigError: the location is wrong.
+    """
+
+    def __init__(self, location: str, *, create: bool = True) -> None:
+        url = _parse_location(location, create)
+        self._is_sqlite = url.get_backend_name() == "sqlite"
+        options: dict[str, object] = {"timeout": STATEMENT_S}
+        self.name = str(url.database)
+        if not self._is_sqlite:
+            self.name = url.set(drivername="mysql", query={}).render_as_string(hide_password=True)
+            options = {
+                "connect_timeout": CONNECT_S,
+                "read_timeout": STATEMENT_S,
+                "write_timeout": STATEMENT_S,
+                "init_command": f"SET SESSION group_concat_max_len = {_LIST_CHARS_MAX}",
+            }
+        try:
+            self._engine = sa.create_engine(
+                url, connect_args=options, pool_pre_ping=True, max_overflow=-1
+            )
+        except (sa.exc.ArgumentError, ValueError) as exc:
+            raise ConfigError(f"database = {self.name}: {exc}") from None
+        except ImportError as exc:
+            raise ConfigError(_INSTALL.format(exc.name)) from None
+        self._lock = threading.Lock()
+        self._prepared = False
+        self._count_max = 0
+
+    def close(self) -> None:
+        """Close the connections."""
+        self._engine.dispose()
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[sa.Connection]:
+        try:
+            with self._connect() as connection:
+                if not self._prepared:
+                    with self._lock:
+                        _create_tables(connection)
+                yield connection
+                connection.commit()
+        except sa.exc.SQLAlchemyError as exc:
+            text = one_line(f"database {self.name}: {getattr(exc, 'orig', exc)}")
+            if isinstance(exc, sa.exc.DataError):
+                raise DatabaseError(StatusCode.INVALID_ARGUMENT, text) from None
+            raise DatabaseError(StatusCode.UNAVAILABLE, text, errno=Errno.FAILED_SOCKET) from None
+        # Never again: a table that is dropped for a restore must not come back empty.
+        self._prepared = True
+
+    def _connect(self) -> sa.Connection:
+        try:
+            connection = self._engine.connect()
+        except (TypeError, ValueError, OSError, RuntimeError) as exc:  # for an option of the URL
+            raise sa.exc.ArgumentError(str(exc)) from None
+        if self._is_sqlite:  # by default one value that is not UTF-8 fails the whole statement
+            driver: Any = connection.connection.driver_connection
+            driver.text_factory = lambda data: data.decode(errors="replace")
+        return connection
+
+    def _rows(self, query: sa.Select[Any], table: sa.Table, ids: Sequence[int]) -> list[Row]:
+        with self._transaction() as connection:
+            return [
+                dict(row) for row in connection.execute(query.where(*_of(table, ids))).mappings()
+            ]
+
+    # -- the route service --------------------------------------------------------------
+
+    def stamp(self) -> tuple[object, int]:
+        """Return the version and the last id of RouteChange: each announced change raises one."""
+        with self._transaction() as connection:
+            version = connection.scalar(sa.select(sa.func.max(VERSION.c.version)))
+            return version, connection.scalar(sa.select(sa.func.max(CHANGES.c.id))) or 0
+
+    def changed_modules(self, after_id: int) -> list[Module]:
+        """Return the modules that RouteChange has after an id, up to `CHANGED_MAX`."""
+        query = sa.select(CHANGES.c.modid, CHANGES.c.cmdid).where(CHANGES.c.id > after_id)
+        with self._transaction() as connection:
+            return [(modid, cmdid) for modid, cmdid in connection.execute(query.limit(CHANGED_MAX))]
+
+    def load_routes(self, only: Sequence[Module] = ()) -> tuple[dict[Module, Route], int]:
+        """Return all routes, or `only` some, and the number of rows that are left out.
+
+        The database joins the hosts of each module: that is faster than a row for each host, and
+        leaves the interpreter to the loops.
+        """
+        module = ROUTES.c.modid, ROUTES.c.cmdid
+        query = sa.select(*module, sa.func.count(), sa.func.group_concat(_HOST)).group_by(*module)
+        if only:
+            query = query.where(sa.or_(*(sa.and_(*_of(ROUTES, each)) for each in only)))
+        routes, left_out = {}, 0
+        with self._transaction() as connection:
+            for modid, cmdid, count, text in connection.execute(query):
+                hosts = text.split(",") if text else []
+                if hosts and len(text) >= _LIST_CHARS_MAX:
+                    hosts.pop()  # it may be cut
+                left_out += count - len(hosts)
+                if hosts:
+                    routes[int(modid), int(cmdid)] = tuple(sorted(map(int, hosts)))
+        return routes, left_out
+
+    # -- the reporter -------------------------------------------------------------------
+
+    def store_counts(self, batch_id: str, batch: Sequence[CallCounts]) -> None:
+        """Add rows to the status and the history; do nothing if the history has `batch_id`.
+
+        After a commit whose answer was lost, only the id shows whether the rows were added. If that
+        commit is still under way, the history's primary key fails this transaction.
+        """
+        with self._transaction() as connection:
+            if connection.execute(HISTORY.select().filter_by(batch=batch_id, line=0)).first():
+                return
+            most = self._count_max = self._count_max or self._widest_count(connection)
+            history, now_s = [], unix_s()
+            status: dict[bool, list[Row]] = {}
+            for line, each in enumerate(batch):
+                row = each._asdict() | {"overload": str(int(each.overload))}
+                del row["incremental"]
+                history.append(row | {"batch": batch_id, "line": line, "ts": now_s})
+                row |= {"succ_cnt": min(each.succ_cnt, most), "err_cnt": min(each.err_cnt, most)}
+                status.setdefault(each.incremental, []).append(row)
+            connection.execute(HISTORY.insert(), history)
+            for incremental, rows in status.items():
+                connection.execute(self._upsert(incremental), rows)
+
+    def _widest_count(self, connection: sa.Connection) -> int:
+        """Return where counts stop: a table that Lars has made has 32 bits for them."""
+        if self._is_sqlite:
+            return 2**62
+        columns = sa.inspect(connection).get_columns(STATUS.name)
+        kinds = [each["type"] for each in columns if each["name"].endswith("_cnt")]
+        return 2**62 if all(isinstance(each, sa.BigInteger) for each in kinds) else 2**31 - 1
+
+    def _upsert(self, incremental: bool) -> sa.Insert:
+        insert = sqlite.insert(STATUS) if self._is_sqlite else mysql.insert(STATUS)
+        new = insert.excluded if isinstance(insert, sqlite.Insert) else insert.inserted
+        values: Row = {name: new[name] for name in ("succ_cnt", "err_cnt", "ts", "overload")}
+        if incremental:
+            # No parameter: PyMySQL's executemany does not fill in those after VALUES.
+            most = sa.literal_column(str(self._count_max), sa.BigInteger)
+            for name in ("succ_cnt", "err_cnt"):
+                total = STATUS.c[name] + new[name]
+                values[name] = sa.case((total > most, most), else_=total)
+        if isinstance(insert, sqlite.Insert):
+            return insert.on_conflict_do_update(list(STATUS.primary_key), set_=values)
+        return insert.on_duplicate_key_update(values)
+
+    def prune_history(self, before_s: int) -> None:
+        """Delete the history of calls up to a time."""
+        with self._transaction() as connection:
+            connection.execute(HISTORY.delete().where(HISTORY.c.ts < before_s))
+
+    # -- operators: `ids` is empty, a modid, or a modid and a cmdid -----------------------
+
+    def routes(self, ids: Sequence[int] = ()) -> list[Row]:
+        """Return the rows of RouteData with `host` (None: invalid), `mod_name` and `cmd_name`."""
+        query = sa.select(ROUTES, _HOST.label("host")).order_by(*list(ROUTES.c)[1:])
+        rows = self._rows(query, ROUTES, ids)
+        for column, table in NAMES.items():
+            names = {row[column]: row["content"] for row in self._rows(table.select(), table, ())}
+            for row in rows:
+                row[f"{column[:3]}_name"] = names.get(row[column], "")
+        return rows
+
+    def status(self, ids: Sequence[int] = ()) -> list[Row]:
+        """Return the counts of each module, host and caller."""
+        return self._rows(STATUS.select().order_by(*STATUS.primary_key), STATUS, ids)
+
+    def call_history(self, ids: Sequence[int], limit: int) -> list[Row]:
+        """Return the newest rows of the history of calls, the oldest first."""
+        return self._rows(
+            HISTORY.select().order_by(HISTORY.c.ts.desc()).limit(limit), HISTORY, ids
+        )[::-1]
+
+    def audit_trail(self, ids: Sequence[int], limit: int) -> list[Row]:
+        """Return the newest changes, the oldest first."""
+        return self._rows(AUDIT.select().order_by(AUDIT.c.id.desc()).limit(limit), AUDIT, ids)[::-1]
+
+    def change(
+        self,
+        module: Module,
+        author: str,
+        *,
+        delete: Sequence[int] | None = (),
+        add: Sequence[int] = (),
+        names: tuple[str | None, str | None] = (None, None),
+    ) -> int:
+        """Change a module, its version and the audit trail together; return the version.
+
+        Args:
+            module, author: for the audit row.
+            delete: hosts; None: all rows of the module, invalid ones too.
+            add: hosts.
+            names: of modid and cmdid; None: as before.
+
+        Raises:
+            RpcError: NOT_FOUND, ALREADY_EXISTS or RESOURCE_EXHAUSTED; nothing has changed.
+            UsageError: a name is too long or not printable.
+        """
+        for text in filter(None, (author, *names)):
+            if len(text) > NAME_CHARS_MAX or not text.isprintable():
+                raise UsageError(
+                    f"{text!r}: a name has at most {NAME_CHARS_MAX} printable characters"
+                )
+        ids = dict(zip(NAMES, module, strict=True))
+        with self._transaction() as connection:
+            version = _next_version(connection)
+            actions = _change_hosts(connection, module, delete, add)
+            for (column, table), name in zip(NAMES.items(), names, strict=True):
+                if name is not None:
+                    connection.execute(table.delete().where(table.c[column] == ids[column]))
+                    connection.execute(table.insert(), {column: ids[column], "content": name})
+                    actions.append(f"name {column} {name}")
+            connection.execute(CHANGES.insert(), {**ids, "version": version})
+            audit = {**ids, "version": version, "ts": unix_s(), "author": author}
+            connection.execute(AUDIT.insert(), [audit | {"action": each} for each in actions])
+        return version
+
+
+def _of(table: sa.Table, ids: Sequence[int]) -> list[sa.ColumnElement[bool]]:
+    return [table.c[name] == value for name, value in zip(NAMES, ids, strict=False)]
+
+
+def _next_version(connection: sa.Connection) -> int:
+    """Raise the version to the time, or by one. The lock of its row puts changes in a sequence."""
+    now_s, old = unix_s(), VERSION.c.version
+    raised = sa.case((old.between(now_s, 2**32 - 2), old + 1), else_=now_s)
+    if not connection.execute(VERSION.update().values(version=raised)).rowcount:
+        connection.execute(VERSION.insert(), {"id": 1, "version": now_s})
+    return int(connection.execute(sa.select(sa.func.max(old))).scalar_one())
+
+
+def _change_hosts(
+    connection: sa.Connection, module: Module, delete: Sequence[int] | None, add: Sequence[int]
+) -> list[str]:
+    """Delete and add hosts; return the actions for the audit trail. See `Database.change`."""
+    name, rows = f"module {module[0]}.{module[1]}", _of(ROUTES, module)
+    hosts = set(connection.scalars(sa.select(_HOST).where(*rows)))
+    if not hosts and not add:
+        raise RpcError(StatusCode.NOT_FOUND, f"{name} has no host in the database")
+    actions = []
+    for host in sorted(hosts, key=lambda each: each or 0) if delete is None else delete:
+        text = "invalid rows" if host is None else codec.format_host(host)
+        if host not in hosts:
+            raise RpcError(StatusCode.NOT_FOUND, f"{name} has no host {text} in the database")
+        hosts.remove(host)
+        actions.append(f"delete {text}")
+    connection.execute(
+        ROUTES.delete().where(*rows, sa.true() if delete is None else _HOST.in_(delete))
+    )
+    for host in add:
+        if host in hosts:
+            raise RpcError(
+                StatusCode.ALREADY_EXISTS, f"{name} has {codec.format_host(host)} already"
+            )
+        if len(hosts) >= codec.HOSTS_MAX:
+            raise RpcError(
+                StatusCode.RESOURCE_EXHAUSTED, f"{name}: at most {codec.HOSTS_MAX} hosts"
+            )
+        hosts.add(host)
+        ip, port = divmod(host, 65536)
+        row = {"modid": module[0], "cmdid": module[1], "serverip": ip, "serverport": port}
+        connection.execute(ROUTES.insert(), row)
+        actions.append(f"add {codec.format_host(host)}")
+    return actions
+
+
+def _create_tables(connection: sa.Connection) -> None:
+    """Create what is missing.
+
+    Errors are left to the statements that need a table: another process may be creating it, or this
+    user may only read.
+    """
+
+    def attempt(step: Callable[[], object]) -> None:
+        try:
+            step()
+            connection.commit()
+        except sa.exc.DBAPIError as exc:
+            if exc.connection_invalidated:
+                raise
+            connection.rollback()
+
+    present = sa.inspect(connection).get_table_names()
+    for table in _TABLES.sorted_tables:
+        if table.name not in present:
+            attempt(partial(table.create, connection))
+    if VERSION.name not in present:
+        attempt(partial(connection.execute, VERSION.insert(), {"id": 1, "version": 0}))
+    connection.commit()
+
+
+def _parse_location(location: str, create: bool) -> sa.URL:
+    """Return the URL with its driver. Errors do not repeat a URL: it may hold a password."""
+    right = "write the path of an SQLite file, or mysql://USER:PASSWORD@HOST:PORT/DATABASE"
+    if "://" in location or re.match(r"[^/]*:.*@", location):
+        try:
+            url = sa.make_url(location)
+        except (sa.exc.ArgumentError, ValueError):
+            raise ConfigError(f"database = ...: not a URL; {right}") from None
+        kind = url.get_backend_name().lower()
+        if "@" in (url.host or ""):
+            raise ConfigError("database = ...: write an @ in the password as %40")
+        if kind not in ("sqlite", "mysql", "mariadb") or not url.database:
+            raise ConfigError(f"database = {kind}://...: {right}")
+        if kind != "sqlite":
+            return url.set(drivername="mysql+pymysql")
+        location = url.database
+    if not location and (folder := state_folder("")) is not None:
+        with contextlib.suppress(OSError):
+            folder.mkdir(0o700, parents=True, exist_ok=True)
+        location = str(folder / "lars.db")
+    path = os.path.abspath(os.path.expanduser(location))
+    if location == ":memory:" or os.path.isdir(path) or not os.path.isdir(os.path.dirname(path)):
+        raise ConfigError(f"database = {location}: not a file in an existing folder; {right}")
+    if not create and not os.path.exists(path):
+        raise ConfigError(f"database = {location}: no such file; `libevrpc routes add` makes it")
+    return sa.URL.create("sqlite", database=path)

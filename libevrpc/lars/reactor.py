@@ -1,0 +1,463 @@
+"""Servers and a client for messages with an id, over TCP and UDP: the reactor of Lars.
+
+Handlers, hooks and tasks run on loop threads and must not block. There is no pool of receive
+buffers: `recv` is as fast as `recv_into` and the copy of the body (tools/bench_lars.py buffers).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import random
+import socket
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, Generic, Protocol, TypeVar
+
+from google.protobuf.message import DecodeError
+
+from libevrpc.balancing.backoff import Backoff, BackoffPolicy
+from libevrpc.balancing.endpoints import Endpoint, format_address, parse_endpoint
+from libevrpc.errors import ConfigError, ProtocolError, UsageError
+from libevrpc.lars.service import JOIN_S, Counters, Service, check_security
+from libevrpc.net.dialer import DialTimes, LoopDialer, Outcome
+from libevrpc.net.eventloop import READ, EventLoop
+from libevrpc.net.listener import FREE_PORTS_TRIED_MAX, bind_endpoints, listen_error
+from libevrpc.net.transport import Transport
+from libevrpc.protocols.lars import codec
+from libevrpc.protocols.lars.client import udp_address
+from libevrpc.server.dispatch_thread import DispatchThread
+
+__all__ = ["Connection", "Peer", "TcpClient", "TcpServer", "UdpServer"]
+
+log = logging.getLogger(__name__)
+
+UNSENT_BYTES_MAX = 64 * 2**20
+"""What a peer may leave unread; beyond it the connection is closed, since a message is lost."""
+UNSENT_PAUSE_BYTES = 2**20
+"""While more is unsent, a server reads no further requests."""
+DATAGRAMS_PER_TURN_MAX = 64
+UDP_BUFFER_BYTES = 4 * 2**20
+"""For bursts of datagrams; the kernel cuts it to net.core.rmem_max, see socket(7)."""
+LOOPS_MAX = 64
+RECONNECT = BackoffPolicy(first_s=0.05, max_s=1.0)
+DIAL_TIMES = DialTimes(resolve_s=2.0, connect_s=1.0)
+STABLE_S = 5.0
+"""A connection that ends sooner counts as a failed try: its end is not logged again."""
+
+
+class Peer(Protocol):
+    """The sender of a message."""
+
+    @property
+    def address(self) -> str:
+        """Its ``host:port``."""
+
+    @property
+    def loop(self) -> int:
+        """The number of the loop that has received the message, from 0."""
+
+    def send(self, message_id: int, body: bytes) -> bool:
+        """Send a message; return False if it is lost for certain. Any thread; never blocks."""
+
+
+AnyPeer = TypeVar("AnyPeer", bound=Peer)
+Hook = Callable[["Connection"], object]
+
+
+class _Reactor(Service, Generic[AnyPeer]):
+    """Loops, and the handlers of messages by id."""
+
+    def __init__(self, loops: int, counters: Counters | None) -> None:
+        super().__init__(counters)
+        if not 1 <= loops <= LOOPS_MAX:
+            raise ConfigError(f"{loops} threads or ports: must be 1 to {LOOPS_MAX}")
+        self.loops: list[EventLoop] = []
+        self._messages = [0] * loops
+        self._handlers: dict[int, Callable[[AnyPeer, bytes], object]] = {}
+
+    def add_handler(self, message_id: int, handler: Callable[[AnyPeer, bytes], object]) -> None:
+        """Call ``handler(peer, body)`` for each message with this id.
+
+        Raises:
+            UsageError: the id has a handler already.
+        """
+        if message_id in self._handlers:
+            raise UsageError(f"message {message_id} has a handler already")
+        self._handlers[message_id] = handler
+
+    def post(self, task: Callable[[int], object], loop: int | None = None) -> bool:
+        """Run ``task(number)`` on one loop or on each; return False if none runs. Any thread."""
+        if loop is not None and not 0 <= loop < len(self._messages):
+            raise UsageError(f"loop {loop}: must be 0 to {len(self._messages) - 1}")
+        chosen = [each for each in enumerate(self.loops) if loop in (None, each[0])]
+        return sum(each.post(partial(task, number)) for number, each in chosen) > 0
+
+    def statistics(self) -> Counter[str]:
+        """See `Service.statistics`."""
+        return super().statistics() + Counter(messages=sum(self._messages))
+
+    def dispatch(self, peer: AnyPeer, message_id: int, body: bytes) -> None:
+        """Run the handler of a message. Not for users."""
+        self._messages[peer.loop] += 1
+        handler = self._handlers.get(message_id)
+        if handler is None:
+            self.counters.fault("unknown_id", f"message {message_id} from {peer.address}")
+            return
+        try:
+            handler(peer, body)
+        except DecodeError:
+            self.counters.fault("bad_body", f"message {message_id} from {peer.address}")
+        except Exception as exc:  # noqa: BLE001 - logged with its traceback
+            self.counters.fault(f"handler_{message_id}_failed", repr(exc), trace=True)
+
+    def _start_loops(self, resources: ExitStack) -> None:
+        for number in range(len(self._messages)):
+            loop = EventLoop(f"libevrpc-lars-{number}")
+            resources.callback(loop.stop, JOIN_S)
+            loop.start()
+            self.loops.append(loop)
+
+
+class Connection:
+    """One TCP connection; a `Peer`.
+
+    Attributes:
+        data: for the program's own use; None at first.
+        local_ip: the address of this end.
+        close_reason: why it was closed; empty until then.
+    """
+
+    def __init__(
+        self, owner: _TcpLoop, sock: socket.socket, address: str, pause_bytes: int
+    ) -> None:
+        self.address = address
+        self.loop = owner.number
+        self.data: Any = None
+        self.local_ip: str = "" if sock.family == socket.AF_UNIX else sock.getsockname()[0]
+        self.close_reason = ""
+        self._owner = owner
+        self._decoder = codec.StreamDecoder()
+        self._transport = Transport(
+            sock,
+            owner.reactor.loops[self.loop],
+            peer=address,
+            unsent_bytes_max=UNSENT_BYTES_MAX,
+            unsent_pause_bytes=pause_bytes,
+        )
+        self._transport.start(self)
+
+    @property
+    def unsent_bytes(self) -> int:
+        """What waits because the peer does not read. Any thread."""
+        return self._transport.unsent_bytes
+
+    def send(self, message_id: int, body: bytes) -> bool:
+        """See `Peer.send`."""
+        if self._transport.send(codec.encode_frame(message_id, body)):
+            return True
+        if not self._transport.closed:
+            self._owner.reactor.counters.fault("slow_peer", f"{self.address} does not read")
+            self.close("it does not read")
+        return False
+
+    def close(self, reason: str = "closed by this end") -> None:
+        """Close the connection, and drop `unsent_bytes`. Any thread."""
+        self._transport.close(reason)
+
+    def on_bytes(self, data: bytes) -> None:
+        """See `TransportOwner`."""
+        reactor = self._owner.reactor
+        try:
+            for message_id, body in self._decoder.receive_data(data):
+                if self._transport.closed:
+                    return
+                reactor.dispatch(self, message_id, body)
+        except ProtocolError as exc:
+            reactor.counters.fault("bad_length", f"{self.address}: {exc}")
+            self.close(str(exc))
+
+    def on_eof(self) -> None:
+        """See `TransportOwner`."""
+        self.close("closed by the peer")
+
+    def on_shut(self, reason: str) -> None:
+        """See `TransportOwner`."""
+        self.close_reason = reason
+        self._transport.release()
+        self._owner.remove(self)
+
+
+class _TcpLoop:
+    """The connections of one loop; see `dispatch_thread.PoolMember`."""
+
+    def __init__(
+        self,
+        reactor: _Reactor[Connection],
+        number: int,
+        on_open: Hook | None,
+        on_close: Hook | None,
+    ) -> None:
+        self.reactor = reactor
+        self.number = number
+        self.connections: set[Connection] = set()
+        self.closed = 0
+        self._on_open = on_open
+        self._on_close = on_close
+
+    def add_connection(self, sock: socket.socket, peer: str) -> bool:
+        return self.reactor.loops[self.number].post(
+            lambda: self.add(Connection(self, sock, peer, UNSENT_PAUSE_BYTES))
+        )
+
+    def add(self, connection: Connection) -> None:
+        self.connections.add(connection)
+        if self._on_open is not None:
+            self._on_open(connection)
+
+    def remove(self, connection: Connection) -> None:
+        self.connections.remove(connection)
+        self.closed += 1
+        if self._on_close is not None:
+            self._on_close(connection)
+
+    def close_all(self) -> None:
+        for connection in self.connections:
+            connection.close()
+
+
+class TcpServer(_Reactor[Connection]):
+    """Serves messages over TCP: a dispatch thread accepts, and a pool of loops reads.
+
+    Args:
+        listen: ``host:port``; port 0 takes a free one.
+        threads: loops of the pool.
+        on_open, on_close: called with each connection, on its loop.
+        connections_max: further connections are closed at once.
+        security: ``none`` allows addresses that other machines can reach.
+        counters: of a service that this server is part of.
+    """
+
+    def __init__(
+        self,
+        listen: str,
+        *,
+        threads: int = 1,
+        on_open: Hook | None = None,
+        on_close: Hook | None = None,
+        connections_max: int = 20_000,
+        security: str = "loopback",
+        counters: Counters | None = None,
+    ) -> None:
+        super().__init__(threads, counters)
+        self._endpoint = parse_endpoint(listen, listening=True)
+        if self._endpoint.path:
+            raise ConfigError(f"listen = {listen}: write host:port")
+        self._security = security
+        self._connections_max = connections_max
+        self._pool = [_TcpLoop(self, number, on_open, on_close) for number in range(threads)]
+
+    def connections(self, loop: int) -> list[Connection]:
+        """Return the open connections of a loop. For a task or a handler on that loop."""
+        return list(self._pool[loop].connections)
+
+    def statistics(self) -> Counter[str]:
+        """See `Service.statistics`."""
+        count = sum(len(each.connections) for each in self._pool)
+        return super().statistics() + Counter(connections=count)
+
+    def _open(self, resources: ExitStack) -> None:
+        def check(sock: socket.socket, endpoint: Endpoint) -> None:
+            check_security(endpoint.address, sock.getsockname()[0], self._security)
+
+        self._start_loops(resources)
+        resources.callback(self.post, lambda number: self._pool[number].close_all())
+        sockets = bind_endpoints([self._endpoint], check)
+        self.address = format_address(self._endpoint.host, sockets[0][0].getsockname()[1])
+        dispatch = DispatchThread(sockets, self._pool, self._connections_max)
+        dispatch.start()
+        resources.callback(dispatch.stop, JOIN_S)
+
+
+class TcpClient(_Reactor[Connection]):
+    """Keeps a connection to one of several servers; when it ends, connects to the next one.
+
+    Args:
+        servers: ``host:port`` of one or more, in the order in which they are tried.
+        on_open, on_close, counters: see `TcpServer`.
+        role: what the log calls the servers.
+
+    Attributes:
+        connection: the open one, or None.
+    """
+
+    def __init__(
+        self,
+        servers: str | Sequence[str],
+        *,
+        on_open: Hook | None = None,
+        on_close: Hook | None = None,
+        role: str = "server",
+        counters: Counters | None = None,
+    ) -> None:
+        super().__init__(1, counters)
+        self.connection: Connection | None = None
+        listed = [servers] if isinstance(servers, str) else servers
+        self._endpoints = [parse_endpoint(each) for each in listed]
+        if not self._endpoints:
+            raise ConfigError(f"no address of a {role}: write host:port")
+        self._role = role
+        self._on_close = on_close
+        self._tcp_loop = _TcpLoop(self, 0, on_open, self._closed)
+        self._backoff = Backoff(RECONNECT, random.Random())
+        self._dialer: LoopDialer | None = None
+
+    def send(self, message_id: int, body: bytes) -> bool:
+        """Send a message; return False if there is no connection. Any thread."""
+        connection = self.connection
+        return connection is not None and connection.send(message_id, body)
+
+    def _open(self, resources: ExitStack) -> None:
+        self._start_loops(resources)
+        resources.callback(self.loops[0].post, self._end)
+        self.loops[0].post(self._dial)
+
+    def _end(self) -> None:
+        if self._dialer is not None:
+            self._dialer.close()
+        self._tcp_loop.close_all()
+
+    def _dial(self) -> None:
+        if not self._stopping.is_set():
+            self._dialer = LoopDialer(self._endpoints[0], DIAL_TIMES, self.loops[0])
+            self._dialer.connect(self._dialled)
+
+    def _dialled(self, outcome: Outcome) -> None:
+        if isinstance(outcome, OSError):
+            self._try_next(str(outcome.strerror))
+            return
+        # It always reads: if both ends paused for their unsent bytes, neither would go on.
+        address, loop = self._endpoints[0].address, self.loops[0]
+        self.connection = made = Connection(self._tcp_loop, outcome, address, UNSENT_BYTES_MAX)
+        loop.call_at(loop.now_s + STABLE_S, partial(self._lasted, made))
+        self._tcp_loop.add(made)
+
+    def _lasted(self, connection: Connection) -> None:
+        if connection is self.connection and self._backoff.failures:
+            self._backoff.succeeded()
+            log.info("connected to %s %s", self._role, connection.address)
+
+    def _closed(self, connection: Connection) -> None:
+        self.connection = None
+        if not self._stopping.is_set():
+            self._try_next(connection.close_reason)
+        if self._on_close is not None:
+            self._on_close(connection)
+
+    def _try_next(self, reason: str) -> None:
+        failed, loop = self._endpoints.pop(0), self.loops[0]
+        self._endpoints.append(failed)
+        if self._backoff.failures < len(self._endpoints):
+            log.warning("%s %s: %s; trying again", self._role, failed, reason)
+        loop.call_at(loop.now_s + self._backoff.failed(), self._dial)
+
+
+class UdpServer(_Reactor[Peer]):
+    """Serves messages over UDP, one in each datagram.
+
+    Args:
+        listen: ``host:port`` of the first port, IPv4; 0 takes free ones.
+        ports: consecutive ports, each with a loop of its own.
+        security, counters: see `TcpServer`.
+    """
+
+    def __init__(
+        self,
+        listen: str,
+        *,
+        ports: int = 1,
+        security: str = "loopback",
+        counters: Counters | None = None,
+    ) -> None:
+        super().__init__(ports, counters)
+        self._ports = ports
+        self._endpoint = Endpoint(*udp_address(listen, ports, listening=True))
+        check_security(listen, self._endpoint.host, security)
+
+    def _open(self, resources: ExitStack) -> None:
+        tries = 1 if self._endpoint.port else FREE_PORTS_TRIED_MAX
+        for _ in range(tries - 1):
+            with contextlib.suppress(ConfigError):  # a port after the free one is taken
+                sockets = self._bind(resources)
+                break
+        else:
+            sockets = self._bind(resources)
+        self.address = format_address(*sockets[0].getsockname())
+        self._start_loops(resources)
+        for number, (loop, sock) in enumerate(zip(self.loops, sockets, strict=True)):
+            loop.post(partial(loop.watch, sock.fileno(), READ, _UdpPort(self, number, sock)))
+
+    def _bind(self, resources: ExitStack) -> list[socket.socket]:
+        ip, port, sockets = self._endpoint.host, self._endpoint.port, []
+        with ExitStack() as bound:
+            for _ in range(self._ports):
+                sock = bound.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+                sock.setblocking(False)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, UDP_BUFFER_BYTES)
+                try:
+                    sock.bind((ip, min(port, codec.PORT_MAX)))  # after the last port: in use
+                except OSError as exc:
+                    raise listen_error(Endpoint(ip, port), exc) from None
+                port = sock.getsockname()[1] + 1
+                sockets.append(sock)
+            resources.push(bound.pop_all())
+        return sockets
+
+
+class _UdpPort:
+    """Reads one socket; see `eventloop.Watched`."""
+
+    def __init__(self, server: UdpServer, number: int, sock: socket.socket) -> None:
+        self._server = server
+        self._number = number
+        self._sock = sock
+
+    def on_readable(self) -> None:
+        sock, server = self._sock, self._server
+        for _ in range(DATAGRAMS_PER_TURN_MAX):
+            try:
+                data, sender = sock.recvfrom(codec.FRAME_BYTES_MAX)
+                message_id, body = codec.decode_datagram(data)
+            except BlockingIOError:
+                return
+            except ProtocolError as exc:
+                server.counters.fault("bad_length", f"{format_address(*sender)}: {exc}")
+            else:
+                server.dispatch(_UdpPeer(sock, sender, self._number), message_id, body)
+
+    def on_writable(self) -> None:
+        """Do nothing: datagrams are never queued."""
+
+
+class _UdpPeer:
+    """The sender of one datagram; a `Peer`."""
+
+    __slots__ = ("_sender", "_sock", "loop")
+
+    def __init__(self, sock: socket.socket, sender: tuple[str, int], loop: int) -> None:
+        self._sock = sock
+        self._sender = sender
+        self.loop = loop
+
+    @property
+    def address(self) -> str:
+        return format_address(*self._sender)
+
+    def send(self, message_id: int, body: bytes) -> bool:
+        try:
+            self._sock.sendto(codec.encode_frame(message_id, body), self._sender)
+        except OSError:
+            return False
+        return True

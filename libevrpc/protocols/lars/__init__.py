@@ -1,0 +1,1 @@
+"""The protocol of Lars: its frames, and the client of an agent."""

@@ -1,0 +1,214 @@
+"""`LarsClient`: asks the agent of this host, over UDP."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import socket
+import threading
+from functools import lru_cache
+from typing import Self, TypeVar
+
+from google.protobuf.message import DecodeError
+
+from libevrpc.balancing.endpoints import parse_endpoint
+from libevrpc.config.rules import SPAN_MAX_S
+from libevrpc.errors import ConfigError, Errno, ProtocolError, RpcError, StatusCode, UsageError
+from libevrpc.gen import lars_pb2
+from libevrpc.net.background_loop import watch_forks
+from libevrpc.protocols.lars import codec
+
+__all__ = ["LarsClient", "udp_address"]
+
+_Response = TypeVar("_Response", lars_pb2.GetHostResponse, lars_pb2.GetRouteResponse)
+_ERRORS = {
+    codec.OVERLOADED: (StatusCode.RESOURCE_EXHAUSTED, "all hosts are overloaded"),
+    codec.NO_MODULE: (StatusCode.NOT_FOUND, "it has no host"),
+}
+
+
+def udp_address(text: str, ports: int, *, listening: bool = False) -> tuple[str, int]:
+    """Return the IPv4 address and the first of consecutive ports.
+
+    Raises:
+        ConfigError: `text` is not ``host:port``, or the host has no IPv4 address.
+    """
+    endpoint = parse_endpoint(text, listening=listening)
+    highest = codec.PORT_MAX - ports + 1
+    if endpoint.path or endpoint.port > highest:
+        raise ConfigError(f"{text}: write host:port, with a port of at most {highest}")
+    try:
+        return socket.gethostbyname(endpoint.host), endpoint.port
+    except OSError as exc:
+        raise ConfigError(f"{text}: no IPv4 address: {exc.strerror}") from None
+
+
+class LarsClient:
+    """Gets hosts from an agent, and reports how calls to them ended. Thread-safe, fork-safe.
+
+    Args:
+        agent: the first of the agent's three ports.
+        timeout_s: longest wait for an answer, unless a request sets its own.
+        ip_order: as the agent's setting, ``host`` or ``network``.
+
+    Raises:
+        ConfigError: an argument is wrong.
+    """
+
+    def __init__(
+        self, agent: str = codec.AGENT, *, timeout_s: float = 1.0, ip_order: str = "host"
+    ) -> None:
+        if ip_order not in ("host", "network"):
+            raise ConfigError(f"argument ip_order = {ip_order}: must be one of: host, network")
+        self._agent = agent
+        self._ip, self._port = udp_address(agent, codec.AGENT_PORTS)
+        self._timeout_s = timeout_s
+        self._swapped = ip_order == "network"
+        self._sequence = itertools.count()
+        self._closed = False
+        self._lock = threading.Lock()
+        # A socket serves one request at a time and is closed after a time-out, so that a late
+        # answer is never taken for that of another request.
+        self._idle: list[list[socket.socket]] = [[] for _ in range(codec.AGENT_PORTS)]
+        watch_forks(self)
+
+    def get_host(
+        self, modid: int, cmdid: int, *, timeout_s: float | None = None
+    ) -> tuple[str, int]:
+        """Return address and port of the host for the next call.
+
+        Raises:
+            RpcError: NOT_FOUND, the module has no host; RESOURCE_EXHAUSTED, all are overloaded;
+                UNAVAILABLE, no agent runs, or it has no route yet; DEADLINE_EXCEEDED.
+        """
+        index, seq = _port_index(modid, cmdid), next(self._sequence) & 0xFFFFFFFF
+        body = lars_pb2.GetHostRequest(seq=seq, modid=modid, cmdid=cmdid).SerializeToString()
+        response = self._ask(index, codec.GET_HOST, body, lars_pb2.GetHostResponse, timeout_s)
+        if response.retcode:
+            other = StatusCode.INTERNAL, f"agent {self._agent} returns code {response.retcode}"
+            code, text = _ERRORS.get(response.retcode, other)
+            raise RpcError(code, f"module {modid}.{cmdid}: {text}")
+        return self._address_of(response.host)
+
+    def get_route(
+        self, modid: int, cmdid: int, *, timeout_s: float | None = None
+    ) -> list[tuple[str, int]]:
+        """Return all hosts of a module, overloaded ones too; none if there is no such module.
+
+        Raises:
+            RpcError: UNAVAILABLE, no agent runs, or it has no route yet; DEADLINE_EXCEEDED.
+        """
+        index = _port_index(modid, cmdid)
+        body = lars_pb2.GetRouteRequest(modid=modid, cmdid=cmdid).SerializeToString()
+        response = self._ask(index, codec.API_GET_ROUTE, body, lars_pb2.GetRouteResponse, timeout_s)
+        return [self._address_of(each) for each in response.host]
+
+    def report(self, modid: int, cmdid: int, ip: str, port: int, retcode: int) -> None:
+        """Send the result of a call: 0 for a success. Without an agent the report is lost.
+
+        Raises:
+            UsageError: module or host are impossible.
+        """
+        index = _port_index(modid, cmdid)
+        frame = _report_frame(modid, cmdid, ip, port, retcode != 0, self._swapped)
+        with contextlib.suppress(OSError):
+            self._exchange(index, frame, None)
+
+    def close(self) -> None:
+        """Close the sockets. Any number of times; later requests keep none open."""
+        self._closed = True
+        self._close_idle()
+
+    def after_fork(self) -> None:
+        """Leave the sockets to the parent process. Not for users."""
+        self._lock = threading.Lock()
+        self._close_idle()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def _close_idle(self) -> None:
+        with self._lock:
+            for idle in self._idle:
+                while idle:
+                    idle.pop().close()
+
+    def _ask(
+        self,
+        index: int,
+        message_id: int,
+        body: bytes,
+        kind: type[_Response],
+        timeout_s: float | None,
+    ) -> _Response:
+        timeout_s = self._timeout_s if timeout_s is None else timeout_s
+        if not 0.0 < timeout_s <= SPAN_MAX_S:
+            raise UsageError(f"timeout_s = {timeout_s}: must be above 0, at most a week")
+        try:
+            data = self._exchange(index, codec.encode_frame(message_id, body), timeout_s)
+            reply_id, body = codec.decode_datagram(data)
+            response = kind.FromString(body)
+        except TimeoutError:
+            raise self._error(Errno.TIMED_OUT, f"no answer within {timeout_s:g} s") from None
+        except OSError as exc:
+            raise self._error(Errno.FAILED_SOCKET, f"{exc.strerror}; does it run?") from None
+        except (ProtocolError, DecodeError) as exc:
+            raise self._error(Errno.BAD_RESPONSE, str(exc)) from None
+        if reply_id != message_id + 1:
+            raise self._error(Errno.BAD_RESPONSE, f"message {reply_id} answers {message_id}")
+        if response.pending:
+            text = f"it has no route of module {response.modid}.{response.cmdid} yet; see its log"
+            raise self._error(Errno.FAILED_SOCKET, text)
+        return response
+
+    def _exchange(self, index: int, frame: bytes, timeout_s: float | None) -> bytes:
+        """Send a frame; with a time-out, wait for the answer and return it."""
+        with self._lock:
+            idle = self._idle[index]
+            kept = idle.pop() if idle else None
+        sock = kept or socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        try:
+            if kept is None:
+                sock.connect((self._ip, self._port + index))
+            if timeout_s is not None and sock.gettimeout() != timeout_s:
+                sock.settimeout(timeout_s)
+            try:
+                sock.send(frame)
+            except ConnectionRefusedError:  # the error of an earlier report; see udp(7)
+                sock.send(frame)
+            data = b"" if timeout_s is None else sock.recv(codec.FRAME_BYTES_MAX)
+        except BaseException:
+            sock.close()
+            raise
+        idle.append(sock)
+        if self._closed:
+            self._close_idle()
+        return data
+
+    def _address_of(self, info: lars_pb2.HostInfo) -> tuple[str, int]:
+        host = codec.decode_host(info.ip, info.port, self._swapped)
+        if host is None:
+            raise self._error(Errno.BAD_RESPONSE, "an impossible host; is its ip_order ours?")
+        return codec.split_host(host)
+
+    def _error(self, errno: Errno, text: str) -> RpcError:
+        return RpcError.from_errno(errno, f"agent {self._agent}: {text}")
+
+
+def _port_index(modid: int, cmdid: int) -> int:
+    if 0 <= modid <= codec.ID_MAX and 0 <= cmdid <= codec.ID_MAX:
+        return (modid + cmdid) % codec.AGENT_PORTS
+    raise UsageError(f"module {modid!r}.{cmdid!r}: ids are whole numbers, 0 to {codec.ID_MAX}")
+
+
+@lru_cache(maxsize=4096)
+def _report_frame(modid: int, cmdid: int, ip: str, port: int, failed: bool, swapped: bool) -> bytes:
+    host = codec.parse_host(ip, port)
+    if host is None:
+        raise UsageError(f"{ip}:{port} is not an IPv4 address and a port")
+    request = lars_pb2.ReportRequest(modid=modid, cmdid=cmdid, retcode=int(failed))
+    request.host.ip, request.host.port = codec.encode_host(host, swapped)
+    return codec.encode_frame(codec.REPORT, request.SerializeToString())

@@ -1,0 +1,118 @@
+"""The `lars://` target: the agent of this host lists the servers and chooses among them."""
+
+from __future__ import annotations
+
+from libevrpc.balancing.backoff import Randomness
+from libevrpc.balancing.balancers import LarsBalancer
+from libevrpc.balancing.breaker import BreakerPolicy
+from libevrpc.balancing.endpoints import Endpoint, format_address
+from libevrpc.config.settings import ClientSettings
+from libevrpc.errors import RpcError, StatusCode
+from libevrpc.protocols.lars.client import LarsClient
+from libevrpc.protocols.lars.codec import Module, parse_module
+from libevrpc.registry.session import RegistryError, RetryDelay
+from libevrpc.registry.state_file import state_folder
+from libevrpc.registry.targets import Target
+from libevrpc.registry.watcher import SessionResolver, WatchPolicy
+
+__all__ = ["LarsResolver", "resolver"]
+
+EVERY_S = 1.0
+"""How often the agent is asked for the list."""
+ANSWER_S = 0.02
+"""How long a call waits for the agent's choice. It holds the client's lock meanwhile."""
+PAUSE_S = 1.0
+"""How long the client chooses by itself after the agent has not answered."""
+
+
+class LarsResolver(SessionResolver):
+    """Follows the hosts of one module. See `Resolver`."""
+
+    def __init__(self, target: Target, service: str, settings: ClientSettings) -> None:
+        module = parse_module(target.path)
+        assert module is not None
+        order = target.query.get("ip_order", "host")
+        self._module = module
+        self._agent = agent = LarsClient(target.endpoints[0].address, ip_order=order)
+        super().__init__(
+            target.text,
+            service,
+            lambda: _AgentSession(agent, module),
+            state_folder(settings.state_dir),
+            WatchPolicy(refresh_s=target.seconds("every", EVERY_S)),
+        )
+
+    def make_balancer(self, rng: Randomness, policy: BreakerPolicy) -> LarsBalancer:
+        """See `ChoosingResolver`."""
+        return _AgentBalancer(rng, policy, self._agent, self._module)
+
+    def close(self) -> None:
+        """See `Resolver.close`."""
+        super().close()
+        self._agent.close()
+
+
+class _AgentBalancer(LarsBalancer):
+    """Lets the agent choose, and reports to it. The inherited queues serve while it cannot."""
+
+    def __init__(
+        self, rng: Randomness, policy: BreakerPolicy, agent: LarsClient, module: Module
+    ) -> None:
+        super().__init__(rng, policy=policy)
+        self._agent = agent
+        self._module = module
+        self._ask_at_s = 0.0
+
+    def suggestion(self, now_s: float) -> str:
+        if now_s >= self._ask_at_s:
+            try:
+                return format_address(*self._agent.get_host(*self._module, timeout_s=ANSWER_S))
+            except RpcError as exc:
+                if exc.code is not StatusCode.RESOURCE_EXHAUSTED:
+                    self._ask_at_s = now_s + PAUSE_S
+        return ""
+
+    def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None) -> None:
+        super().finished(endpoint, now_s, latency_s, ok)
+        if ok is not None:
+            self._agent.report(*self._module, endpoint.host, endpoint.port, int(not ok))
+
+
+class _AgentSession:
+    """Polls the route of one module; there is no connection. See `WatchSession`."""
+
+    polled = True
+
+    def __init__(self, agent: LarsClient, module: Module) -> None:
+        self._agent = agent
+        self._module = module
+        self._delay = RetryDelay()
+
+    def open(self) -> None:
+        pass
+
+    def fetch(self) -> tuple[Endpoint, ...]:
+        try:
+            return tuple(Endpoint(*each) for each in self._agent.get_route(*self._module))
+        except RpcError as exc:
+            raise RegistryError(exc.text) from None
+
+    def others(self) -> tuple[str, ...]:
+        return ()
+
+    def pending_error(self) -> str:
+        return ""
+
+    def wait(self, timeout_s: float) -> bool:
+        self._delay.wait(timeout_s)
+        return False
+
+    def close(self) -> None:
+        pass
+
+    def wake(self) -> None:
+        self._delay.wake()
+
+
+resolver = LarsResolver
+"""What `open_resolver` calls."""
