@@ -393,6 +393,8 @@ def _create_tables(connection: sa.Connection) -> None:
             connection.rollback()
 
     present = sa.inspect(connection).get_table_names()
+    if VERSION.name in present:  # created after RouteData, so that is missing only for a restore
+        present.append(ROUTES.name)
     for table in _TABLES.sorted_tables:
         if table.name not in present:
             attempt(partial(table.create, connection))

@@ -76,6 +76,7 @@ def test_a_dropped_table_is_not_an_empty_one(site):
     site.change([1])
     service = site.routes(reload_s=0.01)
     site.sql("DROP TABLE RouteData")
+    assert main(["routes", "list", "--database", site.location]) == 3
     wait_until(lambda: service.statistics()["database_errors"] > 2)
     assert site.connect(service).ask(1, 1) == [1]
 
