@@ -117,6 +117,8 @@ class Database:
         url = _parse_location(location, create)
         self._is_sqlite = url.get_backend_name() == "sqlite"
         options: dict[str, object] = {"timeout": STATEMENT_S}
+        # A connection that is kept would go on reading a file that has been replaced.
+        pool: dict[str, Any] = {"poolclass": sa.NullPool}
         self.name = str(url.database)
         if not self._is_sqlite:
             self.name = url.set(drivername="mysql", query={}).render_as_string(hide_password=True)
@@ -126,10 +128,9 @@ class Database:
                 "write_timeout": STATEMENT_S,
                 "init_command": f"SET SESSION group_concat_max_len = {_LIST_CHARS_MAX}",
             }
+            pool = {"pool_pre_ping": True, "max_overflow": -1}
         try:
-            self._engine = sa.create_engine(
-                url, connect_args=options, pool_pre_ping=True, max_overflow=-1
-            )
+            self._engine = sa.create_engine(url, connect_args=options, **pool)
         except (sa.exc.ArgumentError, ValueError) as exc:
             raise ConfigError(f"database = {self.name}: {exc}") from None
         except ImportError as exc:

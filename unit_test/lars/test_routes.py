@@ -200,3 +200,13 @@ def test_wrong_databases_are_one_line_without_the_password(location, status, cap
     assert main(["routes", "list", "--database", location.format(dead_address())]) == status
     (line,) = capsys.readouterr().err.splitlines()
     assert "secret" not in line
+
+
+def test_a_backup_that_replaces_the_file_is_served(site, tmp_path):
+    site.change([1])
+    (tmp_path / "backup").write_bytes((tmp_path / "lars.db").read_bytes())
+    site.change([2])
+    peer = site.connect(site.routes())
+    assert peer.ask(1, 1) == [1, 2]
+    (tmp_path / "backup").replace(site.location)
+    assert peer.next_ports() == [1]
