@@ -163,8 +163,10 @@ class Database:
     def _connect(self) -> sa.Connection:
         try:
             connection = self._engine.connect()
-        except (TypeError, ValueError, OSError, RuntimeError) as exc:  # for an option of the URL
-            raise sa.exc.ArgumentError(str(exc)) from None
+        except sa.exc.SQLAlchemyError:
+            raise
+        except Exception as exc:  # noqa: BLE001 - the driver checks few options of a URL
+            raise sa.exc.ArgumentError(f"{exc}; check the URL and its options") from None
         if self._is_sqlite:  # by default one value that is not UTF-8 fails the whole statement
             driver: Any = connection.connection.driver_connection
             driver.text_factory = lambda data: data.decode(errors="replace")

@@ -187,6 +187,7 @@ def test_the_commands(each_site, capsys):
     [
         ("mysql://u:secret@{}/x", 3),
         ("mysql://u:secret@{}/x?wrong=1", 3),
+        ("mysql://u:secret@{}/x?charset=utf-9", 3),
         ("mysql://u:secret@{}", 2),
         ("mysql://u:a@secret@{}/x", 2),
         ("oracle://u:secret@{}/x", 2),
