@@ -78,6 +78,7 @@ class RouteService(Service):
         self._lock = threading.Lock()
         self._tables: dict[str, dict[Module, Route]] = {}  # by source; replaced, never changed
         self._complete = threading.Event()
+        self._deleted: set[Module] = set()  # from a source, while another one is missing
         self._subscribers: list[dict[Module, set[Connection]]] = [{} for _ in range(own.threads)]
 
     def statistics(self) -> Counter[str]:
@@ -151,6 +152,8 @@ class RouteService(Service):
         """Replace the table of a source, and push the differences."""
         with self._lock:
             old = self._tables.get(source, {})
+            if not self._complete.is_set():
+                self._deleted |= old.keys() - table.keys()
             self._tables = {**self._tables, source: table}
             completed = len(self._tables) > len(self._registries) and not self._complete.is_set()
             if completed:
@@ -192,7 +195,7 @@ class RouteService(Service):
     def _send_route(self, module: Module, connections: Iterable[Connection]) -> None:
         tables = self._tables
         hosts = sorted({host for table in tables.values() for host in table.get(module, ())})
-        if not hosts and len(tables) <= len(self._registries):
+        if not hosts and len(tables) <= len(self._registries) and module not in self._deleted:
             return  # the missing source may have hosts, and agents would delete them
         if len(hosts) > codec.HOSTS_MAX:
             text = f"only {codec.HOSTS_MAX} of module {module[0]}.{module[1]} are served"

@@ -211,3 +211,13 @@ def test_a_backup_that_replaces_the_file_is_served(site, tmp_path):
     assert peer.ask(1, 1) == [1, 2]
     (tmp_path / "backup").replace(site.location)
     assert peer.next_ports() == [1]
+
+
+def test_the_last_host_is_deleted_while_a_registry_is_missing(site, tmp_path):
+    site.change([1])
+    service = site.routes(registry=f"file://{tmp_path}/missing", start_wait_s=0)
+    peer = site.connect(service)
+    assert peer.ask(1, 1) == [1]
+    site.change(delete=[1])
+    wait_until(lambda: peer.next_ports() == [])
+    assert site.connect(service).ask(1, 1) == []
