@@ -214,14 +214,19 @@ class _TcpLoop:
 
     def add(self, connection: Connection) -> None:
         self.connections.add(connection)
-        if self._on_open is not None:
-            self._on_open(connection)
+        self._call("on_open", self._on_open, connection)
 
     def remove(self, connection: Connection) -> None:
         self.connections.remove(connection)
         self.closed += 1
-        if self._on_close is not None:
-            self._on_close(connection)
+        self._call("on_close", self._on_close, connection)
+
+    def _call(self, name: str, hook: Hook | None, connection: Connection) -> None:
+        try:
+            if hook is not None:
+                hook(connection)
+        except Exception as exc:  # noqa: BLE001 - logged with its traceback
+            self.reactor.counters.fault(f"{name}_failed", repr(exc), trace=True)
 
     def close_all(self) -> None:
         for connection in self.connections:

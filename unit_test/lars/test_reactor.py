@@ -123,3 +123,11 @@ def test_a_late_answer_is_not_taken_for_the_next_request(site):
     ):
         with pytest.raises(UsageError):
             wrong()
+
+
+def test_hooks_that_raise_are_counted_and_logged_once(site, caplog):
+    server = site.enter_context(TcpServer(FREE, on_open=int, on_close=int))
+    for _ in range(3):
+        site.connect(server).close()
+    wait_until(lambda: server.statistics() == {"on_open_failed": 3, "on_close_failed": 3})
+    assert len(caplog.records) == 2
