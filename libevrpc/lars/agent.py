@@ -125,7 +125,7 @@ class Agent(Service):
             resources.callback(self._reporter.stop)  # last, after the final reports
         with self.settings.located("listen"):
             self.address = resources.enter_context(self._server).address
-        resources.callback(self._for_each_module, self._send_report)
+        resources.callback(self._for_each_module, self._send_last_report)
         resources.enter_context(self._routes)
         if self._reporter is not None:
             self._reporter.start()
@@ -266,6 +266,14 @@ class Agent(Service):
         if link.send(codec.REPORT_STATUS, report.SerializeToString()):
             state.unreported.clear()
 
+    def _send_last_report(self, state: _ModuleState, hosts: set[int] | None = None) -> None:
+        """Send the counts; if that fails, those of `hosts` (None: all) are lost."""
+        self._send_report(state)
+        counts = state.unreported
+        if lost := sum(sum(counts.pop(host, ())) for host in hosts or list(counts)):
+            text = "no reporter took the counts before their host was deleted or the agent stopped"
+            self.counters.fault("lost_calls", text, lost)
+
     # -- routes -------------------------------------------------------------------------
 
     def _pull(self, state: _ModuleState) -> None:
@@ -305,9 +313,7 @@ class Agent(Service):
         if state is None:
             return
         if removed := state.unreported.keys() - hosts:
-            self._send_report(state)
-            for host in removed:
-                state.unreported.pop(host, None)
+            self._send_last_report(state, removed)
         state.queues.update(hosts)
         state.known = True
         state.end_wait()

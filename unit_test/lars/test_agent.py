@@ -18,6 +18,7 @@ from libevrpc.gen import lars_pb2
 from libevrpc.lars import LarsClient, TcpServer
 from libevrpc.protocols.lars import codec
 from unit_test.fix_fork import result_in_child
+from unit_test.fix_net import dead_address
 from unit_test.fix_rpc import WAIT_S, wait_until
 from unit_test.fix_services import require
 
@@ -264,3 +265,17 @@ def test_the_tools_against_the_sample(site, tmp_path):
     assert tool("lars_qps.py 2 --seconds 1")[1].startswith("thread:[1] --> qps = [")
     sample.ask_to_end()
     assert sample.wait() == 0
+
+
+def test_counts_that_reach_no_reporter_are_counted_as_lost(site):
+    site.change([1, 2])
+    agent = site.agent(reporter=dead_address())
+    client = site.client(agent)
+    for _ in range(5):
+        client.report(1, 1, *client.get_host(1, 1), 0)
+    client.get_route(1, 1)  # answered after the last report
+    site.change(delete=[1])
+    wait_until(lambda: agent.statistics()["hosts"] == 1)
+    assert agent.statistics()["lost_calls"] == 3
+    agent.stop()
+    assert agent.statistics()["lost_calls"] == 5
