@@ -24,7 +24,7 @@ from unit_test.fix_services import require
 
 pytestmark = pytest.mark.live
 LOCAL = "127.0.0.1"
-OWN = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}.88:8888"
+OWN = f"127.141.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}:18888"
 
 
 def port_of(server):
