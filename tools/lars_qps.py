@@ -8,22 +8,21 @@ import threading
 import time
 from contextlib import suppress
 
-from libevrpc import RpcError, StatusCode, UsageError
+from libevrpc import RpcError, UsageError
 from libevrpc.cli.arguments import positive_count
 from libevrpc.lars import LarsClient
 from libevrpc.protocols.lars.codec import AGENT
 
 
 def ask(client: LarsClient, number: int, totals: list[int], done: threading.Event) -> None:
-    """Count the agent's answers, refusals too, in `totals`."""
+    """Count the pairs in `totals`."""
     while not done.is_set():
         try:
             client.report(number + 1, 1, *client.get_host(number + 1, 1), 0)
         except RpcError as error:
-            if error.code not in (StatusCode.NOT_FOUND, StatusCode.RESOURCE_EXHAUSTED):
-                print(f"[{number + 1},1] get error 2: {error.text}")
-                done.wait(1.0)
-                continue
+            print(f"[{number + 1},1] get error: {error.text}")
+            done.wait(1.0)
+            continue
         totals[number] += 1
 
 

@@ -41,6 +41,8 @@ def simulate(client: LarsClient, given: argparse.Namespace) -> int:
     shared = len({ip for ip, _ in sums}) < len(sums)
     for (ip, port), (successes, errors) in sorted(sums.items()):
         print(f"ip : {f'{ip}:{port}' if shared else ip}: success: {successes}; error: {errors}")
+    if given.only and given.only not in (f"{ip}:{port}" for ip, port in sums):
+        raise UsageError(f"--only {given.only}: no call went there")
     return 0 if sums else 1
 
 

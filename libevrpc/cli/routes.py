@@ -17,6 +17,7 @@ from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import RoutesSettings, rules_of
 from libevrpc.errors import UsageError
 from libevrpc.protocols.lars import codec
+from libevrpc.protocols.lars.client import LarsClient
 
 if TYPE_CHECKING:
     from libevrpc.lars.database import Database, Row
@@ -59,6 +60,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for name in ("add", "edit"):
         made[name].add_argument("--mod-name", metavar="TEXT", help="name of the modid")
         made[name].add_argument("--cmd-name", metavar="TEXT", help="name of the cmdid")
+    made["list"].add_argument(
+        "--agent",
+        metavar="HOST:PORT",
+        help="ask this agent instead, which also has the hosts from registries",
+    )
     made["delete"].add_argument("--all", action="store_true", help="every row of the module")
     made["history"].add_argument("--calls", action="store_true", help="show calls, not changes")
     made["history"].add_argument(
@@ -75,6 +81,9 @@ def run(given: argparse.Namespace) -> ExitStatus:
     """
     if given.action == "serve":
         return ROUTES.run(given)
+    if given.action == "list" and given.agent:
+        _print_rows("routes", _ask_agent(given), given.json, f"agent {given.agent}")
+        return ExitStatus.OK
     from libevrpc.lars.database import Database  # other commands do not need SQLAlchemy
 
     arguments = {"database": given.database}
@@ -83,12 +92,22 @@ def run(given: argparse.Namespace) -> ExitStatus:
         database = Database(settings.database, create=given.action == "add")
     with closing(database):
         if given.action not in CHANGES:
-            _print_rows(*_read(database, given), given.json)
+            _print_rows(*_read(database, given), given.json, database.name)
         elif given.json:
             print_json({"version": _change(database, given)})
         else:
-            print_line(f"version {_change(database, given)}")
+            print_line(f"version {_change(database, given)} of {database.name}")
     return ExitStatus.OK
+
+
+def _ask_agent(given: argparse.Namespace) -> list[Row]:
+    if not given.module:
+        raise UsageError("--agent needs a module: libevrpc routes list 1.1 --agent HOST:PORT")
+    with LarsClient(given.agent) as client:
+        name = "{}.{}".format(*given.module)
+        return [
+            {"module": name, "host": f"{ip}:{port}"} for ip, port in client.get_route(*given.module)
+        ]
 
 
 def _change(database: Database, given: argparse.Namespace) -> int:
@@ -147,13 +166,13 @@ def _calls_row(row: Row) -> Row:
     )
 
 
-def _print_rows(title: str, rows: Sequence[Row], as_json: bool) -> None:
+def _print_rows(title: str, rows: Sequence[Row], as_json: bool, place: str) -> None:
     if as_json:
         print_json({title: rows})
     elif rows:
-        print_table(title, list(rows[0]), [list(row.values()) for row in rows])
+        print_table(f"{title} in {place}", list(rows[0]), [list(row.values()) for row in rows])
     else:
-        print_line(f"no {title}")
+        print_line(f"no {title} in {place}")
 
 
 def _ip(value: object) -> str:

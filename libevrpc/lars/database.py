@@ -34,6 +34,7 @@ CONNECT_S = 2
 STATEMENT_S = 30
 NAME_CHARS_MAX = 255
 CHANGED_MAX = 100
+PRUNED_S = 600
 _LIST_CHARS_MAX = 1_000_000
 """Of the hosts of one module as text: over 60,000 hosts. MySQL's group_concat_max_len is 1024."""
 
@@ -260,9 +261,12 @@ class Database:
         return insert.on_duplicate_key_update(values)
 
     def prune_history(self, before_s: int) -> None:
-        """Delete the history of calls up to a time."""
+        """Delete the history of calls up to a time; of a backlog, only its oldest PRUNED_S."""
         with self._transaction() as connection:
-            connection.execute(HISTORY.delete().where(HISTORY.c.ts < before_s))
+            oldest_s = connection.scalar(sa.select(sa.func.min(HISTORY.c.ts)))
+            if isinstance(oldest_s, int):
+                end_s = min(before_s, oldest_s + PRUNED_S)
+                connection.execute(HISTORY.delete().where(HISTORY.c.ts < end_s))
 
     # -- operators: `ids` is empty, a modid, or a modid and a cmdid -----------------------
 

@@ -352,7 +352,7 @@ class TcpClient(_Reactor[Connection]):
     def _lasted(self, connection: Connection) -> None:
         if connection is self.connection and self._backoff.failures:
             self._backoff.succeeded()
-            log.info("connected to %s %s", self._role, connection.address)
+            log.info("connected to %s %s for %g s", self._role, connection.address, STABLE_S)
 
     def _closed(self, connection: Connection) -> None:
         self.connection = None

@@ -120,6 +120,7 @@ class Reporter(Service):
         with self.settings.located("listen"):
             self.address = resources.enter_context(self._server).address
         self._server.loops[0].post(self._end_window)
+        log.info("reports go to %s", self._database.name)
 
     def _count_unwritten(self) -> None:
         for queue in self._queues:

@@ -98,6 +98,7 @@ class RouteService(Service):
             log.warning("starting without the routes of %s", ", ".join(sorted(missing)))
         with self.settings.located("listen"):
             self.address = resources.enter_context(self._server).address
+        log.info("routes are from %s", ", ".join((self._database.name, *self._registries)))
 
     # -- the threads of the sources -----------------------------------------------------
 

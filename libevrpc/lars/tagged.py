@@ -76,12 +76,12 @@ class TaggedServers:
         known, self._hosts = self._hosts, {}
         found: dict[Module, set[int]] = {}
         for address, tags in servers:
-            for tag in (each for each in tags if each.startswith(TAG)):
+            for tag in (each for each in tags if each.lower().startswith((TAG, "lars:"))):
                 host = known.get(address)
                 if resolve_again or address not in known:
                     host = self._resolve(address) or host  # a name server may be down
                 self._hosts[address] = host
-                module = codec.parse_module(tag.removeprefix(TAG))
+                module = codec.parse_module(tag.lower().removeprefix(TAG))
                 if module is None:
                     self._counters.fault("bad_tag", f"{address} has {tag}; write lars=MODID.CMDID")
                 elif host is None:

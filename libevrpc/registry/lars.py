@@ -7,7 +7,7 @@ from libevrpc.balancing.balancers import LarsBalancer
 from libevrpc.balancing.breaker import BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint, format_address
 from libevrpc.config.settings import ClientSettings
-from libevrpc.errors import RpcError, StatusCode
+from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.protocols.lars.client import LarsClient
 from libevrpc.protocols.lars.codec import Module, parse_module
 from libevrpc.registry.session import RegistryError, RetryDelay
@@ -41,6 +41,16 @@ class LarsResolver(SessionResolver):
             state_folder(settings.state_dir),
             WatchPolicy(refresh_s=target.seconds("every", EVERY_S)),
         )
+
+    def error_state(self) -> RpcError | None:
+        """See `Resolver.error_state`: the agent has modules, not services."""
+        error, current = self._machine.error, self._machine.current
+        module = "module {}.{}".format(*self._module)
+        if error:
+            return RpcError.from_errno(Errno.FAILED_SOCKET, f"{module}: {error}")
+        if current is not None and not current.endpoints:
+            return RpcError(StatusCode.UNAVAILABLE, f"{module} has no host")
+        return super().error_state()
 
     def make_balancer(self, rng: Randomness, policy: BreakerPolicy) -> LarsBalancer:
         """See `ChoosingResolver`."""

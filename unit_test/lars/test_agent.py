@@ -14,6 +14,7 @@ import pytest
 from launch.process import ROOT, Process, free_ports
 
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer
+from libevrpc.cli.main import main
 from libevrpc.gen import lars_pb2
 from libevrpc.lars import LarsClient, TcpServer
 from libevrpc.protocols.lars import codec
@@ -262,7 +263,7 @@ def test_the_tools_against_the_sample(site, tmp_path):
     lines = tool(f"lars_simulator.py 1 1 8 255 --only {bad} --seed 1")
     assert sum(bad in each for each in lines[201:256]) == 5
     assert lines[-1].endswith("; error: 0")
-    assert tool("lars_qps.py 2 --seconds 1")[1].startswith("thread:[1] --> qps = [")
+    assert tool("lars_qps.py 1 --seconds 1")[-1].startswith("thread:[0] --> qps = [")
     sample.ask_to_end()
     assert sample.wait() == 0
 
@@ -279,3 +280,15 @@ def test_counts_that_reach_no_reporter_are_counted_as_lost(site):
     assert agent.statistics()["lost_calls"] == 3
     agent.stop()
     assert agent.statistics()["lost_calls"] == 5
+
+
+def test_commands_show_what_the_agent_has(site, capsys):
+    site.change([7])
+    agent = site.agent()
+    site.client(agent).get_route(1, 1)
+    assert [
+        main(["routes", "list", *each, "--agent", agent.address]) for each in (["1.1"], [])
+    ] == [0, 2]
+    assert "127.0.0.1:7" in capsys.readouterr().out
+    with RpcClient(f"lars://{agent.address}/4.1", timeout_s=0.05) as client:
+        wait_until(lambda: "module 4.1 has no host" in str(client.future("A.b").exception()))

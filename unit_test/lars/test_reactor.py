@@ -117,6 +117,8 @@ def test_a_late_answer_is_not_taken_for_the_next_request(site):
         client.get_host(1, 1)
     for wrong in (
         lambda: client.get_host(-1, 1),
+        lambda: client.get_host("1", "1"),
+        lambda: client.report(1, 1, "127.0.0.1", 1, True),
         lambda: client.get_host(1, 1, timeout_s=0),
         lambda: client.report(1, 1, "x", 1, 0),
         lambda: LarsClient(server.address, ip_order="big"),

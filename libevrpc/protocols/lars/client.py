@@ -23,6 +23,10 @@ __all__ = ["LarsClient", "udp_address"]
 _Response = TypeVar("_Response", lars_pb2.GetHostResponse, lars_pb2.GetRouteResponse)
 _ERRORS = {
     codec.OVERLOADED: (StatusCode.RESOURCE_EXHAUSTED, "all hosts are overloaded"),
+    codec.SYSTEM_ERROR: (
+        StatusCode.INTERNAL,
+        "code 2: is this the agent's first port? See its log",
+    ),
     codec.NO_MODULE: (StatusCode.NOT_FOUND, "it has no host"),
 }
 
@@ -110,6 +114,8 @@ class LarsClient:
             UsageError: module or host are impossible.
         """
         index = _port_index(modid, cmdid)
+        if isinstance(retcode, bool) or type(retcode) in (type(None), str) or type(port) is not int:
+            raise UsageError("port and retcode are whole numbers; retcode 0 is a success")
         frame = _report_frame(modid, cmdid, ip, port, retcode != 0, self._swapped)
         with contextlib.suppress(OSError):
             self._exchange(index, frame, None)
@@ -160,7 +166,8 @@ class LarsClient:
         if reply_id != message_id + 1:
             raise self._error(Errno.BAD_RESPONSE, f"message {reply_id} answers {message_id}")
         if response.pending:
-            text = f"it has no route of module {response.modid}.{response.cmdid} yet; see its log"
+            text = f"it has no route of module {response.modid}.{response.cmdid}"
+            text += ": no route service answers it, or this is not its first port; see its log"
             raise self._error(Errno.FAILED_SOCKET, text)
         return response
 
@@ -199,8 +206,9 @@ class LarsClient:
 
 
 def _port_index(modid: int, cmdid: int) -> int:
-    if 0 <= modid <= codec.ID_MAX and 0 <= cmdid <= codec.ID_MAX:
-        return (modid + cmdid) % codec.AGENT_PORTS
+    with contextlib.suppress(TypeError):
+        if 0 <= modid | cmdid <= codec.ID_MAX:
+            return (modid + cmdid) % codec.AGENT_PORTS
     raise UsageError(f"module {modid!r}.{cmdid!r}: ids are whole numbers, 0 to {codec.ID_MAX}")
 
 
