@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Any
 
 from center.__main__ import REFUSAL
-from center.runner import Runner
+from center.runner import Runner, credentials_of
 from center.startup import CenterConfig, load_center
 from libevrpc import RpcClient, UsageError
 from libevrpc.clock import monotonic_s
@@ -126,8 +126,8 @@ class CenterNode:
         Raises:
             RpcError: it does not answer within `timeout_s`.
         """
-        token_file = self._config.settings.token_file
-        with RpcClient(self.address, timeout_s=timeout_s, token_file=token_file) as client:
+        own = credentials_of(self._config.settings)
+        with RpcClient(self.address, timeout_s=timeout_s, **own) as client:
             found: center_pb2.StatusResponse = client.stub(CENTER).Status(
                 center_pb2.StatusRequest()
             )

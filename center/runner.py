@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import assert_never
+from typing import Any, assert_never
 
 from center.bus import Bus, public_key
 from center.centers_list import CentersList
@@ -63,7 +63,7 @@ from libevrpc import Deferred, RpcServer
 from libevrpc.balancing.endpoints import format_address
 from libevrpc.clock import boottime_s
 from libevrpc.cluster.clustermap import ClusterMap
-from libevrpc.config.settings import CenterSettings
+from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.errors import ConfigError, EvrpcError
 from libevrpc.gen import center_pb2
 from libevrpc.observe.tracebacks import escape_traceback
@@ -312,12 +312,19 @@ def read_map(record: MapRecord) -> ReadMap:
         return ReadMap(record, None)
 
 
-def ask_for_list(peer: int, address: str, token_file: str) -> ListAnswer:
+def credentials_of(settings: CenterSettings) -> dict[str, Any]:
+    """Return the arguments of a client with which a center calls a center."""
+    names = ("token_file", "tls_cert_file", "tls_key_file", "tls_ca_file")
+    tls = "required" if tls_mode(settings) == "required" else "off"
+    return {name: getattr(settings, name) for name in names} | {"tls": tls, "tls_server_name": ""}
+
+
+def ask_for_list(peer: int, address: str, token_file: str, **tls: Any) -> ListAnswer:
     """Ask a center at its port for clients for the centers in its list."""
     from libevrpc import RpcClient  # imported here because few centers ever need it
 
     try:
-        with RpcClient(address, token_file=token_file) as client:
+        with RpcClient(address, token_file=token_file, **tls) as client:
             request = center_pb2.StatusRequest()
             status = client.stub(_CENTER).Status(request, timeout_s=ASK_TIMEOUT_S)
     except EvrpcError as exc:  # no answer, or the token file is unreadable by now
@@ -431,6 +438,14 @@ class Runner:
             keep_freed_bytes=0,  # long maps are rare, and a center is to stay small
             security=settings.security,
             token_file=settings.token_file,
+            tls=settings.tls,
+            tls_cert_file=settings.tls_cert_file,
+            tls_key_file=settings.tls_key_file,
+            tls_ca_file=settings.tls_ca_file,
+            tls_client_cert=settings.tls_client_cert,
+            allow=(),
+            concurrency_max=(),
+            connection_age_max_s=0.0,
             registry="",
             wires=("http",) if has_http else (),  # for health checks; it takes 2 MB of memory
             drain_s=0.0,
@@ -658,8 +673,8 @@ class Runner:
                 case Dial(address, session):
                     self._dials.dial(address, session)
                 case AskForList(peer):
-                    token_file = self._settings.token_file
-                    self._asks.put(partial(ask_for_list, peer, self._addresses[peer], token_file))
+                    own = credentials_of(self._settings)
+                    self._asks.put(partial(ask_for_list, peer, self._addresses[peer], **own))
                 case MapCommitted(record):
                     self._publish(record)
                 case RoleChanged(state, leader, _):

@@ -11,7 +11,7 @@ from center.centers_list import CentersList, default_path, is_loopback, read_cen
 from center.lookup import OWN_NAME_S, Lookup, is_numeric
 from center.runner import Runner
 from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import CenterSettings
+from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.errors import ConfigError
 
 __all__ = ["CenterConfig", "load_center"]
@@ -116,7 +116,10 @@ def check_security(centers: CentersList, settings: CenterSettings) -> None:
     Raises:
         ConfigError: one is, and `security` is not none.
     """
-    if settings.security == "none" or (centers.keyed and settings.token_file):
+    certified = (
+        settings.tls_ca_file and tls_mode(settings) == settings.tls_client_cert == "required"
+    )
+    if settings.security == "none" or (centers.keyed and (settings.token_file or certified)):
         return
     lacking = "and nothing protects the links: give the centers keys and set token_file"
     if centers.keyed:

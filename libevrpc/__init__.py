@@ -31,10 +31,20 @@ from libevrpc.errors import (
 if TYPE_CHECKING:
     from libevrpc.balancing.balancers import Balancer, EndpointState
     from libevrpc.balancing.endpoints import Endpoint
-    from libevrpc.client.client import RpcClient, Stub, StubMethod
+    from libevrpc.client.client import RpcClient
     from libevrpc.client.controller import ClientController
     from libevrpc.client.future import CallFuture
+    from libevrpc.client.streaming import StreamCall
+    from libevrpc.client.stubs import (
+        BidiStreamingMethod,
+        ClientStreamingMethod,
+        ServerStreamingMethod,
+        Stub,
+        StubMethod,
+    )
+    from libevrpc.observe.interception import Call
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
+    from libevrpc.protocols.stream import Stream
     from libevrpc.server.controller import Deferred, ServerController
     from libevrpc.server.handler_times import MethodStatistics
     from libevrpc.server.http_registry import HttpRegistry
@@ -44,8 +54,11 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Balancer",
+    "BidiStreamingMethod",
+    "Call",
     "CallFuture",
     "ClientController",
+    "ClientStreamingMethod",
     "ConfigError",
     "Deferred",
     "Endpoint",
@@ -62,7 +75,10 @@ __all__ = [
     "RpcServer",
     "ServerController",
     "ServerStatistics",
+    "ServerStreamingMethod",
     "StatusCode",
+    "Stream",
+    "StreamCall",
     "Stub",
     "StubMethod",
     "UsageError",
@@ -76,8 +92,11 @@ __version__ = "0.1.0"
 
 _MODULES = {
     "Balancer": "balancing.balancers",
+    "BidiStreamingMethod": "client.stubs",
+    "Call": "observe.interception",
     "CallFuture": "client.future",
     "ClientController": "client.controller",
+    "ClientStreamingMethod": "client.stubs",
     "Deferred": "server.controller",
     "Endpoint": "balancing.endpoints",
     "EndpointState": "balancing.balancers",
@@ -89,8 +108,11 @@ _MODULES = {
     "RpcServer": "server.server",
     "ServerController": "server.controller",
     "ServerStatistics": "server.statistics",
-    "Stub": "client.client",
-    "StubMethod": "client.client",
+    "ServerStreamingMethod": "client.stubs",
+    "Stream": "protocols.stream",
+    "StreamCall": "client.streaming",
+    "Stub": "client.stubs",
+    "StubMethod": "client.stubs",
     "inline": "server.services",
     "service_base": "server.services",
 }

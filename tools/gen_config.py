@@ -14,6 +14,7 @@ import textwrap
 from collections.abc import Iterator
 from pathlib import Path
 
+from libevrpc.config.loading import RULES_BY_METHOD
 from libevrpc.config.rules import CENTER_SPAN_MAX_S, FRAME_BYTES_MAX, KIB, MIB, SPAN_MAX_S, Rule
 from libevrpc.config.settings import KINDS, rules_of
 
@@ -25,6 +26,11 @@ TABLE = re.compile(r"(<!-- settings of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL
 UNITS = {"_s": "seconds", "_bytes": "bytes", "_bytes_max": "bytes", "_percent": "percent"}
 SPANS = {SPAN_MAX_S: "a week", CENTER_SPAN_MAX_S: "an hour"}
 WIDTH = 98
+NAMED = {
+    "server": "listen threads workers client_timeout_s registry advertise processes",
+    "client": "wire balancer timeout_s",
+}
+"""Settings that have a parameter of their own."""
 
 
 def unit_of(name: str) -> str:
@@ -97,10 +103,33 @@ def table_of(section: str) -> str:
     return "\n".join(rows) + "\n"
 
 
+def arguments_module() -> str:
+    """Return the settings of server and client as the types of keyword arguments."""
+    lines = [
+        '"""Written by tools/gen_config.py: settings as keyword arguments, for type checkers."""',
+        "",
+    ]
+    lines += ["from collections.abc import Mapping, Sequence", "from os import PathLike"]
+    lines += ["from typing import TypedDict"]
+    for section, named in NAMED.items():
+        lines += ["", "", f"class {section.title()}Arguments(TypedDict, total=False):"]
+        for each in dataclasses.fields(KINDS[section]):
+            kind = str(each.type).replace("tuple[str, ...]", "str | Sequence[str]")
+            kind += " | PathLike[str]" * each.name.endswith(("_file", "_dir"))
+            kind += " | int | Mapping[str, object]" * (each.name in RULES_BY_METHOD)
+            if each.name not in named.split():
+                lines += [
+                    f"    {each.name}: {kind} | None",
+                    f'    """{each.metadata["rule"].about}"""',
+                ]
+    return "\n".join(lines) + "\n"
+
+
 def wanted_files() -> Iterator[tuple[Path, str]]:
     """Yield each generated file with the text that it must have."""
     for section in KINDS:
         yield CONFIG / f"{section}.ini", "\n".join(lines_of(section)) + "\n"
+    yield ROOT / "libevrpc/gen/arguments.py", arguments_module()
     yield PAGE, TABLE.sub(lambda part: part[1] + table_of(part[2]) + part[3], PAGE.read_text())
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 import pytest
+import uvloop
 from hypothesis import HealthCheck, settings
 
 pytest_plugins = [
@@ -17,6 +18,8 @@ pytest_plugins = [
     "unit_test.fix_speed",
     "unit_test.fix_zone",
 ]
+
+uvloop.new_event_loop().close()  # libuv keeps one pipe for the process, which is no test's leak
 
 # No test fails for the time that it takes: the machine may have other things to do.
 settings.register_profile("unhurried", deadline=None, suppress_health_check=[HealthCheck.too_slow])

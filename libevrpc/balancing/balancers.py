@@ -23,6 +23,7 @@ from types import MappingProxyType
 from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.breaker import NEVER_S, Breaker, BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.outliers import Outliers, Results
 from libevrpc.balancing.overload import HostQueues
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.config.settings import AgentSettings
@@ -54,6 +55,9 @@ ASIDE_SHARE_MAX = 0.5
 """Largest share of the endpoints that failed calls set aside, so that a general overload does not
 end up on one server. A failed connection always sets its endpoint aside."""
 
+HANDLER_FAULTS = (StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS)
+"""Statuses that may be caused by the server or by the request."""
+
 LOAD_DISCOUNT = 0.5
 """Share of its weight that a server at full load loses with ``vnode``; see `VnodeBalancer`."""
 
@@ -84,6 +88,7 @@ class EndpointState:
         "failures",
         "in_flight",
         "limit",
+        "results",
         "tier",
         "weight",
     )
@@ -98,6 +103,7 @@ class EndpointState:
         self.calls = 0
         self.failures = 0
         self.breaker = Breaker(policy)
+        self.results = Results()
         self._latency_s = 0.0
         self._measured_s = -NEVER_S
 
@@ -128,6 +134,10 @@ class EndpointState:
             keep = exp((self._measured_s - now_s) / LATENCY_TAU_S)
             self._latency_s = latency_s + (self._latency_s - latency_s) * keep
         self._measured_s = now_s
+
+    def forget_latency(self) -> None:
+        """Count as average again."""
+        self._latency_s, self._measured_s = 0.0, -NEVER_S
 
     def add_wait(self, latency_s: float, now_s: float, mean_s: float) -> None:
         """Add the time that a call waited in vain: the latency is at least as high."""
@@ -185,6 +195,8 @@ class Balancer:
         self._aside: list[EndpointState] = []
         self._probe_due_s = NEVER_S
         self._limited = False
+        self._outliers: Outliers | None = None
+        self._compared: list[EndpointState] = []  # `_ready`, and the outliers that it lacks
 
     # -- for subclasses ---------------------------------------------------------------
 
@@ -260,9 +272,32 @@ class Balancer:
             probe = self._due_probe(now_s, excluded)
             if probe is not None:
                 return probe.endpoint
+        elif self._outliers is not None and now_s >= self._outliers.due_s and not tried:
+            return self._check_outliers(self._outliers, now_s)
         if ready:
             return self.choose(ready, now_s).endpoint
         return self._last_resort(now_s, excluded)
+
+    def eject_outliers(self) -> None:
+        """Compare the endpoints from now on; see `Outliers`."""
+        self._outliers = Outliers()
+
+    def _check_outliers(self, outliers: Outliers, now_s: float) -> Endpoint | None:
+        """Return an outlier to probe, or else what `pick` does."""
+        results = [state.results for state in self._compared]
+        if outliers.check(results, now_s):
+            self._refresh()
+        while (index := outliers.probe(results, now_s)) is not None:
+            if not self._compared[index].full:
+                return self._compared[index].endpoint
+        return self.pick(now_s)
+
+    def compare(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
+        """Count a call's latency, or FAILED, for the search for outliers."""
+        state = self._states.get(endpoint.address)
+        if state and self._outliers and self._outliers.add(state.results, latency_s, now_s):
+            state.forget_latency()
+            self._refresh()
 
     def limit_reached(self) -> str:
         """Return an error text if every endpoint is at its limit, otherwise an empty one."""
@@ -382,7 +417,10 @@ class Balancer:
     def _refresh(self) -> None:
         states = self._states.values()
         usable = [state for state in states if state.breaker.closed and state.weight > 0.0]
-        self._ready, *self._later = self._tiers(usable)
+        self._compared, *self._later = self._tiers(usable)
+        self._ready = [
+            each for each in self._compared if each.results.probe_s == NEVER_S
+        ] or self._compared
         self._aside = [state for state in states if not state.breaker.closed]
         self._plan_probe()
         try:
@@ -631,7 +669,7 @@ class LarsBalancer(Balancer):
 
     aside_share_max = 0.0
     counts_every_call = True
-    faults = (*Balancer.faults, StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS)
+    faults = (*Balancer.faults, *HANDLER_FAULTS)
 
     def __init__(
         self, rng: Randomness, *, policy: BreakerPolicy | None = None, probe_by_calls: bool = True

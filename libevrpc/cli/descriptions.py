@@ -26,6 +26,7 @@ __all__ = [
     "described_service",
     "method_of",
     "refuse_service",
+    "run_protoc",
     "unknown_method",
 ]
 
@@ -88,9 +89,7 @@ def compiled_service(proto: str, method: str) -> ServiceDescriptor:
     path = Path(proto)
     if not path.is_file():
         raise UsageError(f"--proto {proto}: no such file")
-    if importlib.util.find_spec("grpc_tools") is None:
-        raise UsageError("--proto needs the protobuf compiler: pip install grpcio-tools")
-    files = _compile(path).file
+    files = run_protoc(f"--proto {path}", f"-I{path.parent}", "-I.", str(path)).file
     pool = _pool_of(each.SerializeToString() for each in files)
     known = {
         service.full_name: service
@@ -114,6 +113,8 @@ def method_of(service: ServiceDescriptor, name: str) -> MethodDescriptor:
     method = service.methods_by_name.get(name)
     if method is None:
         raise unknown_method(service.full_name, name, list(service.methods_by_name))
+    if method.client_streaming or method.server_streaming:
+        raise UsageError(f"{method.full_name} streams; this program makes only single calls")
     return method
 
 
@@ -153,21 +154,27 @@ def _pool_of(files: Iterable[bytes]) -> DescriptorPool:
     return pool
 
 
-def _compile(path: Path) -> FileDescriptorSet:
-    """Run the protobuf compiler, as a process because it writes errors to standard error."""
+def run_protoc(what: str, *arguments: str) -> FileDescriptorSet:
+    """Run the protobuf compiler, as a process because it writes errors to standard error.
+
+    Raises:
+        UsageError: it is missing or fails; the text begins with `what`.
+    """
+    if importlib.util.find_spec("grpc_tools") is None:
+        raise UsageError(f"{what} needs the protobuf compiler: pip install grpcio-tools")
     with tempfile.TemporaryDirectory(prefix="libevrpc-") as folder:
         out = Path(folder) / "set"
-        command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{path.parent}", "-I."]
-        command += ["--include_imports", f"--descriptor_set_out={out}", str(path)]
+        command = [sys.executable, "-m", "grpc_tools.protoc", *arguments]
+        command += ["--include_imports", f"--descriptor_set_out={out}"]
         try:
             done = subprocess.run(
                 command, capture_output=True, text=True, timeout=_COMPILE_S, check=False
             )
         except subprocess.TimeoutExpired:
-            text = f"--proto {path}: the compiler did not end within {_COMPILE_S:g} s"
+            text = f"{what}: the compiler did not end within {_COMPILE_S:g} s"
             raise UsageError(text) from None
         if done.returncode:
             lines = done.stderr.splitlines()
             errors = [line for line in lines if _COMPILE_ERROR.match(line)] or lines[-1:]
-            raise UsageError(f"--proto {path}: {errors[0] if errors else 'does not compile'}")
+            raise UsageError(f"{what}: {errors[0] if errors else 'does not compile'}")
         return FileDescriptorSet.FromString(out.read_bytes())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 import secrets
 import sys
 
@@ -29,6 +30,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="file of the secret. A new one is readable for its owner only; an existing file is"
         " never overwritten",
     )
+    parser.add_argument("--name", help="of a token: the identity of the callers that send it")
     parser.add_argument(
         "--json", action="store_true", help="print the result, or the error, as JSON"
     )
@@ -41,7 +43,10 @@ def run(given: argparse.Namespace) -> ExitStatus:
         ConfigError: the file exists, cannot be written or read, or holds no key.
     """
     if given.kind == "token":
-        write_secret(given.file, NOTES["token_file"], secrets.token_urlsafe(TOKEN_BYTES))
+        if given.name and not re.fullmatch(r"[\w.:/@-]+", given.name, re.ASCII):
+            raise ConfigError(f"--name {given.name!r}: write one word, such as billing")
+        named = f"\n# name: {given.name}" if given.name else ""
+        write_secret(given.file, NOTES["token_file"] + named, secrets.token_urlsafe(TOKEN_BYTES))
         if given.json:
             print_json({"token_file": given.file})
         else:

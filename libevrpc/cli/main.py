@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from libevrpc import __version__
-from libevrpc.cli import bench, call, keygen, lars, listing, registry, routes, status
+from libevrpc.cli import bench, call, gen, keygen, lars, listing, registry, routes, status
 from libevrpc.cli.arguments import Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
 from libevrpc.errors import ConfigError, EvrpcError
@@ -35,6 +35,7 @@ COMMANDS: dict[str, tuple[Command, str]] = {
     "status": (status, "show the state of a cluster: its centers and servers"),
     "registry": (registry, "run an HTTP registry for servers of libevrpc, TinyRPC and gee-rpc"),
     "keygen": (keygen, "make the key of a center, or the token of a cluster"),
+    "gen": (gen, "write messages, typed clients and service bases for .proto files"),
     "routes": (routes, "serve, show and change the routes of Lars"),
     "agent": (lars.AGENT, "run the Lars agent of this host"),
     "reporter": (lars.REPORTER, "run a Lars reporter, which stores what agents count"),

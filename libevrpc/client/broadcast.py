@@ -16,7 +16,7 @@ from libevrpc.client.router import Router
 from libevrpc.errors import RpcError, UsageError
 from libevrpc.protocols.channel import Channel
 
-__all__ = ["AT_ONCE_MAX", "Broadcast", "Mode"]
+__all__ = ["AT_ONCE_MAX", "Mode", "broadcast"]
 
 AT_ONCE_MAX = 256
 """Most servers that are called at the same time; the next is called when one of them is done."""
@@ -47,6 +47,11 @@ class _OneServerRouter:
     def is_listed(self, endpoint: Endpoint) -> bool:
         """Return True, so that a call does not go on to another server."""
         return True
+
+
+def broadcast(mode: Mode, options: CallOptions, payload: Any) -> dict[str, Any]:
+    """See `Broadcast.run`."""
+    return Broadcast(options, payload, mode).run()
 
 
 class Broadcast:
@@ -131,10 +136,7 @@ class Broadcast:
     def _call(self, endpoint: Endpoint) -> CallFuture:
         router = cast("Router", _OneServerRouter(self._options.router, endpoint))
         left_s = self._deadline_s - monotonic()
-        given = self._options
-        options = CallOptions(
-            given.spec, router, given.settings, left_s, None, None, given.idempotent
-        )
+        options = self._options.changed(left_s, None, self._options.metadata, router)
         return CallFuture(options, self._payload)
 
     def _on_done(self, address: str) -> Callable[[CallFuture], None]:

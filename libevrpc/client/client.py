@@ -1,4 +1,4 @@
-"""`RpcClient` and its stubs: where a call begins."""
+"""`RpcClient`: where a call begins."""
 
 from __future__ import annotations
 
@@ -8,43 +8,53 @@ import os
 import sys
 import threading
 import warnings
-from importlib import import_module
-from keyword import iskeyword
+from collections.abc import Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from random import Random
-from types import ModuleType, TracebackType
-from typing import Any, Never, Self
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self, Unpack, overload
 
-from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
-from google.protobuf.message import EncodeError
+from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
 from libevrpc.balancing.breaker import BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.retry import RetryBudget, RetryPolicy
-from libevrpc.client.broadcast import Broadcast, Mode
-from libevrpc.client.controller import ClientController, unknown_argument
-from libevrpc.client.future import CallFuture, OnewayInvocation
+from libevrpc.client.broadcast import Mode, broadcast
+from libevrpc.client.controller import ClientController, check_metadata
+from libevrpc.client.future import CallFuture, Response, send_oneway
 from libevrpc.client.invocation import invoke
+from libevrpc.client.layers import Encode, Outgoing, start_call, wait_for_call, waited
 from libevrpc.client.method import MethodSpec, open_protocol
 from libevrpc.client.options import CallOptions, CallSettings
 from libevrpc.client.router import Router
+from libevrpc.client.streaming import Exchange, StreamCall, StreamInvocation, new_stream
+from libevrpc.client.stubs import MethodBase, Stub
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.loading import adjusted, load_settings
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.settings import ClientSettings, tls_mode
 from libevrpc.errors import ConfigError, UsageError, with_article
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
-from libevrpc.net.dialer import DialTimes
+from libevrpc.net.dialer import DialTimes, Secure
 from libevrpc.net.eventloop import EventLoop, on_any_loop
+from libevrpc.observe.interception import Chain, Interceptor
+from libevrpc.observe.scope import current_scope
 from libevrpc.protocols.channel import Channel
 from libevrpc.protocols.client_connection import ConnectionOptions
 from libevrpc.protocols.events import MessageLimits
-from libevrpc.protocols.protobufs import ContentType, message_class
+from libevrpc.protocols.protobufs import ContentType
+from libevrpc.protocols.stream import UNARY, Stream
 from libevrpc.registry.base import ChoosingResolver, Resolver, open_resolver, require_adapter
 from libevrpc.registry.targets import parse_target
 
-__all__ = ["RpcClient", "Stub", "StubMethod"]
+if TYPE_CHECKING:
+    import ssl
+
+    from libevrpc.gen.arguments import ClientArguments
+
+__all__ = ["ClientBase", "RpcClient", "Stub"]
 
 _SPECS_KEPT_MAX = 1024
 """Methods whose encoded constants, and whose last options, a client keeps."""
@@ -56,33 +66,8 @@ _DRAIN_S = 1.0
 """How long `close` waits, at most, until the servers have read one-way requests."""
 
 
-class RpcClient:
-    """Calls the services behind a target. Thread-safe, fork-safe, cheap to create.
-
-    The client connects at the first call, and again where a connection breaks. It may be
-    subclassed. Close it, or use it as a context manager: a client that is dropped open closes
-    itself after its last call, with a ResourceWarning.
-
-    Args:
-        target: ``host:port``, ``unix:///path``, ``list://a:1,b:2``,
-            ``center://c1:8899,c2:8899[/pkg.Service]``, or another registry: ``zk://``,
-            ``etcd://``, ``http://``, ``dns://``, ``file://`` (docs/registries.md), or
-            ``lars://agent:8888/MODID.CMDID`` (docs/lars.md).
-        wire: protocol that the servers speak: prpc, mprpc, mprpc-be, tinyrpc, tinyrpc-http,
-            geerpc, geerpc-http; ``prpc``. See docs/guide.md for what the others cannot carry.
-        balancer: name (p2c, round_robin, random, weighted, vnode, lars) or a subclass of
-            `Balancer`, of which each service gets an object; ``p2c``.
-        timeout_s: deadline of calls without one of their own (5).
-        config: an ini file; see config/client.ini for every key.
-        settings: further keys of `ClientSettings` by name.
-
-    Arguments take precedence over ``LIBEVRPC_CLIENT_*`` in the environment, and those over the
-    file.
-
-    Raises:
-        ConfigError: target or setting is wrong, or a library is missing; the text says what
-            would be right.
-    """
+class ClientBase:
+    """Settings, routes and connections, of `RpcClient` and of the client for asyncio."""
 
     def __init__(
         self,
@@ -92,8 +77,11 @@ class RpcClient:
         balancer: str | type[Balancer] | None = None,
         timeout_s: float | None = None,
         config: str | Path | None = None,
-        **settings: Any,
+        interceptors: Iterable[Interceptor] = (),
+        ssl_context: ssl.SSLContext | None = None,
+        **settings: Unpack[ClientArguments],
     ) -> None:
+        self._chain, self._ssl_context = Chain(interceptors), ssl_context
         self._balancer_class = _own_balancer(balancer)
         given = {
             "wire": wire,
@@ -115,6 +103,7 @@ class RpcClient:
         self.client_protocol = open_protocol(self.settings, self._target)
         with self.settings.located():
             self._token = ShownToken(self.settings.token_file)
+            self._secure = self._open_tls()
         self._rng = Random()
         self.timeout_s = self.settings.timeout_s
         """Deadline of calls without one of their own, seconds."""
@@ -122,6 +111,15 @@ class RpcClient:
         self._closed = False
         self.after_fork()
         watch_forks(self)
+
+    def _open_tls(self) -> Secure | None:
+        if self._ssl_context is not None and self.settings.tls == "auto":
+            self.settings = adjusted(self.settings, {"tls": "required"})
+        if tls_mode(self.settings) == "off":
+            return None
+        from libevrpc.net.tls import ClientTls  # loads OpenSSL
+
+        return ClientTls(self.settings, self._ssl_context, self.settings.tls_server_name)
 
     def after_fork(self) -> None:
         """Start without connections; those of a parent process are its own. Not for users."""
@@ -142,6 +140,7 @@ class RpcClient:
     def _arguments(self) -> tuple[str, dict[str, Any]]:
         """Return the target and all settings, as arguments of an equal client."""
         settings = dataclasses.asdict(self.settings) | {"timeout_s": self.timeout_s}
+        settings |= {"interceptors": self._chain.interceptors, "ssl_context": self._ssl_context}
         if self._balancer_class is not None:
             settings["balancer"] = self._balancer_class
         return self._target.text, settings
@@ -157,118 +156,38 @@ class RpcClient:
         Raises:
             UsageError: it is no service descriptor.
         """
-        if not isinstance(service, ServiceDescriptor):
-            raise UsageError(
-                f"stub() takes a service descriptor, not {with_article(type(service).__name__)};"
-                ' such as echo_pb2.DESCRIPTOR.services_by_name["EchoService"]'
-            )
         return Stub(self, service)
 
-    def call(
+    def _prepare(
         self,
-        method: str,
-        /,
-        *arguments: Any,
-        timeout_s: float | None = None,
-        controller: ClientController | None = None,
-        key: bytes | str | None = None,
-        idempotent: bool = False,
-        content_type: int = ContentType.MSGPACK,
-        result: Any = None,
-        **keywords: Any,
-    ) -> Any:
-        """Call a plain object's method and wait for its result.
+        method: str | MethodBase,
+        arguments: tuple[Any, ...],
+        keywords: dict[str, Any],
+        *,
+        streams: bool = False,
+        oneway: bool = False,
+    ) -> tuple[CallOptions, Any, Encode]:
+        """Return options, request and encoder of a call whose keywords are not separated yet."""
+        if isinstance(method, MethodBase):
+            if len(arguments) != 1 or method.spec.streams != UNARY:
+                raise UsageError("pass a method without streams, and one request")
+            return method.options(**keywords), arguments[0], method.encode
+        take = keywords.pop
+        spec = self._object_spec(
+            method, take("content_type", ContentType.MSGPACK), take("result", None)
+        )
+        timeout_s, idempotent = take("timeout_s", None), take("idempotent", False)
+        if streams:
+            spec, idempotent = spec.streaming((False, True)), False
+            timeout_s = self.settings.stream_timeout_s if timeout_s is None else timeout_s
+        options = self.call_options(
+            spec, timeout_s, take("controller", None), take("key", None), idempotent, oneway=oneway
+        )
+        return options, (arguments, keywords), self._encoder(spec)
 
-        Args:
-            method: ``Service.Method`` or ``pkg.Service/Method``.
-            arguments, keywords: what msgpack can carry (None, bool, int, float, str, bytes,
-                list, tuple, dict).
-            timeout_s: deadline from now, retries included; the client's default if None.
-            controller: carries what is sent beside the request, and what comes back.
-            key: calls with equal keys go to the same server while the set of servers stays.
-            idempotent: executing the call twice does no harm.
-            content_type: 1001 msgpack, 1 JSON; ignored by other protocols than PRPC.
-            result: type of the result, such as ``int``, ``list[str]`` or a dataclass; None: the
-                value as it was received.
-
-        Raises:
-            RpcError: the call failed.
-            UsageError: a bad method name, or called on a loop thread.
-        """
-        spec = self._object_spec(method, content_type, result)
-        body = self.client_protocol.encode_arguments(arguments, keywords, content_type)
-        options = self.call_options(spec, timeout_s, controller, key, idempotent, waits=True)
-        return invoke(options, body)
-
-    def future(
-        self,
-        method: str,
-        /,
-        *arguments: Any,
-        timeout_s: float | None = None,
-        controller: ClientController | None = None,
-        key: bytes | str | None = None,
-        idempotent: bool = False,
-        content_type: int = ContentType.MSGPACK,
-        result: Any = None,
-        **keywords: Any,
-    ) -> CallFuture:
-        """Start a call of a plain object's method. Arguments as in `call`."""
-        spec = self._object_spec(method, content_type, result)
-        body = self.client_protocol.encode_arguments(arguments, keywords, content_type)
-        options = self.call_options(spec, timeout_s, controller, key, idempotent)
-        return CallFuture(options, body).start()
-
-    def oneway(
-        self,
-        method: str,
-        /,
-        *arguments: Any,
-        timeout_s: float | None = None,
-        controller: ClientController | None = None,
-        key: bytes | str | None = None,
-        content_type: int = ContentType.MSGPACK,
-        **keywords: Any,
-    ) -> None:
-        """Send a call of a plain object's method and wait for nothing. Arguments as in `call`."""
-        spec = self._object_spec(method, content_type, None)
-        body = self.client_protocol.encode_arguments(arguments, keywords, content_type)
-        options = self.call_options(spec, timeout_s, controller, key, None, waits=True)
-        OnewayInvocation(options, body).send()
-
-    def broadcast(
-        self,
-        method: str,
-        /,
-        *arguments: Any,
-        timeout_s: float | None = None,
-        mode: Mode = "first_error",
-        idempotent: bool = False,
-        content_type: int = ContentType.MSGPACK,
-        result: Any = None,
-        **keywords: Any,
-    ) -> dict[str, Any]:
-        """Call a plain object's method on all servers at once and wait for them.
-
-        Args:
-            method, arguments, keywords, content_type, result: as in `call`.
-            timeout_s: deadline from now for all servers together; the client's default if None.
-            mode: ``first_error``: the first failure cancels the other calls and is raised.
-                ``all``: each call runs to its end.
-            idempotent: executing the call twice on one server does no harm.
-
-        Returns:
-            Address of each server -> its result, or with ``all`` its RpcError. Empty where the
-            registry lists no server.
-
-        Raises:
-            RpcError: the first failure; or no registry has answered which servers there are.
-            UsageError: a bad method name or mode, or called on a loop thread.
-        """
-        spec = self._object_spec(method, content_type, result)
-        body = self.client_protocol.encode_arguments(arguments, keywords, content_type)
-        options = self.call_options(spec, timeout_s, None, None, idempotent, waits=True)
-        return Broadcast(options, body, mode).run()
+    def _encoder(self, spec: MethodSpec) -> Encode:
+        encode = self.client_protocol.encode_arguments
+        return lambda request: encode(tuple(request[0]), request[1], spec.content_type)
 
     def _object_spec(self, method: str, content_type: int, result: Any) -> MethodSpec:
         try:
@@ -292,11 +211,7 @@ class RpcClient:
             route = next(iter(routes.values()), None)
         return () if route is None else route[0].endpoints()
 
-    def close(self) -> None:
-        """Close the connections; calls in flight fail. Any number of times.
-
-        First it waits, for a second at most, until one-way requests are sent.
-        """
+    def _close(self) -> None:
         with self._lock:
             if self._closed:
                 return
@@ -307,17 +222,6 @@ class RpcClient:
         if resources is not None:
             resources.close()
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        value: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self.close()
-
     def call_options(
         self,
         spec: MethodSpec,
@@ -326,6 +230,8 @@ class RpcClient:
         key: bytes | str | None,
         idempotent: bool | None,
         waits: bool = False,
+        metadata: Mapping[str, str] | None = None,
+        oneway: bool = False,
     ) -> CallOptions:
         """Return the options of a call; those of the last call if they are equal. Not for users.
 
@@ -352,7 +258,29 @@ class RpcClient:
                 if len(kept) >= _SPECS_KEPT_MAX:
                     kept.clear()
                 kept[spec] = options
-        return options
+        if metadata is None and current_scope() is None:
+            return options
+        return self._with_inherited(options, metadata, oneway)
+
+    def _with_inherited(
+        self, options: CallOptions, metadata: Mapping[str, str] | None, oneway: bool
+    ) -> CallOptions:
+        """Add `metadata`, and what a handler's call inherits from the one it serves."""
+        scope, timeout_s, passed = current_scope(), options.timeout_s, {}
+        if metadata is not None:
+            check_metadata(metadata)
+            if metadata and options.spec.make_frame is not None:
+                raise UsageError("metadata: only wire = prpc carries it")
+        if scope is not None and (served := scope.served()) is not None:
+            deadline_s, fields = scope.inherited(served)
+            passed = {name: fields[name] for name in self.settings.pass_metadata if name in fields}
+            if self.settings.pass_deadline and not oneway:
+                timeout_s = min(timeout_s, deadline_s - monotonic_s())
+        if not (passed or metadata or timeout_s < options.timeout_s):
+            return options
+        return options.changed(
+            timeout_s, options.controller, {**passed, **options.metadata, **(metadata or {})}
+        )
 
     def route(self, service: str, *, waits: bool = False) -> tuple[Router, CallSettings]:
         """Return the router of `service`, and the settings of its calls. Not for users.
@@ -386,7 +314,7 @@ class RpcClient:
             router.registry_error = resolver.error_state
             router.refresh = resolver.refresh
             resolver.start(router.update)
-            route = router, CallSettings(self.settings, resources.loop, resources)
+            route = router, CallSettings(self.settings, resources.loop, resources, self._chain)
             self._routes[service] = route
             return route
 
@@ -411,7 +339,9 @@ class RpcClient:
             read_token=self._token,
             keep_freed_bytes=settings.keep_freed_bytes,
         )
-        times = DialTimes(settings.resolve_timeout_s, settings.connect_timeout_s)
+        times = DialTimes(
+            settings.resolve_timeout_s, settings.connect_timeout_s, secure=self._secure
+        )
         connections = self.client_protocol.connections
         if isinstance(resolver, ChoosingResolver):
             balancer = resolver.make_balancer(self._rng, policy)
@@ -419,6 +349,8 @@ class RpcClient:
             balancer = self._balancer_class(self._rng, policy=policy)
         else:
             balancer = balancer_named(settings.balancer, self._rng, policy=policy)
+            if settings.eject_outliers and settings.balancer != "lars":
+                balancer.eject_outliers()
         if self._target.scheme != "direct":  # a single server without tags is no mistake
             balancer.prefer_tags = settings.prefer_tags
         return Router(
@@ -432,10 +364,211 @@ class RpcClient:
         )
 
 
-def _copied_client(kind: type[RpcClient], target: str, settings: dict[str, Any]) -> RpcClient:
+class RpcClient(ClientBase):
+    """Calls the services behind a target. Thread-safe, fork-safe, cheap to create.
+
+    The client connects at the first call, and again where a connection breaks. It may be
+    subclassed. Close it, or use it as a context manager: a client that is dropped open closes
+    itself after its last call, with a ResourceWarning.
+
+    Args:
+        target: ``host:port``, ``unix:///path``, ``list://a:1,b:2``,
+            ``center://c1:8899,c2:8899[/pkg.Service]``, or another registry: ``zk://``,
+            ``etcd://``, ``http://``, ``dns://``, ``file://`` (docs/registries.md), or
+            ``lars://agent:8888/MODID.CMDID`` (docs/lars.md).
+        wire: protocol that the servers speak: prpc, mprpc, mprpc-be, tinyrpc, tinyrpc-http,
+            geerpc, geerpc-http; ``prpc``. See docs/guide.md for what the others cannot carry.
+        balancer: name (p2c, round_robin, random, weighted, vnode, lars) or a subclass of
+            `Balancer`, of which each service gets an object; ``p2c``.
+        timeout_s: deadline of calls without one of their own (5).
+        config: an ini file; see config/client.ini for every key.
+        interceptors: surround each call, the first one outermost; see docs/interceptors.md.
+        ssl_context: for TLS, instead of the settings `tls_*_file`.
+        settings: further keys of `ClientSettings` by name.
+
+    Arguments take precedence over ``LIBEVRPC_CLIENT_*`` in the environment, and those over the
+    file.
+
+    Raises:
+        ConfigError: target or setting is wrong, or a library is missing; the text says what
+            would be right.
+    """
+
+    @overload
+    def call(
+        self, method: str, /, *arguments: Any, result: type[Response], **keywords: Any
+    ) -> Response: ...
+    @overload
+    def call(self, method: str, /, *arguments: Any, **keywords: Any) -> Any: ...
+    def call(
+        self,
+        method: str,
+        /,
+        *arguments: Any,
+        timeout_s: float | None = None,
+        controller: ClientController | None = None,
+        key: bytes | str | None = None,
+        idempotent: bool = False,
+        content_type: int = ContentType.MSGPACK,
+        result: Any = None,
+        **keywords: Any,
+    ) -> Any:
+        """Call a plain object's method and wait for its result.
+
+        Args:
+            method: ``Service.Method`` or ``pkg.Service/Method``.
+            arguments, keywords: what msgpack can carry (None, bool, int, float, str, bytes,
+                list, tuple, dict).
+            timeout_s: deadline from now, retries included; the client's default if None.
+            controller: carries what is sent beside the request, and what comes back.
+            key: calls with equal keys go to the same server while the set of servers stays.
+            idempotent: executing the call twice does no harm.
+            content_type: 1001 msgpack, 1 JSON; ignored by other protocols than PRPC.
+            result: type of the result, such as ``int``, ``list[str]`` or a dataclass; None: the
+                value as it was received.
+
+        Raises:
+            RpcError: the call failed.
+            UsageError: a bad method name, or called on a loop thread.
+        """
+        spec = self._object_spec(method, content_type, result)
+        options = self.call_options(spec, timeout_s, controller, key, idempotent, waits=True)
+        if options.layered:
+            return Outgoing(options, (arguments, keywords), self._encoder(spec)).run(wait_for_call)
+        body = self.client_protocol.encode_arguments(arguments, keywords, content_type)
+        return invoke(options, body)
+
+    @overload
+    def future(
+        self, method: str, /, *arguments: Any, result: type[Response], **keywords: Any
+    ) -> CallFuture[Response]: ...
+    @overload
+    def future(self, method: str, /, *arguments: Any, **keywords: Any) -> CallFuture: ...
+    def future(
+        self,
+        method: str,
+        /,
+        *arguments: Any,
+        timeout_s: float | None = None,
+        controller: ClientController | None = None,
+        key: bytes | str | None = None,
+        idempotent: bool = False,
+        content_type: int = ContentType.MSGPACK,
+        result: Any = None,
+        **keywords: Any,
+    ) -> CallFuture:
+        """Start a call of a plain object's method. Arguments as in `call`."""
+        spec = self._object_spec(method, content_type, result)
+        options = self.call_options(spec, timeout_s, controller, key, idempotent)
+        if options.layered:
+            return Outgoing(options, (arguments, keywords), self._encoder(spec)).start(start_call)
+        body = self.client_protocol.encode_arguments(arguments, keywords, content_type)
+        return CallFuture(options, body).start()
+
+    def oneway(
+        self,
+        method: str,
+        /,
+        *arguments: Any,
+        timeout_s: float | None = None,
+        controller: ClientController | None = None,
+        key: bytes | str | None = None,
+        content_type: int = ContentType.MSGPACK,
+        **keywords: Any,
+    ) -> None:
+        """Send a call of a plain object's method and wait for nothing. Arguments as in `call`."""
+        spec = self._object_spec(method, content_type, None)
+        options = self.call_options(spec, timeout_s, controller, key, None, waits=True, oneway=True)
+        if options.layered:
+            Outgoing(options, (arguments, keywords), self._encoder(spec)).run(send_oneway)
+        else:
+            body = self.client_protocol.encode_arguments(arguments, keywords, content_type)
+            send_oneway(options, body)
+
+    def broadcast(
+        self,
+        method: str,
+        /,
+        *arguments: Any,
+        timeout_s: float | None = None,
+        controller: ClientController | None = None,
+        mode: Mode = "first_error",
+        idempotent: bool = False,
+        content_type: int = ContentType.MSGPACK,
+        result: Any = None,
+        **keywords: Any,
+    ) -> dict[str, Any]:
+        """Call a plain object's method on all servers at once and wait for them.
+
+        Args:
+            method, arguments, keywords, content_type, result: as in `call`.
+            timeout_s: deadline from now for all servers together; the client's default if None.
+            controller: only its metadata is used.
+            mode: ``first_error``: the first failure cancels the other calls and is raised.
+                ``all``: each call runs to its end.
+            idempotent: executing the call twice on one server does no harm.
+
+        Returns:
+            Address of each server -> its result, or with ``all`` its RpcError. Empty where the
+            registry lists no server.
+
+        Raises:
+            RpcError: the first failure; or no registry has answered which servers there are.
+            UsageError: a bad method name or mode, or called on a loop thread.
+        """
+        spec = self._object_spec(method, content_type, result)
+        options = self.call_options(spec, timeout_s, controller, None, idempotent, waits=True)
+        found: dict[str, Any] = Outgoing(options, (arguments, keywords), self._encoder(spec)).run(
+            partial(broadcast, mode)
+        )
+        return found
+
+    def stream(self, method: str, /, *arguments: Any, **keywords: Any) -> StreamCall[None, Any]:
+        """Call a plain object's generator, and return an iterator. Arguments as in `call`."""
+        return StreamCall(Exchange(*self._prepare(method, arguments, keywords, streams=True)))
+
+    def open_stream(self, method: str | MethodBase, /, *arguments: Any, **keywords: Any) -> Stream:
+        """Call a method whose handler accepts a raw stream, as those of brpc do, and return that.
+
+        Pass a stub's method and its request, or the arguments of `call`. The deadline is that of
+        the call; the stream has none.
+
+        Raises:
+            RpcError: the call failed, or the stream was not accepted.
+        """
+        options, request, encode = self._prepare(method, arguments, keywords)
+        with contextlib.ExitStack() as unless_open:
+            stream = unless_open.enter_context(new_stream(options))
+            stream.response = Outgoing(options, request, encode).run(
+                lambda *made: waited(StreamInvocation(stream, *made).start())
+            )
+            if stream.connected:
+                unless_open.pop_all()
+        return stream
+
+    def close(self) -> None:
+        """Close the connections; calls in flight fail. Any number of times.
+
+        First it waits, for a second at most, until one-way requests are sent.
+        """
+        self._close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        value: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.close()
+
+
+def _copied_client(kind: type[ClientBase], target: str, settings: dict[str, Any]) -> ClientBase:
     """Make a copied client, whatever arguments its subclass takes."""
     client = kind.__new__(kind)
-    RpcClient.__init__(client, target, **settings)
+    ClientBase.__init__(client, target, **settings)
     return client
 
 
@@ -516,166 +649,3 @@ def _close_all(routers: list[Router], resolvers: list[Resolver]) -> None:
         router.drain_oneway(until_s)
         router.close("client is closed")
     release_loop()
-
-
-class StubMethod:
-    """One method of a stub: call it, or use `future`, `oneway` or `broadcast`. Any thread.
-
-    Keyword arguments of the first three:
-        timeout_s: deadline from now, retries included; the client's default if None.
-        controller: carries what is sent beside the request, and what comes back.
-        key: calls with equal keys go to the same server while the set of servers stays.
-        idempotent: executing the call twice does no harm; as the .proto says if None.
-    """
-
-    __slots__ = ("_client", "_descriptor", "_request_class", "spec")
-
-    def __init__(self, client: RpcClient, descriptor: MethodDescriptor) -> None:
-        self.spec = client.client_protocol.protobuf_spec(descriptor)
-        self._client = client
-        self._descriptor = descriptor
-        self._request_class = message_class(descriptor.input_type)
-
-    def __call__(
-        self,
-        request: Any,
-        *,
-        timeout_s: float | None = None,
-        controller: ClientController | None = None,
-        key: bytes | str | None = None,
-        idempotent: bool | None = None,
-        **unknown: Never,
-    ) -> Any:
-        """Call and wait for the response.
-
-        Raises:
-            RpcError: the call failed.
-            UsageError: not a request of this method, or called on a loop thread.
-        """
-        if unknown:
-            raise unknown_argument(self.__call__, unknown)
-        options = self._client.call_options(
-            self.spec, timeout_s, controller, key, idempotent, waits=True
-        )
-        return invoke(options, self._body(request))
-
-    def future(
-        self,
-        request: Any,
-        *,
-        timeout_s: float | None = None,
-        controller: ClientController | None = None,
-        key: bytes | str | None = None,
-        idempotent: bool | None = None,
-        **unknown: Never,
-    ) -> CallFuture:
-        """Start the call; its errors are raised by the future.
-
-        Raises:
-            UsageError: not a request of this method.
-        """
-        if unknown:
-            raise unknown_argument(self.future, unknown)
-        options = self._client.call_options(self.spec, timeout_s, controller, key, idempotent)
-        return CallFuture(options, self._body(request)).start()
-
-    def oneway(
-        self,
-        request: Any,
-        *,
-        timeout_s: float | None = None,
-        controller: ClientController | None = None,
-        key: bytes | str | None = None,
-        **unknown: Never,
-    ) -> None:
-        """Send the request and return; there is no reply, not even an error of the server.
-
-        Raises:
-            RpcError: the request could not even be queued.
-            UsageError: not a request of this method, or called on a loop thread.
-        """
-        if unknown:
-            raise unknown_argument(self.oneway, unknown)
-        options = self._client.call_options(self.spec, timeout_s, controller, key, None, waits=True)
-        OnewayInvocation(options, self._body(request)).send()
-
-    def broadcast(
-        self,
-        request: Any,
-        *,
-        timeout_s: float | None = None,
-        mode: Mode = "first_error",
-        idempotent: bool | None = None,
-        **unknown: Never,
-    ) -> dict[str, Any]:
-        """Call all servers at once and wait for them; see `RpcClient.broadcast`.
-
-        Raises:
-            RpcError: the first failure; or no registry has answered which servers there are.
-            UsageError: not a request of this method, a bad mode, or called on a loop thread.
-        """
-        if unknown:
-            raise unknown_argument(self.broadcast, unknown)
-        options = self._client.call_options(
-            self.spec, timeout_s, None, None, idempotent, waits=True
-        )
-        return Broadcast(options, self._body(request), mode).run()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Describe the method by its name; a copy has a client of its own.
-
-        Raises:
-            UsageError: see `Stub.__reduce__`.
-        """
-        descriptor = self._descriptor
-        return getattr, (Stub(self._client, descriptor.containing_service), descriptor.name)
-
-    def _body(self, request: Any) -> bytes:
-        if request.__class__ is not self._request_class:
-            right = with_article(self._request_class.DESCRIPTOR.full_name)
-            given = with_article(type(request).__name__)
-            raise UsageError(f"{self.spec.label} takes {right}, not {given}")
-        try:
-            body: bytes = request.SerializeToString()
-        except EncodeError as exc:  # a required field is missing
-            raise UsageError(f"request of {self.spec.label} cannot be sent: {exc}") from None
-        return body
-
-
-class Stub:
-    """The methods of one service, named as in the .proto. Made by `RpcClient.stub`."""
-
-    def __init__(self, client: RpcClient, descriptor: ServiceDescriptor) -> None:
-        self._name = descriptor.full_name
-        self._client = client
-        self._descriptor = descriptor
-        self._methods = {each.name: StubMethod(client, each) for each in descriptor.methods}
-        # `stub.import` is a syntax error: such a method can be written `stub.import_` too
-        spelled = {f"{name}_": each for name, each in self._methods.items() if iskeyword(name)}
-        self.__dict__.update(spelled | self._methods)
-
-    def __getattr__(self, name: str) -> StubMethod:
-        methods = ", ".join(self.__dict__.get("_methods", ()))
-        raise AttributeError(f"service {self._name} has no method {name!r}; methods: {methods}")
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Describe the stub by its generated module; a copy has a client of its own.
-
-        Raises:
-            UsageError: the service is of no generated module, so other processes cannot find it.
-        """
-        for name, module in list(sys.modules.items()):
-            # `__main__` may import the descriptor too, and is another module elsewhere
-            if name == "__main__" or not isinstance(module, ModuleType):
-                continue
-            if vars(module).get("DESCRIPTOR") == self._descriptor.file:
-                return _copied_stub, (self._client, name, self._descriptor.name)
-        raise UsageError(
-            f"a stub of {self._name} cannot be pickled, since its descriptor is of no generated"
-            " module: pickle the client, and call its stub() where it arrives"
-        )
-
-
-def _copied_stub(client: RpcClient, module: str, service: str) -> Stub:
-    """Make a copied stub of the service in a generated module."""
-    return Stub(client, import_module(module).DESCRIPTOR.services_by_name[service])

@@ -15,6 +15,7 @@ __all__ = [
     "TIMEOUT_S_MAX",
     "ClientController",
     "check_controller",
+    "check_metadata",
     "check_without_prpc",
     "key_bytes",
     "unknown_argument",
@@ -48,8 +49,8 @@ class ClientController:
         "retries",
     )
 
-    def __init__(self) -> None:
-        self.metadata: Mapping[str, str] = {}
+    def __init__(self, *, metadata: Mapping[str, str] | None = None) -> None:
+        self.metadata: Mapping[str, str] = {} if metadata is None else metadata
         """String metadata to send."""
         self.attachment = b""
         """Raw bytes to send beside the request."""
@@ -93,6 +94,12 @@ class ClientController:
         self.response_metadata = reply.user_fields or {}
         self.response_attachment = reply.attachment
 
+    def take_outcome(self, other: ClientController, latency_s: float) -> None:
+        """Copy what the controller of a try has stored. Called by the client."""
+        for name in ClientController.__slots__:
+            setattr(self, name, getattr(other, name))
+        self.latency_s = latency_s
+
     def note_error(self, error: RpcError) -> None:
         """Store the error of the call. Called by the client."""
         self._error = error
@@ -111,7 +118,7 @@ def check_controller(controller: Any) -> None:
     if attachment.__class__ is not bytes:
         _check_attachment(attachment)
     if controller.metadata:
-        _check_metadata(controller.metadata)
+        check_metadata(controller.metadata, "controller.metadata")
     if controller.log_id:
         _check_log_id(controller.log_id)
 
@@ -176,15 +183,16 @@ def _check_log_id(number: Any) -> None:
         raise UsageError(f"controller.log_id is {number}: must fit into 64 bits")
 
 
-def _check_metadata(metadata: Any) -> None:
+def check_metadata(metadata: Any, what: str = "metadata") -> None:
+    """Raise UsageError unless names and values are texts."""
     if not isinstance(metadata, Mapping):
         right = 'a dict of texts, such as {"tenant": "blue"}'
-        raise _wrong_type("controller.metadata", metadata, right)
+        raise _wrong_type(what, metadata, right)
     for name, value in metadata.items():
         if not isinstance(name, str):
-            raise _wrong_type(f"name {name!r} in controller.metadata", name, "text")
+            raise _wrong_type(f"name {name!r} in {what}", name, "text")
         if not isinstance(value, str):
-            raise _wrong_type(f"controller.metadata[{name!r}]", value, "text, such as str(value)")
+            raise _wrong_type(f"{what}[{name!r}]", value, "text, such as str(value)")
 
 
 def _wrong_type(name: str, value: object, right: str) -> UsageError:

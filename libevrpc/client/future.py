@@ -6,11 +6,12 @@ import contextlib
 import logging
 import os
 import threading
+import typing
 from collections import deque
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
 from time import monotonic
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from libevrpc.balancing.retry import Retry
 from libevrpc.client.invocation import Invocation, Outcome, WaitForRegistry, plain_reply
@@ -22,7 +23,15 @@ from libevrpc.protocols.client_connection import ClientCall, ClientConnection, O
 from libevrpc.protocols.events import Reply
 from libevrpc.protocols.prpc.extensions import ONEWAY_FIELD
 
-__all__ = ["CallFuture", "OnewayInvocation"]
+if TYPE_CHECKING:  # with defaults, which Python 3.11 lacks, the types may be left out
+    from typing_extensions import TypeVar
+
+    Request = TypeVar("Request", default=Any)
+    Response = TypeVar("Response", default=Any)
+else:
+    Request, Response = typing.TypeVar("Request"), typing.TypeVar("Response")
+
+__all__ = ["CallFuture", "Request", "Response", "send_oneway"]
 
 log = logging.getLogger(__name__)
 log.addFilter(escape_traceback)
@@ -33,7 +42,7 @@ own: the loop serves all clients of the process."""
 _ONEWAY_FIELDS = {ONEWAY_FIELD: "1"}
 
 
-class CallFuture(Invocation, Future[Any]):
+class CallFuture(Invocation, Future[Response]):
     """A started call and its result. All public methods: any thread.
 
     It is a `concurrent.futures.Future`, for `concurrent.futures.wait` and `as_completed`, and can
@@ -68,7 +77,7 @@ class CallFuture(Invocation, Future[Any]):
         """Return True until there is a result or an error."""
         return not self._done
 
-    def result(self, timeout: float | None = None, *, timeout_s: float | None = None) -> Any:
+    def result(self, timeout: float | None = None, *, timeout_s: float | None = None) -> Response:
         """Wait for the response and return it.
 
         The call has a deadline of its own; `timeout_s` (or `timeout`, as in other futures) only
@@ -82,7 +91,7 @@ class CallFuture(Invocation, Future[Any]):
         self._wait_done(timeout if timeout_s is None else timeout_s)
         if self._error is not None:
             raise self._error
-        return self._value
+        return self._value  # type: ignore[no-any-return]
 
     def exception(
         self, timeout: float | None = None, *, timeout_s: float | None = None
@@ -128,7 +137,7 @@ class CallFuture(Invocation, Future[Any]):
         error = self._error
         return isinstance(error, RpcError) and error.code is StatusCode.CANCELLED
 
-    def __await__(self) -> Generator[Any, None, Any]:
+    def __await__(self) -> Generator[Any, None, Response]:
         """Wait in a coroutine of asyncio; cancelling its task cancels the call."""
         import asyncio
 
@@ -400,6 +409,11 @@ class _AsyncioCallback:
         return self._callback is other
 
     __hash__ = None  # type: ignore[assignment]
+
+
+def send_oneway(options: CallOptions, payload: Any) -> None:
+    """See `OnewayInvocation.send`."""
+    OnewayInvocation(options, payload).send()
 
 
 class OnewayInvocation(CallFuture):

@@ -132,6 +132,14 @@ class Invocation:
             text = f"request of {size} bytes, limit {settings.request_bytes_max} (body_bytes_max)"
             raise self._fail(RpcError.from_errno(Errno.BAD_REQUEST, text))
 
+    def servers(self) -> tuple[Endpoint, ...]:
+        """Return where the call has gone so far. Not for users."""
+        return self._tried if self._endpoint is None else (*self._tried, self._endpoint)
+
+    def avoid_servers_of(self, other: Invocation) -> None:
+        """Go elsewhere than `other`, if possible. Not for users."""
+        self._tried = other.servers()
+
     # -- in the caller's thread ---------------------------------------------------------
 
     def run(self, call: ClientCall | None = None) -> Any:
@@ -261,8 +269,8 @@ class Invocation:
         if controller is not None:
             attachment, log_id = controller.attachment, controller.log_id
             compress_type = controller.compress_type or compress_type
-            if controller.metadata:
-                fields = {**controller.metadata, **(fields or {})}
+        if options.metadata:
+            fields = {**options.metadata, **(fields or {})}
         if self._observer is not None:
             assert self._endpoint is not None
             request_bytes = len(self._payload) + len(attachment)

@@ -21,6 +21,7 @@ from libevrpc.protocols.protobufs import ContentType, message_class, parse_text,
 from libevrpc.protocols.prpc.codec import RequestEncoder
 from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
+from libevrpc.protocols.stream import UNARY, Streams
 from libevrpc.registry.targets import Target
 
 if TYPE_CHECKING:
@@ -55,6 +56,8 @@ class MethodSpec:
             bytes for `parse`; raises RpcError. None: replies always have `content_type`.
         make_frame: for other protocols than PRPC: makes a request of its number and its body;
             raises RpcError.
+        streams: which sides send a stream.
+        parse_message: decodes one response of a stream.
     """
 
     service: str
@@ -66,6 +69,17 @@ class MethodSpec:
     lookup: str
     convert_reply: Callable[[bytes, int], bytes] | None = None
     make_frame: Callable[[int, Any], Any] | None = None
+    streams: Streams = UNARY
+    parse_message: Callable[[bytes], Any] = bytes
+
+    def streaming(self, streams: Streams) -> MethodSpec:
+        """Return the spec with streams. Such a call is never repeated."""
+        if streams == UNARY:
+            return self
+        parse = bytes if streams[1] else self.parse
+        return replace(
+            self, streams=streams, idempotent=False, parse=parse, parse_message=self.parse
+        )
 
     @property
     def label(self) -> str:
@@ -93,14 +107,8 @@ def split_method(name: Any) -> tuple[str, str]:
 
 
 def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
-    """Return the spec of a protobuf method.
-
-    Raises:
-        UsageError: the method streams.
-    """
+    """Return the spec of a protobuf method."""
     service = descriptor.containing_service.full_name
-    if descriptor.client_streaming or descriptor.server_streaming:
-        raise UsageError(f"{service}.{descriptor.name} streams, which is not supported")
     options = descriptor.GetOptions()
     from_string = parser_of(descriptor.output_type)
     name = descriptor.output_type.full_name
@@ -125,7 +133,7 @@ def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
         parse,
         service,
         convert_reply,
-    )
+    ).streaming((descriptor.client_streaming, descriptor.server_streaming))
 
 
 def object_method(name: str, content_type: int, result: Any = None) -> MethodSpec:
@@ -178,7 +186,7 @@ class ClientProtocol(Protocol):
         """Return the spec of a stub's method.
 
         Raises:
-            UsageError: the method streams, or the protocol carries no protobuf messages.
+            UsageError: the protocol carries no protobuf messages.
         """
 
     def object_spec(self, name: str, content_type: int, result: Any) -> MethodSpec:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from types import MappingProxyType
+
+from libevrpc.balancing.retry import RetryBudget
 from libevrpc.client.controller import (
     TIMEOUT_S_MAX,
     ClientController,
     check_controller,
+    check_metadata,
     check_without_prpc,
     key_bytes,
     wrong_timeout,
@@ -15,6 +20,7 @@ from libevrpc.client.router import Router
 from libevrpc.config.settings import ClientSettings
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.call_log import ClientCallLog
+from libevrpc.observe.interception import Chain
 from libevrpc.observe.observer import Observe
 from libevrpc.protocols.client_connection import ClientCall, RepeatableCall
 from libevrpc.protocols.compress import CompressType
@@ -22,6 +28,8 @@ from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 from libevrpc.protocols.prpc.extensions import CLIENT_HELLO
 
 __all__ = ["CallOptions", "CallSettings"]
+
+_NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
 
 class CallSettings:
@@ -32,6 +40,7 @@ class CallSettings:
         loop: the background loop.
         resources: connections and threads of the client. Every call refers to them, so that they
             stay until the last call is done.
+        chain: its interceptors.
 
     Attributes:
         compress_type, checksum: how requests are sent unless a controller sets something else.
@@ -45,9 +54,12 @@ class CallSettings:
 
     __slots__ = (
         "_resources",
+        "chain",
         "checksum",
         "compress_type",
         "frame_bytes_max",
+        "hedge_after_s",
+        "hedge_budget",
         "hello_field",
         "inflated_bytes_max",
         "loop",
@@ -56,7 +68,12 @@ class CallSettings:
         "request_bytes_max",
     )
 
-    def __init__(self, settings: ClientSettings, loop: EventLoop, resources: object) -> None:
+    def __init__(
+        self, settings: ClientSettings, loop: EventLoop, resources: object, chain: Chain
+    ) -> None:
+        self.chain = chain
+        self.hedge_after_s = settings.hedge_after_s
+        self.hedge_budget = RetryBudget(settings.hedge_percent / 100.0, 0.1)  # loop thread only
         self.loop = loop
         self.observe: Observe | None = ClientCallLog if settings.log_calls else None
         self._resources = resources
@@ -85,12 +102,15 @@ class CallOptions:
         controller: of the caller; None is faster.
         key: sends equal keys to the same server.
         idempotent: executing the call twice does no harm.
+        metadata: all that is sent, checked; None: that of the controller.
 
     Attributes:
         timeout_ms: the time-out as it is sent.
         call_class: of the first try; see `Invocation._call_class`.
         usual: the request is a payload and a time-out and nothing else, and the caller needs only
             the payload of the reply.
+        hedged: a second server may get the call too.
+        layered: it is hedged or intercepted; see `layers`.
 
     Raises:
         UsageError: time-out, key or controller are of a wrong type, or the time-out is too long.
@@ -99,8 +119,11 @@ class CallOptions:
     __slots__ = (
         "call_class",
         "controller",
+        "hedged",
         "idempotent",
         "key",
+        "layered",
+        "metadata",
         "router",
         "settings",
         "spec",
@@ -118,6 +141,7 @@ class CallOptions:
         controller: ClientController | None,
         key: bytes | str | None,
         idempotent: bool,
+        metadata: Mapping[str, str] | None = None,
     ) -> None:
         try:
             fits = timeout_s + 0.0 <= TIMEOUT_S_MAX
@@ -138,4 +162,31 @@ class CallOptions:
         self.key = None if key is None else key_bytes(key)
         self.idempotent = idempotent
         self.call_class = RepeatableCall if idempotent and router.retries_max else ClientCall
-        self.usual = settings.plain_requests and controller is None and timeout_s > 0.0
+        self.usual = (
+            settings.plain_requests and controller is None and timeout_s > 0.0 and not metadata
+        )
+        if metadata is None:
+            metadata = _NO_METADATA if controller is None else controller.metadata or _NO_METADATA
+        self.metadata: Mapping[str, str] = metadata
+        self.hedged = idempotent and key is None and settings.hedge_after_s > 0.0
+        self.layered = self.hedged or settings.chain.interceptors != ()
+
+    def changed(
+        self,
+        timeout_s: float,
+        controller: ClientController | None,
+        metadata: Mapping[str, str],
+        router: Router | None = None,
+    ) -> CallOptions:
+        """Return options that differ in these values."""
+        check_metadata(metadata)
+        return CallOptions(
+            self.spec,
+            router or self.router,
+            self.settings,
+            timeout_s,
+            controller,
+            self.key,
+            self.idempotent,
+            metadata,
+        )

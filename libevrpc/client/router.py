@@ -9,8 +9,9 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from libevrpc.balancing.balancers import Balancer
+from libevrpc.balancing.balancers import HANDLER_FAULTS, Balancer
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet, second_transports
+from libevrpc.balancing.outliers import FAILED
 from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
@@ -305,6 +306,7 @@ class Router:
         if self.only is None:
             with self._lock:
                 self._balancer.finished(endpoint, now_s, latency_s, True)
+                self._balancer.compare(endpoint, now_s, latency_s)
 
     def released(self, endpoint: Endpoint, now_s: float) -> None:
         """Count a started call as ended, neither for the server nor against it."""
@@ -325,6 +327,9 @@ class Router:
             with self._lock:
                 if broken:
                     self._balancer.set_aside(endpoint, now_s)
+                elif not cancelled:
+                    faulty = at_fault or error.code in HANDLER_FAULTS
+                    self._balancer.compare(endpoint, now_s, FAILED if faulty else latency_s)
                 self._balancer.finished(
                     endpoint, now_s, latency_s, None if cancelled else not at_fault
                 )

@@ -8,14 +8,24 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import re
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Generic, TypeVar
 
 from libevrpc.config.textfile import decode_text
 from libevrpc.errors import ConfigError
 
-__all__ = ["NOTES", "ShownToken", "Tokens", "read_secrets", "read_tokens", "write_secret"]
+__all__ = [
+    "NOTES",
+    "Reloading",
+    "ShownToken",
+    "Tokens",
+    "read_secrets",
+    "read_tokens",
+    "write_secret",
+]
 
 log = logging.getLogger(__name__)
 
@@ -31,14 +41,18 @@ NOTES: Mapping[str, str] = {
 whether a file has a key or a token, since a token may also be 64 hexadecimal digits."""
 TOKEN_CHARS_MIN = 16
 TOKEN_CHARS_MAX = 512
+_NAME = re.compile(r"#\s*name\s*[:=]\s*(\S.*)", re.IGNORECASE)
+"""Names the next token. A comment, since a token may have any form."""
+_T = TypeVar("_T")
 
 
-def read_secrets(path: str | Path, what: str) -> list[str]:
+def read_secrets(path: str | Path, what: str, *, comments: bool = False) -> list[str]:
     """Return the lines of a file of secrets, without comments (`#`) and empty lines.
 
     Args:
         path: the file.
         what: the setting that names it.
+        comments: return these too.
 
     Raises:
         ConfigError: it cannot be read, others may read or write it, it is empty, or it was made for
@@ -60,11 +74,11 @@ def read_secrets(path: str | Path, what: str) -> list[str]:
     for setting, note in NOTES.items():
         if setting != what and f"# {note}" in lines:
             raise ConfigError(f"{what} = {path}: it was made for another setting: {note!r}")
-    lines = [line for line in lines if line and not line.startswith("#")]
-    if not lines:
+    secrets = [line for line in lines if line and not line.startswith("#")]
+    if not secrets:
         hint = "write one line, user:password" if what == "auth_file" else "see `libevrpc keygen`"
         raise ConfigError(f"{what} = {path}: it has no secret; {hint}")
-    return lines
+    return list(filter(None, lines)) if comments else secrets
 
 
 def write_secret(path: str | Path, about: str, secret: str) -> None:
@@ -101,14 +115,15 @@ class Tokens:
         shown: the token to send: the first one of the file.
     """
 
-    __slots__ = ("_digests", "shown")
+    __slots__ = ("_digests", "_names", "shown")
 
-    def __init__(self, tokens: list[bytes]) -> None:
-        """Take at least one token."""
+    def __init__(self, tokens: list[bytes], names: Sequence[str] = ()) -> None:
+        """Take at least one token, and the name of each."""
         from hashlib import sha256  # loads OpenSSL, 4 MB, which a program without tokens saves
 
         self.shown = tokens[0]
         self._digests = [sha256(each).digest() for each in tokens]
+        self._names = dict(zip(self._digests, names, strict=False))
 
     def accept(self, shown: bytes) -> bool:
         """Return whether a peer's token is one of these, in a time that does not depend on it."""
@@ -117,6 +132,12 @@ class Tokens:
 
         digest = sha256(shown).digest()
         return sum(compare_digest(digest, each) for each in self._digests) > 0
+
+    def name_of(self, shown: bytes) -> str:
+        """Return the name of an accepted token; empty if it has none."""
+        from hashlib import sha256
+
+        return self._names.get(sha256(shown).digest(), "")
 
     def __repr__(self) -> str:
         return f"Tokens({len(self._digests)})"
@@ -130,7 +151,13 @@ def read_tokens(path: str) -> Tokens | None:
     """
     if not path:
         return None
-    tokens = read_secrets(path, "token_file")
+    tokens, names = [], [""]
+    for line in read_secrets(path, "token_file", comments=True):
+        if named := _NAME.fullmatch(line):
+            names[-1] = named[1]
+        elif not line.startswith("#"):
+            tokens.append(line)
+            names.append("")
     for token in tokens:
         fits = TOKEN_CHARS_MIN <= len(token) <= TOKEN_CHARS_MAX
         if not fits or not token.isascii() or not token.isprintable():
@@ -138,48 +165,48 @@ def read_tokens(path: str) -> Tokens | None:
                 f"token_file = {path}: a token is {TOKEN_CHARS_MIN} to {TOKEN_CHARS_MAX}"
                 " printable ASCII characters on a line of its own; see `libevrpc keygen token`"
             )
-    return Tokens([token.encode("ascii") for token in tokens])
+    return Tokens([token.encode("ascii") for token in tokens], names)
 
 
-class ShownToken:
-    """Returns, when called, the token that this process sends to others. Thread-safe.
+class Reloading(Generic[_T]):
+    """Returns, when called, what `read` makes of some files. Thread-safe.
 
-    It reads the file again after a change, so a new token needs no restart. While the file is
-    invalid, the last valid token stays in use.
+    It reads them again after a change, so a new secret needs no restart. While they are invalid,
+    the last valid value stays in use.
+
+    Raises:
+        ConfigError: `read` does, the first time.
     """
 
-    __slots__ = ("_path", "_seen", "_token")
+    def __init__(self, what: str, paths: Iterable[str], read: Callable[[], _T]) -> None:
+        self._what, self._read = what, read
+        self._paths = list(filter(None, paths))
+        self._seen = list(map(_state, self._paths))  # first: a change during the read is noticed
+        self._value = read()
+
+    def __call__(self) -> _T:
+        """Return the newest valid value."""
+        state = list(map(_state, self._paths))
+        if state != self._seen:
+            try:
+                self._value = self._read()
+            except ConfigError as exc:
+                log.warning("the previous %s stays in use: %s", self._what, exc)
+            self._seen = state
+        return self._value
+
+
+class ShownToken(Reloading[bytes]):
+    """The token that this process sends to others; empty without a path."""
 
     def __init__(self, path: str) -> None:
-        """Read the file `path`; without a path the token is empty.
+        super().__init__("token", [path], lambda: getattr(read_tokens(path), "shown", b""))
 
-        Raises:
-            ConfigError: the file cannot be read, others may read or write it, or a token is
-                invalid.
-        """
-        self._path = path
-        self._seen = self._state()  # before reading: a change during the read is then noticed
-        tokens = read_tokens(path)
-        self._token = b"" if tokens is None else tokens.shown
 
-    def __call__(self) -> bytes:
-        """Return the token; empty if there is none."""
-        state = self._state() if self._path else None
-        if state != self._seen:
-            self._seen = state
-            try:
-                tokens = read_tokens(self._path)
-            except ConfigError as exc:
-                log.warning("the previous token stays in use: %s", exc)
-            else:
-                assert tokens is not None
-                self._token = tokens.shown
-        return self._token
-
-    def _state(self) -> tuple[int, int] | None:
-        """Return numbers that change when the file is replaced, written or gets another mode."""
-        try:
-            found = os.stat(self._path)
-        except OSError:
-            return None
-        return found.st_ino, found.st_ctime_ns
+def _state(path: str) -> tuple[int, int, int] | None:
+    """Return numbers that change when a file is replaced, written or gets another mode."""
+    try:
+        found = os.stat(path)
+    except OSError:
+        return None
+    return found.st_ino, found.st_ctime_ns, found.st_size

@@ -30,6 +30,7 @@ PREFIX = "LIBEVRPC_"
 """Start of the names of all environment variables; section and setting follow."""
 TEST_PREFIX = f"{PREFIX}TEST_"
 """Start of the variables that only the project's tests read."""
+RULES_BY_METHOD = ("allow", "concurrency_max")
 WARNINGS_MAX = 100
 """Most unknown variables that one process logs."""
 
@@ -204,6 +205,10 @@ def _from_arguments(kind: type[Settings], arguments: Mapping[str, object]) -> di
 
 
 def _as_argument(name: str, value: object, wanted: object) -> object:
+    if isinstance(value, os.PathLike):
+        value = os.fspath(value)
+    if name in RULES_BY_METHOD:
+        value = _as_rules(value)
     if wanted == tuple[str, ...]:
         words = _split(value) if isinstance(value, str) else value
         if isinstance(words, Sequence) and all(isinstance(word, str) for word in words):
@@ -214,6 +219,17 @@ def _as_argument(name: str, value: object, wanted: object) -> object:
     if type(value) is not wanted or (isinstance(value, float) and not math.isfinite(value)):
         raise ConfigError(f"argument {name} = {value!r}: must be {_TYPE_NAMES[wanted]}")
     return value
+
+
+def _as_rules(value: object) -> object:
+    """Return a number, or a dict of names and values, as an ini file would have it."""
+    if not isinstance(value, Mapping):
+        return str(value) if type(value) is int else value
+    lists = {
+        key: each if isinstance(each, list | tuple | set) else [each] for key, each in value.items()
+    }
+    # An empty dict must not mean "no rules", which allows all.
+    return [f"{key}={' '.join(map(str, each))}" for key, each in lists.items()] or ["*="]
 
 
 def _parse_int(text: str) -> int:

@@ -20,11 +20,16 @@ __all__ = [
     "center_span",
     "count",
     "log_level",
+    "registry_tls",
     "require",
     "security",
     "setting",
     "size",
     "span",
+    "tls",
+    "tls_cert_file",
+    "tls_client_cert",
+    "tls_key_file",
     "token_file",
 ]
 
@@ -122,6 +127,34 @@ def token_file(about: str) -> Any:
     protected and not be.
     """
     return setting("", f"file with the cluster's token, {about}; empty: none")
+
+
+def tls() -> Any:
+    """Declare `tls` of a port."""
+    about = "optional: plaintext is accepted too; auto: required once there is a certificate"
+    return setting("auto", about, choices=("auto", "off", "optional", "required"))
+
+
+def tls_cert_file() -> Any:
+    """Declare the own certificate."""
+    return setting("", "own certificate and its chain, as PEM; read again after a change")
+
+
+def tls_key_file() -> Any:
+    """Declare its key."""
+    return setting("", "key of that certificate; empty: it is in tls_cert_file")
+
+
+def tls_client_cert() -> Any:
+    """Declare whether clients need a certificate."""
+    about = "whether clients need a certificate, once tls_ca_file is set"
+    return setting("required", about, choices=("required", "optional", "off"))
+
+
+def registry_tls() -> Any:
+    """Declare whether centers are reached by TLS."""
+    about = "TLS to the centers, with the files above; auto: if TLS is required for calls"
+    return setting("auto", about, choices=("auto", "off", "required"))
 
 
 def log_level() -> Any:

@@ -30,6 +30,7 @@ __all__ = [
     "Settings",
     "rules_of",
     "spelled_tags",
+    "tls_mode",
 ]
 
 WORKERS_MAX = 4096
@@ -115,6 +116,11 @@ class ServerSettings(Settings):
     threads: int = rules.count(2, "loop threads, which share the connections", at_most=64)
     workers: int = rules.count(32, "worker threads, which run the handlers", at_most=WORKERS_MAX)
     queue_max: int = rules.count(1024, "calls that wait for a worker; further ones fail with 2004")
+    concurrency_max: tuple[str, ...] = rules.setting(
+        (),
+        "calls that each method may have at once, a number or auto; further ones fail with 2004."
+        " For all and for some: auto, Stock.count=8, Health=0; 0: any number",
+    )
     processes: int = rules.count(
         1,
         "processes that serve, each on one core; with several, each also has a port of its own"
@@ -164,6 +170,9 @@ class ServerSettings(Settings):
     idle_timeout_s: float = rules.span(
         0.0, "a connection without calls is closed after this time; 0: never", 0.0
     )
+    connection_age_max_s: float = rules.span(
+        0.0, "a connection is replaced after this time, give or take a tenth; 0: never", 0.0
+    )
     handshake_timeout_s: float = rules.span(
         30.0, "a new connection must send its first message within this time; 0: no limit", 0.0
     )
@@ -197,9 +206,22 @@ class ServerSettings(Settings):
         "", "folder for data that survives a restart; empty: the user's state folder"
     )
     token_file: str = rules.token_file("sent to centers and required from callers")
+    tls: str = rules.tls()
+    tls_cert_file: str = rules.tls_cert_file()
+    tls_key_file: str = rules.tls_key_file()
+    tls_ca_file: str = rules.setting(
+        "", "issuers of the certificates of clients and centers, as PEM"
+    )
+    tls_client_cert: str = rules.tls_client_cert()
+    registry_tls: str = rules.registry_tls()
+    allow: tuple[str, ...] = rules.setting(
+        (),
+        "the identities that may call a method or a service: Stock.count=billing shop, Stock=*,"
+        " *=admin; with any rule, all else is denied",
+    )
     security: str = rules.security(
-        "loopback: refuse to listen without a token on addresses that other machines can"
-        " reach; none: listen anywhere, unprotected"
+        "loopback: refuse to listen without a token or client certificates on addresses that"
+        " other machines can reach; none: listen anywhere, unprotected"
     )
 
     def _check_together(self) -> None:
@@ -228,6 +250,13 @@ class ClientSettings(Settings):
 
     wire: str = rules.setting("prpc", "protocol of the servers", choices=WIRE_NAMES)
     timeout_s: float = rules.span(5.0, "deadline of calls that set none, retries included")
+    stream_timeout_s: float = rules.span(3600.0, "the same for calls of streaming methods")
+    pass_deadline: bool = rules.setting(
+        True, "a call made by a handler ends by the deadline of the call that it serves"
+    )
+    pass_metadata: tuple[str, ...] = rules.setting(
+        (), "names of that call's metadata that such a call sends on"
+    )
     connect_timeout_s: float = rules.span(1.0, "longest time for connecting to one address")
     resolve_timeout_s: float = rules.span(2.0, "longest time for resolving a host name")
     retries_max: int = rules.count(
@@ -239,6 +268,15 @@ class ClientSettings(Settings):
         " retried without this limit; 0: only those are",
         0.0,
         100.0,
+    )
+    hedge_after_s: float = rules.span(
+        0.0, "an idempotent call that takes this long goes to a second server too; 0: never", 0.0
+    )
+    hedge_percent: float = rules.setting(
+        10.0, "most hedged calls, of those that could be", 0.0, 100.0
+    )
+    eject_outliers: bool = rules.setting(
+        True, "a server that fails or is slow, unlike the others, gets only probes"
     )
     balancer: str = rules.setting("p2c", "how a server is chosen", choices=BALANCER_NAMES)
     prefer_tags: tuple[str, ...] = rules.setting(
@@ -283,6 +321,20 @@ class ClientSettings(Settings):
         "", "folder for data that survives a restart; empty: the user's state folder"
     )
     token_file: str = rules.token_file("sent to every server and center that is called")
+    tls: str = rules.setting(
+        "auto",
+        "auto: required once another tls_ setting is set",
+        choices=("auto", "off", "required"),
+    )
+    tls_ca_file: str = rules.setting(
+        "", "issuers of the servers' certificates, as PEM; empty: those of the system"
+    )
+    tls_cert_file: str = rules.tls_cert_file()
+    tls_key_file: str = rules.tls_key_file()
+    tls_server_name: str = rules.setting(
+        "", "name in the servers' certificates; empty: the host that is dialled"
+    )
+    registry_tls: str = rules.registry_tls()
 
     def _check_together(self) -> None:
         for low, high in (
@@ -359,6 +411,13 @@ class CenterSettings(Settings):
         "", "secret key of this center, if the centers list has public keys; empty: none"
     )
     token_file: str = rules.token_file("required from servers and clients")
+    tls: str = rules.tls()
+    tls_cert_file: str = rules.tls_cert_file()
+    tls_key_file: str = rules.tls_key_file()
+    tls_ca_file: str = rules.setting(
+        "", "issuers of the certificates of clients and centers, as PEM"
+    )
+    tls_client_cert: str = rules.tls_client_cert()
     list_generation: int = rules.count(1, "raise it by one with each change of the centers list")
     threads: int = rules.count(2, "loop threads that serve clients", at_most=64)
     security: str = rules.security(
@@ -523,6 +582,14 @@ KINDS: Mapping[str, type[Settings]] = {
         ReporterSettings,
     )
 }
+
+
+def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:
+    """Return the setting `tls`, with `auto` decided."""
+    if settings.tls != "auto":
+        return settings.tls
+    files = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
+    return "required" if any((*files, getattr(settings, "tls_server_name", ""))) else "off"
 
 
 def spelled_tags(text: str) -> str:

@@ -79,13 +79,41 @@ class ChunkInfo(_message.Message):
     def __init__(self, stream_id: _Optional[int] = ..., chunk_id: _Optional[int] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
-    __slots__ = ("stream_id", "need_feedback", "writable", "extra_stream_ids")
+    __slots__ = ("stream_id", "need_feedback", "writable", "extra_stream_ids", "streams_requests", "streams_responses")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     NEED_FEEDBACK_FIELD_NUMBER: _ClassVar[int]
     WRITABLE_FIELD_NUMBER: _ClassVar[int]
     EXTRA_STREAM_IDS_FIELD_NUMBER: _ClassVar[int]
+    STREAMS_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    STREAMS_RESPONSES_FIELD_NUMBER: _ClassVar[int]
     stream_id: int
     need_feedback: bool
     writable: bool
     extra_stream_ids: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, stream_id: _Optional[int] = ..., need_feedback: _Optional[bool] = ..., writable: _Optional[bool] = ..., extra_stream_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+    streams_requests: bool
+    streams_responses: bool
+    def __init__(self, stream_id: _Optional[int] = ..., need_feedback: _Optional[bool] = ..., writable: _Optional[bool] = ..., extra_stream_ids: _Optional[_Iterable[int]] = ..., streams_requests: _Optional[bool] = ..., streams_responses: _Optional[bool] = ...) -> None: ...
+
+class StreamFrameMeta(_message.Message):
+    __slots__ = ("stream_id", "source_stream_id", "frame_type", "has_continuation", "feedback", "half_close", "has_reply")
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    FRAME_TYPE_FIELD_NUMBER: _ClassVar[int]
+    HAS_CONTINUATION_FIELD_NUMBER: _ClassVar[int]
+    FEEDBACK_FIELD_NUMBER: _ClassVar[int]
+    HALF_CLOSE_FIELD_NUMBER: _ClassVar[int]
+    HAS_REPLY_FIELD_NUMBER: _ClassVar[int]
+    stream_id: int
+    source_stream_id: int
+    frame_type: int
+    has_continuation: bool
+    feedback: Feedback
+    half_close: bool
+    has_reply: bool
+    def __init__(self, stream_id: _Optional[int] = ..., source_stream_id: _Optional[int] = ..., frame_type: _Optional[int] = ..., has_continuation: _Optional[bool] = ..., feedback: _Optional[_Union[Feedback, _Mapping]] = ..., half_close: _Optional[bool] = ..., has_reply: _Optional[bool] = ...) -> None: ...
+
+class Feedback(_message.Message):
+    __slots__ = ("consumed_size",)
+    CONSUMED_SIZE_FIELD_NUMBER: _ClassVar[int]
+    consumed_size: int
+    def __init__(self, consumed_size: _Optional[int] = ...) -> None: ...

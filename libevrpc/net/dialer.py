@@ -27,7 +27,7 @@ from libevrpc.net.eventloop import WRITE, EventLoop
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import tune_socket
 
-__all__ = ["DialTimes", "LoopDialer", "Outcome", "dial", "dial_in_background", "resolve"]
+__all__ = ["DialTimes", "LoopDialer", "Outcome", "Secure", "dial", "dial_in_background", "resolve"]
 
 _ADDRESSES_MAX = 16
 """Addresses tried for one name."""
@@ -51,17 +51,23 @@ os.register_at_fork(after_in_child=_in_child)
 
 Address = tuple[socket.AddressFamily, Any]
 """What a socket connects to: its family, and the address as that family writes it."""
+Secure = Callable[[socket.socket, Endpoint, float], socket.socket]
 Outcome = socket.socket | OSError
 """A connected, tuned socket, or why there is none."""
 
 
 @dataclass(frozen=True, slots=True)
 class DialTimes:
-    """Time limits in seconds: for the look-up, for all addresses together, and for both."""
+    """Time limits in seconds: for the look-up, for all addresses together, and for both.
+
+    Attributes:
+        secure: makes a TLS handshake within a further `connect_s`; returns the socket to use.
+    """
 
     resolve_s: float
     connect_s: float
     both_s: float = math.inf
+    secure: Secure | None = None
 
 
 def dial(endpoint: Endpoint, times: DialTimes) -> socket.socket:
@@ -84,9 +90,11 @@ def dial(endpoint: Endpoint, times: DialTimes) -> socket.socket:
         if share_s <= 0.0:
             break
         try:
-            return _connect(family, address, share_s)
+            sock = _connect(family, address, share_s)
         except OSError as exc:
             number = exc.errno or errno.ETIMEDOUT
+        else:
+            return sock if times.secure is None else times.secure(sock, endpoint, times.connect_s)
     raise _cannot_connect(number)
 
 
@@ -234,7 +242,7 @@ class LoopDialer:
         address = self._numeric
         if address is None and self.loop.now_s < self._kept_until_s:
             address = self._kept
-        if address is None:
+        if address is None or self.times.secure is not None:  # a handshake blocks
             self._waiting.append(on_done)
             self._dial()
             return

@@ -129,6 +129,7 @@ class Transport:
         "bytes_out",
         "loop",
         "peer",
+        "read_error",
         "unsent_bytes",
     )
 
@@ -146,6 +147,7 @@ class Transport:
         self.peer = peer
         self.unsent_bytes = 0
         self.bytes_out = 0
+        self.read_error: OSError | None = None
         self._sock = sock
         self._owner: TransportOwner | None = None
         self._send_lock = threading.Lock()
@@ -274,7 +276,7 @@ class Transport:
     # -- loop thread --------------------------------------------------------------------
 
     def start(self, owner: TransportOwner, *, reading: bool = True) -> None:
-        """Pass what arrives to `owner` from now on. Loop thread only, once."""
+        """Pass what arrives to `owner` from now on. Loop thread only."""
         self._owner = owner
         self._set_reading(reading)
 
@@ -353,13 +355,14 @@ class Transport:
         except (BlockingIOError, InterruptedError):
             return None
         except OSError as exc:
+            self.read_error = exc.with_traceback(None)
             self.close(f"read failed: {exc.strerror or exc}")
             return b""
         if self._missing_bytes:
             self._missing_bytes = 0
             if len(data) > READ_CHUNK_BYTES_MAX:
                 keep_freed_memory(self._keep_freed_bytes)
-        elif len(data) == chunk_bytes:
+        elif len(data) >= chunk_bytes:
             self._chunk_bytes = min(chunk_bytes * 2, READ_CHUNK_BYTES_MAX)
         return data
 

@@ -29,7 +29,7 @@ from libevrpc.protocols.events import (
     Request,
     SendNow,
 )
-from libevrpc.protocols.prpc.codec import MAGIC, MAGIC_BYTES, PrpcDecoder
+from libevrpc.protocols.prpc.codec import MAGIC_BYTES, MAGICS, PrpcDecoder
 
 if TYPE_CHECKING:
     from libevrpc.protocols.tinyrpc.gob.schema import Schema
@@ -153,10 +153,11 @@ class AdapterRequest(Request):
         token: the caller's token, for servers that require one; empty: none. It counts for this
             request alone.
         auth_error: why the server refuses the token; empty: it does not.
+        token_name: set by the server, if the token has one.
         extra: what the adapter needs for the reply: a sequence number, headers.
     """
 
-    __slots__ = ("auth_error", "extra", "token", "writer")
+    __slots__ = ("auth_error", "extra", "token", "token_name", "writer")
 
     def __init__(
         self,
@@ -177,7 +178,7 @@ class AdapterRequest(Request):
         )
         self.writer = writer
         self.token = token
-        self.auth_error = ""
+        self.auth_error = self.token_name = ""
         self.extra = extra
 
 
@@ -416,7 +417,7 @@ class ProtocolSwitch(PrpcDecoder):
             return b""
         self._head = b""
         self.mid_message = False
-        if data.startswith(MAGIC):
+        if data.startswith(MAGICS):
             self._begin_plainly(events)
         return data
 
@@ -442,6 +443,8 @@ class ProtocolSwitch(PrpcDecoder):
             self._head = rest
             self.mid_message = True
             return b""
+        if rest.startswith(b"\x16\x03"):  # RFC 8446, 5.1
+            raise ProtocolError("the client begins TLS, and this server has no tls_cert_file")
         if not self._adapters:
             return super()._read_other(rest, events)
         names = ["PRPC", *(adapter.name for adapter in self._adapters)]

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
 from libevrpc.errors import ProtocolError
+from libevrpc.gen.rpc_meta_pb2 import StreamFrameMeta, StreamSettings
 from libevrpc.observe.observer import CallObserver
 
 __all__ = [
@@ -21,6 +23,7 @@ __all__ = [
     "RequestHead",
     "SendNow",
     "SignedRequest",
+    "StreamFrame",
     "UsualRequest",
 ]
 
@@ -53,6 +56,8 @@ class Request:
         compress_type, content_type: how the payload is encoded.
         user_fields: string metadata; None when there is none.
         observer: set by a server that observes calls, until this one has ended.
+        offer: of a stream, by the client.
+        stream: the `Stream` that the server has made of it.
     """
 
     __slots__ = (
@@ -63,8 +68,10 @@ class Request:
         "log_id",
         "method",
         "observer",
+        "offer",
         "payload",
         "service",
+        "stream",
         "timeout_ms",
         "user_fields",
     )
@@ -93,6 +100,8 @@ class Request:
         self.content_type = content_type
         self.user_fields = user_fields
         self.observer: CallObserver | None = None
+        self.offer: StreamSettings | None = None
+        self.stream: Any = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,6 +177,14 @@ class Reply:
         self.user_fields = user_fields
 
 
+@dataclass(slots=True)
+class StreamFrame:
+    """A STRM frame."""
+
+    meta: StreamFrameMeta
+    data: bytes
+
+
 @dataclass(frozen=True, slots=True)
 class BadRequest:
     """A request that is answered with an error; the connection goes on."""
@@ -228,6 +245,7 @@ Event = (
     Request
     | UsualRequest
     | Reply
+    | StreamFrame
     | BadRequest
     | Dropped
     | Broken

@@ -47,7 +47,7 @@ from libevrpc.cluster.reporting import (
     report_answer,
 )
 from libevrpc.config.credentials import ShownToken
-from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.config.settings import ClientSettings, ServerSettings, tls_mode
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.gen import center_pb2
 from libevrpc.observe.oneline import one_line
@@ -87,8 +87,15 @@ class _CenterThread:
     Subclasses have the machine; they implement `_first`, `_deadline_s`, `_tick` and `_lost`.
     """
 
-    def __init__(self, name: str, token_file: str) -> None:
-        self._token = ShownToken(token_file)
+    def __init__(self, name: str, settings: ServerSettings | ClientSettings) -> None:
+        self._token = ShownToken(settings.token_file)
+        self._secure = None
+        if (
+            tls_mode(settings) if settings.registry_tls == "auto" else settings.registry_tls
+        ) == "required":
+            from libevrpc.net.tls import ClientTls
+
+            self._secure = ClientTls(settings)
         self._open_link: CenterLink | None = None
         """Other threads post through it; None before `begin` and after `end`."""
         self._link: CenterLink | None = None
@@ -99,7 +106,7 @@ class _CenterThread:
 
     def begin(self) -> None:
         """Start the thread. Once."""
-        self._open_link = self._link = CenterLink(self._lost, self._token)
+        self._open_link = self._link = CenterLink(self._lost, self._token, self._secure)
         self._thread.start()
 
     def post(self, job: Callable[[], object]) -> bool:
@@ -205,7 +212,7 @@ class CenterRegistrar(_CenterThread):
     """
 
     def __init__(self, target: Target, settings: ServerSettings) -> None:
-        super().__init__("libevrpc-report", settings.token_file)
+        super().__init__("libevrpc-report", settings)
         self._centers = _addresses(target)
         self._settings = settings
         self._session = secrets.token_hex(8)
@@ -386,7 +393,7 @@ class CenterResolver(_CenterThread):
     """
 
     def __init__(self, target: Target, service: str, settings: ClientSettings) -> None:
-        super().__init__("libevrpc-pull", settings.token_file)
+        super().__init__("libevrpc-pull", settings)
         self._service = service
         self._client_id = secrets.token_hex(8)
         centers = _addresses(target)

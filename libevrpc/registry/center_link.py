@@ -8,6 +8,7 @@ from __future__ import annotations
 import queue
 import socket
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -17,7 +18,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, StatusCode, status_of
 from libevrpc.gen import center_pb2
 from libevrpc.net.background_loop import acquire_loop, release_loop
-from libevrpc.net.dialer import DialTimes, Outcome, dial_in_background
+from libevrpc.net.dialer import DialTimes, Outcome, Secure, dial_in_background
 from libevrpc.protocols.channel import Channel
 from libevrpc.protocols.client_connection import ClientCall, ConnectionOptions
 from libevrpc.protocols.events import MessageLimits
@@ -66,13 +67,17 @@ class CenterLink:
     """
 
     def __init__(
-        self, on_lost: Callable[[str], object], token: Callable[[], bytes] | None = None
+        self,
+        on_lost: Callable[[str], object],
+        token: Callable[[], bytes] | None = None,
+        secure: Secure | None = None,
     ) -> None:
         """Begin without a connection.
 
         Args:
             on_lost: put into `events`, with the center's address, when a connection ends.
             token: returns the token to send to centers; None: none.
+            secure: see `DialTimes`.
         """
         self._on_lost = on_lost
         self.events: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
@@ -81,7 +86,7 @@ class CenterLink:
         self._options = ConnectionOptions(
             MessageLimits(), CALLS_MAX, UNSENT_BYTES_MAX, read_token=token
         )
-        self._times = DialTimes(resolve_s=1.0, connect_s=0.5)
+        self._times = DialTimes(resolve_s=1.0, connect_s=0.5, secure=secure)
         self._hello = Hello(HELLO_VERSION, HELLO_TIMEOUT_MS).field()
 
     def ask(
@@ -160,7 +165,7 @@ class CenterLink:
         if not servers:
             self.events.put(lambda: take(False))
         for server in servers:
-            dial_in_background(parse_endpoint(server), self._times, done)
+            dial_in_background(parse_endpoint(server), replace(self._times, secure=None), done)
 
     def _channel(self, center: str) -> Channel:
         channel = self._channels.pop(center, None)

@@ -1,16 +1,25 @@
-"""Authentication of a server's clients by token, before any method is looked up."""
+"""Authentication of a server's clients by token and certificate, before any method is looked up."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from libevrpc.config.credentials import Tokens
+from libevrpc.errors import Errno
+from libevrpc.net.transport import Transport
 from libevrpc.protocols.adapter import AdapterRequest
 from libevrpc.protocols.events import BadRequest, Event, Request, SignedRequest
+from libevrpc.protocols.prpc.codec import MAGIC, encode_error
+from libevrpc.protocols.prpc.extensions import PING_ID
 
-__all__ = ["MISSING", "WRONG", "Authenticator", "CheckedEvents"]
+if TYPE_CHECKING:
+    from libevrpc.net.tls import AcceptedSocket, ServerTls
+    from libevrpc.server.session import Session
+
+__all__ = ["MISSING", "WRONG", "Authenticator", "CheckedEvents", "TlsCheck"]
 
 log = logging.getLogger(__name__)
 
@@ -36,12 +45,14 @@ class CheckedEvents:
         refused: requests to refuse, with the reason of each.
         authenticated: a valid token was sent, so later requests need none.
         close: a wrong token was sent: close the connection behind the refusals.
+        name: of the valid token.
     """
 
     allowed: list[Event] = field(default_factory=list)
     refused: list[tuple[Request | BadRequest, str]] = field(default_factory=list)
     authenticated: bool = False
     close: bool = False
+    name: str = ""
 
 
 class Authenticator:
@@ -55,13 +66,17 @@ class Authenticator:
 
     __slots__ = ("_next_warning_s", "_tokens")
 
-    def __init__(self, tokens: Tokens) -> None:
+    def __init__(self, tokens: Callable[[], Tokens | None]) -> None:
         self._tokens = tokens
         self._next_warning_s = 0.0
 
     def accepts(self, token: bytes) -> bool:
         """Return True if `token` is one of this server's."""
-        return bool(token) and self._tokens.accept(token)
+        return self._name_of(token) is not None
+
+    def _name_of(self, token: bytes) -> str | None:
+        tokens = self._tokens() if token else None
+        return tokens.name_of(token) if tokens is not None and tokens.accept(token) else None
 
     def check(self, events: Sequence[Event], peer: str, now_s: float) -> CheckedEvents:
         """Separate the events of a connection that has sent no valid token yet.
@@ -74,15 +89,17 @@ class Authenticator:
             error = ""
             if isinstance(event, SignedRequest):
                 token = event.authentication_data
-                if not checked.close and self.accepts(token):
-                    checked.authenticated = True
+                if not checked.close and (name := self._name_of(token)) is not None:
+                    checked.authenticated, checked.name = True, name
                     checked.allowed += events[index:]
                     return checked
                 checked.close = True
                 error = WRONG if token else MISSING
                 checked.refused.append((event, error))
             elif isinstance(event, AdapterRequest):
-                if not self.accepts(event.token):
+                if (name := self._name_of(event.token)) is not None:
+                    event.token_name = name
+                else:
                     error = event.auth_error = WRONG if event.token else MISSING_FROM_ADAPTER
                 checked.allowed.append(event)
             elif isinstance(event, Request | BadRequest):
@@ -94,3 +111,44 @@ class Authenticator:
                 self._next_warning_s = now_s + _WARN_EVERY_S
                 log.warning("refused peer=%s: %s", peer, error)
         return checked
+
+
+class TlsCheck:
+    """Owns a transport until its first message: refuses plaintext, or notes the certificate."""
+
+    def __init__(
+        self, tls: ServerTls, sock: AcceptedSocket, transport: Transport, session: Session
+    ) -> None:
+        self._tls, self._sock, self._transport, self._session = tls, sock, transport, session
+        self._passed = False
+
+    def on_bytes(self, data: bytes) -> None:
+        """See `TransportOwner`."""
+        if self._sock.plaintext and self._tls.required:
+            self._refuse(data)
+            return
+        if not self._passed:
+            self._passed, self._session.names = True, self._sock.peer_names()
+            self._transport.start(self._session)
+        self._session.on_bytes(data)
+
+    def _refuse(self, data: bytes) -> None:
+        text = "plaintext, and this port requires TLS: set tls_ca_file, or use https"
+        self._tls.warn(self._session.peer, text)
+        if data.startswith(MAGIC):  # as the answer to a wrong token, which fails all calls
+            self._transport.send(encode_error(PING_ID, Errno.UNAUTHENTICATED, text))
+        elif b" HTTP/1." in data.partition(b"\n")[0] and data[:3].isupper():
+            self._transport.send(
+                f"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n{text}\n".encode()
+            )
+        else:
+            self._session.close(text)
+        self._transport.finish(text)
+
+    def on_eof(self) -> None:
+        """See `TransportOwner`."""
+        self._session.on_eof()
+
+    def on_shut(self, reason: str) -> None:
+        """See `TransportOwner`."""
+        self._session.on_shut(reason)

@@ -6,7 +6,6 @@ A call runs on a worker, or on its pool thread if its method is declared inline.
 from __future__ import annotations
 
 import contextlib
-import inspect
 import logging
 from collections.abc import Mapping
 from time import monotonic
@@ -21,8 +20,9 @@ from libevrpc.errors import (
     status_of,
 )
 from libevrpc.net.pieces import Frame
+from libevrpc.observe.scope import current_scope
 from libevrpc.observe.tracebacks import escape_traceback
-from libevrpc.protocols.adapter import AdapterRequest
+from libevrpc.protocols.adapter import EXPIRED, AdapterRequest
 from libevrpc.protocols.compress import compress, decompress
 from libevrpc.protocols.events import Request, UsualRequest
 from libevrpc.protocols.prpc.codec import (
@@ -38,12 +38,22 @@ from libevrpc.server.methods import Handling, MethodEntry
 if TYPE_CHECKING:
     from libevrpc.server.session import Session
 
-__all__ = ["ServerCall", "running_call", "too_long"]
+__all__ = [
+    "ServerCall",
+    "observe_no_reply",
+    "observe_reply",
+    "running_call",
+    "too_long",
+    "warn_slow",
+]
 
 log = logging.getLogger(__name__)
 log.addFilter(escape_traceback)
 
 _REQUEST_ALONE = Handling.REQUEST
+_WARN_EVERY_S = 10.0
+_EARLY_S = 0.005
+"""A cancel this near the deadline is due to the client's own, which is a little earlier."""
 _ERRNO_MAX = 0x7FFFFFFF
 """Error numbers are positive int32 values."""
 _SYSTEM_ERRNO_MAX = 133
@@ -258,21 +268,30 @@ class ServerCall:
         controller = self.controller
         if controller is not None:
             controller.run_cancel_hooks()
+        if self.request.stream is not None:
+            self.request.stream.end(self.cancel_error(), drop=True)
+
+    def cancel_error(self) -> RpcError:
+        """Return why a cancelled call has ended."""
+        if monotonic() >= self.deadline_s - _EARLY_S:
+            return RpcError.from_errno(Errno.TIMED_OUT, EXPIRED)
+        return RpcError(StatusCode.CANCELLED, "the call was cancelled, or its connection closed")
+
+    def release(self) -> None:
+        """Give back what the call holds beside its request; a plain one holds nothing."""
+
+    def settled(self, result: Any, error: RpcError | None) -> None:
+        """Note that a deferred reply was sent. Thread-safe."""
 
 
 def running_call() -> ServerCall | None:
     """Return the call whose handler is the caller of this function; None outside of handlers.
 
-    Thread-safe. Read from the stack, which costs calls nothing: only `RpcServer.stop` asks.
+    Thread-safe.
     """
-    frame = inspect.currentframe()
-    while frame is not None:
-        if frame.f_code is ServerCall.run.__code__:
-            call = frame.f_locals["self"]
-            assert isinstance(call, ServerCall)
-            return call
-        frame = frame.f_back
-    return None
+    scope = current_scope()
+    call = None if scope is None else scope.served()
+    return call if isinstance(call, ServerCall) else None
 
 
 def _check_length(session: Session, payload_bytes: int) -> None:
@@ -323,3 +342,31 @@ def _sendable_error(errno: int, text: str, code: StatusCode, fields: Mapping[Any
         if isinstance(key, str) and isinstance(value, str)
     }
     return RpcError(code, str(text), errno=errno, details=details)
+
+
+def observe_reply(request: Request, outcome: RpcError | int | None) -> None:
+    """Report the end of a call to its observer, if it has one. The thread that answers it."""
+    observer, request.observer = request.observer, None
+    if observer is not None:
+        observer.on_reply(outcome)
+
+
+def observe_no_reply(calls: list[ServerCall], reason: str) -> None:
+    """Report the end of those calls to their observers that were not answered."""
+    for call in calls:
+        observer, call.request.observer = call.request.observer, None
+        if observer is not None:
+            observer.on_no_reply(reason)
+
+
+def warn_slow(entry: MethodEntry, started_s: float) -> None:
+    """Log an inline handler that blocked its pool thread, not more often than every 10 s."""
+    now_s = monotonic()
+    if now_s >= entry.warn_again_s:
+        entry.warn_again_s = now_s + _WARN_EVERY_S
+        log.warning(
+            "inline handler blocked its pool thread method=%s.%s ms=%.1f",
+            entry.service,
+            entry.method,
+            (now_s - started_s) * 1000.0,
+        )

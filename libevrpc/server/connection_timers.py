@@ -30,6 +30,7 @@ class TimerLimits:
         idle_s: no traffic and no call in flight.
         silence_s: no byte at all from a peer that sends heartbeats, calls or not.
         stalled_write_s: replies wait, and the peer takes none of them.
+        age_s: from accept until the connection is replaced.
     """
 
     handshake_s: float
@@ -37,6 +38,7 @@ class TimerLimits:
     idle_s: float
     silence_s: float
     stalled_write_s: float
+    age_s: float = 0.0
 
     @property
     def interval_s(self) -> float:
@@ -47,6 +49,7 @@ class TimerLimits:
             self.idle_s,
             self.silence_s,
             self.stalled_write_s,
+            self.age_s,
         )
         shortest_s = min((span_s for span_s in spans if span_s), default=_CHECK_DEFAULT_S)
         return shortest_s / _CHECKS_PER_LIMIT
@@ -61,6 +64,7 @@ class ConnectionTimers:
         message_received: a whole message has arrived.
         heartbeats: the peer sends heartbeats, so its silence means that it is gone.
         goaway_sent_s: when the peer was asked to close the idle connection; None before.
+        old_at_s: when to replace it; `chance`, 0..1, keeps clients from reconnecting together.
     """
 
     __slots__ = (
@@ -72,10 +76,12 @@ class ConnectionTimers:
         "heartbeats",
         "last_read_s",
         "message_received",
+        "old_at_s",
         "partial_since_s",
     )
 
-    def __init__(self, limits: TimerLimits, now_s: float) -> None:
+    def __init__(self, limits: TimerLimits, now_s: float, chance: float = 0.5) -> None:
+        self.old_at_s = now_s + limits.age_s * (0.9 + 0.2 * chance) if limits.age_s else _NEVER_S
         self._limits = limits
         self._next_check_s = _NEVER_S
         self._late = False
@@ -158,5 +164,7 @@ class ConnectionTimers:
         soon enough.
         """
         soon_s = now_s + self._limits.interval_s
+        if now_s < self.old_at_s:
+            soon_s = min(soon_s, self.old_at_s)
         self._next_check_s = soon_s if self._late else min(due_s, soon_s)
         return self._next_check_s

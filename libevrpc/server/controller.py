@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError, errno_of
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
+from libevrpc.protocols.stream import Stream
 
 if TYPE_CHECKING:
     from libevrpc.server.calls import ServerCall
@@ -67,6 +69,16 @@ class ServerController:
     def peer(self) -> str:
         """Address of the caller."""
         return self._call.session.peer
+
+    @property
+    def identity(self) -> str:
+        """Name of the caller's token, else the first name in its certificate; empty: none."""
+        return next(iter(self.identities), "")
+
+    @property
+    def identities(self) -> tuple[str, ...]:
+        """All these names."""
+        return self._call.session.identities(self._call.request)
 
     @property
     def attachment(self) -> bytes:
@@ -169,6 +181,23 @@ class ServerController:
             self.deferred = Deferred(self._call, self)
         return self.deferred
 
+    def accept_stream(self, *response: Any) -> Stream:
+        """Accept the raw stream that the caller has offered; it outlives the call.
+
+        It opens with the reply. Pass that as `response` to go on with the stream in this handler;
+        otherwise return it, and leave the stream to another thread or task.
+
+        Raises:
+            RpcError: the caller has offered none.
+        """
+        stream: Stream | None = self._call.request.stream
+        if stream is None or any(stream.streams):
+            raise RpcError.from_errno(Errno.BAD_REQUEST, "no stream is offered; use open_stream()")
+        stream.accept()
+        if response and self.defer().reply(*response):
+            self._call.deadline_s = math.inf  # for the calls that the handler makes from now on
+        return stream
+
 
 class Deferred:
     """The reply that a handler sends later. Thread-safe; the first answer counts."""
@@ -181,11 +210,15 @@ class Deferred:
 
     def reply(self, response: Any) -> bool:
         """Send `response`; return False if the call was answered or has ended before."""
-        return self._call.reply(response, self._controller)
+        if sent := self._call.reply(response, self._controller):
+            self._call.settled(response, None)
+        return sent
 
     def fail(self, error: RpcError) -> bool:
         """Send an error; return False if the call was answered or has ended before."""
-        return self._call.fail(error.errno or Errno.INTERNAL, error.text, error.code)
+        if sent := self._call.fail(error.errno or Errno.INTERNAL, error.text, error.code):
+            self._call.settled(None, error)
+        return sent
 
 
 def run_hook(hook: Callable[[], object]) -> None:

@@ -42,7 +42,7 @@ def internal_entries(offers: Callable[[], dict[str, Offer]]) -> list[MethodEntry
         descriptor, {"Ping": ping, "Cancel": cancel, "Describe": describe}, inline=True
     )
     for entry in entries:
-        entry.handling = Handling.CALL
+        entry.handling, entry.usual = Handling.CALL, False  # it has limits of its own
     return entries
 
 

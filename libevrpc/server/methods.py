@@ -7,12 +7,16 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any
 
+from libevrpc.balancing.limiter import Limiter
 from libevrpc.errors import Errno, UsageError
 from libevrpc.protocols.adapter import MissingMethod, ObjectShape
+from libevrpc.protocols.stream import UNARY, Streams
 from libevrpc.server.handler_times import HandlerTimes, MethodStatistics
 
-__all__ = ["Handling", "MethodEntry", "MethodTable"]
+__all__ = ["END_OF_STREAM", "Handling", "MethodEntry", "MethodTable"]
 
+END_OF_STREAM = object()
+"""The result of a call whose responses were streamed; it is encoded as nothing."""
 _FAST_HANDLER_S = 100e-6
 """A handler that usually takes less counts as fast: waking another worker would take longer."""
 _MEAN_SHARE = 1 / 16
@@ -45,9 +49,17 @@ class MethodEntry:
         times: processor and waiting time of some of its runs.
         calls: how often it was called; written without a lock, as `mean_s`.
         warn_again_s: when the next warning may name this inline method as slow.
+        is_async, streams: the kind of its handler.
+        callers: identities that may call it; None: all.
+        limiter: of its calls at once.
+        usual: it has none of these four and no interceptor, so it needs no `ChainedCall`.
+
+    Raises:
+        UsageError: an inline handler would have to wait.
     """
 
     __slots__ = (
+        "callers",
         "calls",
         "decode",
         "encode",
@@ -55,11 +67,15 @@ class MethodEntry:
         "handler",
         "handling",
         "inline",
+        "is_async",
+        "limiter",
         "mean_s",
         "method",
         "service",
         "shape",
+        "streams",
         "times",
+        "usual",
         "warn_again_s",
     )
 
@@ -74,7 +90,16 @@ class MethodEntry:
         decode: Callable[[bytes, int], Any],
         encode: Callable[[Any, int], bytes],
         shape: ObjectShape | None = None,
+        is_async: bool = False,
+        streams: Streams = UNARY,
     ) -> None:
+        self.is_async, self.streams = is_async, streams
+        self.usual = not is_async and streams == UNARY
+        if inline and not self.usual:
+            kind = "is async" if is_async else "streams"
+            raise UsageError(f"{service}.{method} {kind}, so it cannot be inline")
+        self.callers: frozenset[str] | None = None
+        self.limiter: Limiter | None = None
         self.service = service
         self.method = method
         self.handler = handler
@@ -82,6 +107,8 @@ class MethodEntry:
         self.inline = inline
         self.decode = decode
         self.encode = encode
+        if streams[1]:
+            self.encode = lambda each, kind: b"" if each is END_OF_STREAM else encode(each, kind)
         self.shape = shape
         self.times = HandlerTimes(handler)
         self.fast = False
@@ -94,6 +121,11 @@ class MethodEntry:
         share = _MEAN_SHARE if self.mean_s < 1.0 else 1.0
         self.mean_s += (seconds - self.mean_s) * share
         self.fast = self.mean_s < _FAST_HANDLER_S
+
+    @property
+    def label(self) -> str:
+        """Name for logs and error texts."""
+        return f"{self.service}.{self.method}"
 
     @property
     def internal(self) -> bool:

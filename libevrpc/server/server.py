@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextvars
 import logging
 import os
 import resource
@@ -13,18 +14,19 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc.balancing.endpoints import Endpoint, format_address, is_host_name, parse_endpoint
 from libevrpc.clock import monotonic_s
-from libevrpc.config.credentials import read_tokens
+from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.loading import adjusted, load_settings
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.settings import ServerSettings, tls_mode
 from libevrpc.errors import ConfigError, EvrpcError, UsageError
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.listener import bind_endpoints, is_loopback, unbind
+from libevrpc.observe.interception import Interceptor
 from libevrpc.protocols.adapter_context import AdapterContext
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.http.pages import Pages
@@ -36,6 +38,7 @@ from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
 from libevrpc.server.internal import Offer, internal_entries, signatures_of
 from libevrpc.server.methods import MethodEntry, MethodTable
 from libevrpc.server.pages import services_text
+from libevrpc.server.policy import CallPolicy
 from libevrpc.server.registration import Registration
 from libevrpc.server.services import object_entries, service_entries
 from libevrpc.server.signals import StopSignals
@@ -44,6 +47,10 @@ from libevrpc.server.thread_pool import PoolThread
 from libevrpc.server.workers import WorkerPool
 
 if TYPE_CHECKING:
+    import ssl
+
+    from libevrpc.gen.arguments import ServerArguments
+    from libevrpc.net.tls import ServerTls
     from libevrpc.server.processes import ProcessGroup
 
 __all__ = ["RpcServer"]
@@ -79,7 +86,8 @@ class RpcServer:
 
     A dispatch thread accepts connections, a pool of `threads` threads serves them, and up to
     `workers` threads run the handlers. Make a server, add services, then call `start` and `stop`,
-    or `run`. Services can also be added and removed while it serves. Thread-safe.
+    `run`, `with` or `async with`.
+    Services can also be added and removed while it serves. Thread-safe.
 
     Args:
         listen: addresses: ``host:port``, ``[v6]:port``, ``unix:///path``; port 0 is any
@@ -94,6 +102,8 @@ class RpcServer:
         processes: how many serve, each with its own threads and workers, 1..256 (1). With more
             than one, `start` forks: add all services before, and start no thread before.
         config: an ini file; see config/server.ini for every key.
+        interceptors: surround each call, the first one outermost; see docs/interceptors.md.
+        ssl_context: for TLS, instead of the settings `tls_*_file`.
         settings: further keys of `ServerSettings` by name.
 
     Arguments override ``LIBEVRPC_SERVER_*`` in the environment, which override the file.
@@ -113,7 +123,9 @@ class RpcServer:
         advertise: str | None = None,
         processes: int | None = None,
         config: str | Path | None = None,
-        **settings: Any,
+        interceptors: Iterable[Interceptor] = (),
+        ssl_context: ssl.SSLContext | None = None,
+        **settings: Unpack[ServerArguments],
     ) -> None:
         given = {
             "listen": listen,
@@ -130,8 +142,11 @@ class RpcServer:
             self._endpoints = [
                 parse_endpoint(each, listening=True) for each in self.settings.listen
             ]
-            tokens = read_tokens(self.settings.token_file)
-            self._authenticator = None if tokens is None else Authenticator(tokens)
+            path = self.settings.token_file
+            tokens = Reloading("list of tokens", [path], partial(read_tokens, path))
+            self._authenticator = Authenticator(tokens) if path else None
+            self._tls = self._open_tls(ssl_context)
+            self._policy = CallPolicy(self.settings, interceptors)
             for endpoint in self._endpoints:
                 if not is_host_name(endpoint.host):  # a name is checked when it is bound
                     self._check_security(endpoint, endpoint.host)
@@ -156,6 +171,15 @@ class RpcServer:
         self._pages = Pages()
         with self.settings.located():
             self._adapters = open_adapters(self.settings.wires, self._adapter_context())
+
+    def _open_tls(self, context: ssl.SSLContext | None) -> ServerTls | None:
+        if context is not None and self.settings.tls == "auto":
+            self.settings = adjusted(self.settings, {"tls": "required"})
+        if tls_mode(self.settings) == "off":
+            return None
+        from libevrpc.net.tls import ServerTls  # loads OpenSSL
+
+        return ServerTls(self.settings, context)
 
     def _adapter_context(self) -> AdapterContext:
         """Return what the adapters of other protocols than PRPC need of this server."""
@@ -230,7 +254,11 @@ class RpcServer:
             raise UsageError(
                 f"the processes are forked already: add {name} before start() or `with`"
             )
+        for entry in entries:
+            self._policy.apply(entry)
         with self._change_lock:
+            if self._shut_down is not None and any(entry.is_async for entry in entries):
+                self._policy.start_runner()
             self._publish(self._methods.with_entries(entries))
             self._offers = {**self._offers, name: offer}
             self._announce()
@@ -332,6 +360,9 @@ class RpcServer:
     def _serve(self, sockets: _Sockets, common: SharedPort | None = None) -> None:
         """Start the threads of this process, and register."""
         _servers.add(self)
+        self._policy.start(self._methods.by_name.values())
+        if any(entry.is_async for entry in self._methods.by_name.values()):
+            self._policy.start_runner()
         self._pool = tuple(
             PoolThread(
                 f"libevrpc-loop-{number}",
@@ -341,6 +372,8 @@ class RpcServer:
                 self._limits,
                 self._authenticator,
                 self._adapters,
+                self._policy,
+                self._tls,
             )
             for number in range(self.settings.threads)
         )
@@ -391,6 +424,8 @@ class RpcServer:
         """
         if on_any_loop():
             raise UsageError("stop() waits for the loops: call it on another thread")
+        if self._policy.on_runner() and not self._stopped.is_set():
+            raise UsageError("stop() waits for the async handlers: await server.stop_async()")
         with self._change_lock:
             shut_down, self._shut_down = self._shut_down, None
             stopping = self._stopping()
@@ -424,6 +459,7 @@ class RpcServer:
         for thread in self._pool:
             thread.stop(_JOIN_S)
         self._workers.stop(0.0 if self._stop_now.is_set() else _JOIN_S)
+        self._policy.stop(0.0 if self._stop_now.is_set() else _JOIN_S)
         log.info("stopped")
 
     def _wait_until(self, event: threading.Event, until_s: float) -> None:
@@ -460,6 +496,34 @@ class RpcServer:
         trace: TracebackType | None,
     ) -> None:
         self.stop()
+
+    async def __aenter__(self) -> Self:
+        """Start; the async handlers run on the running asyncio loop."""
+        import asyncio
+
+        if self.settings.processes > 1:
+            raise UsageError("a running asyncio loop cannot be forked: use run() with processes")
+        self._policy.start_runner(asyncio.get_running_loop())
+        self.start()
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.stop_async()
+
+    async def stop_async(self, drain_s: float | None = None) -> None:
+        """See `stop`; for coroutines. The server stops even if this task is cancelled."""
+        from libevrpc.net.asyncio_bridge import Waiter
+
+        def stop() -> None:
+            try:
+                self.stop(drain_s)
+            finally:
+                waiter.wake()
+
+        # Not by the loop's executor: an own loop waits for that at its end, within this `stop`.
+        waiter, context = Waiter(), contextvars.copy_context()
+        threading.Thread(target=context.run, args=(stop,), name="libevrpc-stop").start()
+        await waiter
 
     # -- statistics ---------------------------------------------------------------------
 
@@ -605,6 +669,8 @@ class RpcServer:
             host: its address, or one of its addresses if it is a name; empty: a path.
         """
         if self._authenticator is not None or self.settings.security == "none" or is_loopback(host):
+            return
+        if self._tls is not None and self._tls.authenticates:
             return
         resolved = "" if host == endpoint.host else f" ({host})"
         raise ConfigError(

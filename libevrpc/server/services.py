@@ -7,13 +7,14 @@ import keyword
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from types import ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast, get_type_hints
+from typing import TYPE_CHECKING, Any, TypeVar, cast, get_type_hints
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, EncodeError
 
 from libevrpc.config.inifile import nearest
 from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
+from libevrpc.observe.interception import is_async
 from libevrpc.protocols.adapter import ObjectShape
 from libevrpc.protocols.protobufs import (
     JsonRules,
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 
 __all__ = ["inline", "object_entries", "service_base", "service_entries", "shown_signature"]
 
+_Handler = TypeVar("_Handler", bound=Callable[..., Any])
 _INLINE_MARK = "__evrpc_inline__"
 _USUAL_JSON = JsonRules()
 _CALL_OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type", "result", "mode")
@@ -55,13 +57,15 @@ def service_entries(
         json: how its messages are read and written as JSON.
 
     Raises:
-        UsageError: a method is missing, streaming, or does not take (request) or
+        UsageError: a method is missing, or does not take (request) or
             (request, controller), or `inline` names an unknown method.
     """
     names = _inline_names(inline, [m.name for m in descriptor.methods], descriptor.full_name)
     entries = []
     for method in descriptor.methods:
         handler = _handler_of(descriptor, method, implementation)
+        if _is_generator(handler) and not method.server_streaming:
+            raise UsageError(f"{method.full_name} is a generator, and the .proto has one response")
         entries.append(
             MethodEntry(
                 descriptor.full_name,
@@ -71,6 +75,8 @@ def service_entries(
                 inline=method.name in names or _is_inline(handler),
                 decode=_protobuf_decoder(method, json),
                 encode=_protobuf_encoder(method, json),
+                is_async=is_async(handler),
+                streams=(method.client_streaming, method.server_streaming),
             )
         )
     return entries
@@ -79,8 +85,6 @@ def service_entries(
 def _handler_of(
     descriptor: ServiceDescriptor, method: MethodDescriptor, implementation: object
 ) -> Callable[..., Any]:
-    if method.client_streaming or method.server_streaming:
-        raise UsageError(f"{descriptor.full_name}.{method.name} streams, which is not supported")
     if isinstance(implementation, type):
         kind = implementation.__name__
         raise UsageError(f"{kind} is a class: serve an object of it, {kind}()")
@@ -113,7 +117,6 @@ def snake_case(name: str) -> str:
 
 def _handling_of(handler: Callable[..., Any], label: str) -> Handling:
     """Return whether a handler takes the controller beside the request."""
-    _refuse_coroutines(handler, label)
     try:
         parameters = inspect.signature(handler).parameters.values()
     except (TypeError, ValueError):  # a builtin that hides its signature
@@ -232,6 +235,8 @@ def object_entries(
                 decode=_arguments_decoder(shape),
                 encode=encode_value,
                 shape=shape,
+                is_async=is_async(function),
+                streams=(False, _is_generator(function)),
             )
         )
     return entries
@@ -271,7 +276,6 @@ def _object_handler(
     """Return a handler that passes decoded arguments to `function`, and the controller where it
     takes one. Arguments that do not fit are refused with 1003.
     """
-    _refuse_coroutines(function, label)
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError):
@@ -416,7 +420,7 @@ def _arguments_decoder(
 # -- both ------------------------------------------------------------------------------------
 
 
-def inline(function: Callable[..., Any]) -> Callable[..., Any]:
+def inline(function: _Handler) -> _Handler:
     """Declare a handler inline: it runs on the pool thread and must not block.
 
     This saves two thread switches a call. Only for handlers that finish within a fraction of
@@ -446,13 +450,6 @@ def _is_inline(handler: Callable[..., Any]) -> bool:
     return bool(getattr(handler, _INLINE_MARK, False))
 
 
-def _refuse_coroutines(function: Callable[..., Any], label: str) -> None:
-    """Refuse async functions and generators: a handler returns its result."""
+def _is_generator(function: Callable[..., Any]) -> bool:
     plain = inspect.unwrap(function)
-    if inspect.iscoroutinefunction(plain) or inspect.isasyncgenfunction(plain):
-        raise UsageError(
-            f"{label} is async: write a plain method, or one that takes controller.defer() and"
-            " answers from your event loop"
-        )
-    if inspect.isgeneratorfunction(plain):
-        raise UsageError(f"{label} is a generator: return a list")
+    return inspect.isgeneratorfunction(plain) or inspect.isasyncgenfunction(plain)

@@ -7,6 +7,7 @@ A connection belongs to one pool thread. Workers use it only to answer their cal
 from __future__ import annotations
 
 import logging
+import random
 from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import TYPE_CHECKING
@@ -27,7 +28,15 @@ from libevrpc.protocols.adapter import (
     ProtocolSwitch,
     SendNow,
 )
-from libevrpc.protocols.events import BadRequest, Broken, Dropped, Event, Request, UsualRequest
+from libevrpc.protocols.events import (
+    BadRequest,
+    Broken,
+    Dropped,
+    Event,
+    Request,
+    StreamFrame,
+    UsualRequest,
+)
 from libevrpc.protocols.prpc.codec import (
     encode_error,
     encode_reply,
@@ -44,8 +53,10 @@ from libevrpc.protocols.prpc.extensions import (
     is_oneway,
     read_hello,
 )
+from libevrpc.protocols.prpc.streams import ServerStream, StreamTable
 from libevrpc.server.authentication import Authenticator
-from libevrpc.server.calls import ServerCall, too_long
+from libevrpc.server.calls import ServerCall, observe_no_reply, observe_reply, too_long, warn_slow
+from libevrpc.server.chained import ChainedCall
 from libevrpc.server.connection_timers import TIMEOUT_NOTICE_S, ConnectionTimers
 from libevrpc.server.controller import run_hook
 from libevrpc.server.methods import Handling, MethodEntry
@@ -62,7 +73,7 @@ _NEVER_S = float("inf")
 _WARN_EVERY_S = 10.0
 """Shortest time between two warnings of the same kind."""
 # A global is read several times as fast as a member of an Enum.
-_REQUEST_ALONE, _INTERNAL = Handling.REQUEST, Handling.CALL
+_REQUEST_ALONE = Handling.REQUEST
 _SHORT_REPLY_BYTES = 16 * 1024
 """Longest reply that shares a send with the others to what was read last."""
 _JOINED_FRAMES_MAX = 16
@@ -94,6 +105,7 @@ class Session:
     Attributes:
         settings: of the server.
         peer: the client's address.
+        names: of its token and its certificate.
         reply_bytes_max: longest payload of a reply.
         in_flight: calls that are not answered yet, oldest first. Popping is atomic: the thread
             that pops a call answers it.
@@ -121,6 +133,7 @@ class Session:
         "_paused",
         "_replying",
         "_resuming",
+        "_streams",
         "_thread",
         "_timer_check",
         "_timers",
@@ -129,6 +142,7 @@ class Session:
         "in_flight",
         "last_queued",
         "last_started",
+        "names",
         "peer",
         "reply_bytes_max",
         "settings",
@@ -140,6 +154,8 @@ class Session:
         self.peer = transport.peer
         self.reply_bytes_max = thread.reply_bytes_max
         self.in_flight: dict[ServerCall, bool] = {}
+        self.names: tuple[str, ...] = ()
+        self._streams: StreamTable | None = None
         self.last_queued = 0
         self.last_started = 0
         self.flush_scheduled = False
@@ -149,7 +165,7 @@ class Session:
         self._decoder = ProtocolSwitch(thread.message_limits, thread.adapters)
         self._authenticator: Authenticator | None = thread.authenticator
         self._decoder.usual = thread.authenticator is None and thread.observe is None
-        self._timers = ConnectionTimers(thread.timer_limits, thread.loop.now_s)
+        self._timers = ConnectionTimers(thread.timer_limits, thread.loop.now_s, random.random())
         self._timer_check: Timer | None = None
         self._deadline_timer: Timer | None = None
         self._next_deadline_s = _NEVER_S
@@ -181,7 +197,7 @@ class Session:
         if self._authenticator is not None:
             events = self._authenticate(self._authenticator, events, now_s)
         self._on_events(events, joined)
-        self._joined = None
+        self._joined = self._thread.scope.call = None
         if joined:
             self._send(b"".join(joined))
         if decoder.mid_message and decoder.partial:
@@ -199,17 +215,19 @@ class Session:
         for event in events:
             if not isinstance(event, tuple):
                 self._on_event(event, thread.loop.now_s)
-                clock_s = 0.0
+                last_head = None
                 continue
             head, encoded_id, payload = event
             if head is not last_head:
-                last_head, clock_s = head, 0.0
+                last_head = thread.scope.call = head
+                clock_s = 0.0
                 self._timers.message_received = True
                 entry = None if thread.stopping else thread.methods.by_name.get(head.name)
-                if entry is not None and entry.handling is _INTERNAL:  # it has limits of its own
+                if entry is not None and not entry.usual:
                     entry = None
             if entry is None or len(self.in_flight) >= settings.calls_per_connection_max:
                 self._on_request(request_of(event))
+                last_head = None
                 continue
             thread.calls += 1
             entry.calls += 1
@@ -240,7 +258,7 @@ class Session:
                             self._send_joined()
             clock_s = monotonic()
             if clock_s - started_s > settings.inline_warn_s:
-                _warn_slow(entry, started_s)
+                warn_slow(entry, started_s)
 
     def _on_request(self, request: Request) -> None:
         """Run a request of any protocol inline, queue it for the workers, or refuse it."""
@@ -257,18 +275,44 @@ class Session:
         elif request.user_fields is not None and not self.supports_goaway:
             self._read_hello(request)
         self._timers.message_received = True
-        entry = self._find_method(request)
+        if request.offer is not None:
+            limit = self.settings.body_bytes_max
+            request.stream = ServerStream(
+                self._table(), request.offer, request.correlation_id, limit
+            )
+        thread, entry = self._thread, self._find_method(request)
         if entry is None:
             return
-        self._thread.calls += 1
+        if (request.stream or not entry.usual) and (
+            error := thread.policy.admit(self, request, entry)
+        ):
+            self._refuse(request, error.errno, error.text)
+            return
+        thread.calls += 1
         entry.calls += 1
-        queued = not (entry.inline and short)
+        queued = not ((entry.inline and short) or entry.is_async)
         call = self._new_call(request, entry, request.timeout_ms, queued)
-        if not queued:
-            started_s = monotonic()
+        if request.stream and any(entry.streams):
+            request.stream.on_end.append(lambda _: self.cancel_call(call))
+        if entry.is_async:
+            thread.add_coroutine(call)
+        elif not queued:
+            started_s, thread.scope.call = monotonic(), call
             call.run()
+            thread.scope.call = None
             if monotonic() - started_s > self.settings.inline_warn_s:
-                _warn_slow(entry, started_s)
+                warn_slow(entry, started_s)
+
+    def _table(self) -> StreamTable:
+        if self._streams is None:
+            self._streams = StreamTable()
+            self._streams.transport = self._transport
+        return self._streams
+
+    def identities(self, request: Request) -> tuple[str, ...]:
+        """Return the names of a request's caller. Thread-safe."""
+        own = request.token_name if isinstance(request, AdapterRequest) else ""
+        return (own, *self.names) if own else self.names
 
     def _observe(self, request: Request) -> None:
         """Give a request that has just arrived its observer, if calls are observed."""
@@ -302,7 +346,9 @@ class Session:
             # Other protocols are still served: their clients do not retry a refused call.
             # A refused one-way call would be lost, since its client gets no answer.
             self._refuse(request, Errno.STOPPING, _STOPPING)
-        elif len(self.in_flight) >= calls_max:
+        elif len(self.in_flight) >= calls_max or (
+            request.offer and len(self._table().open) >= calls_max
+        ):
             text = f"{calls_max} calls are in flight on this connection already"
             self._refuse(request, Errno.LIMIT, text)
         else:
@@ -320,7 +366,10 @@ class Session:
         deadline_s = thread.loop.now_s + limit_s
         if deadline_s < self._next_deadline_s:
             self._set_deadline_timer(deadline_s)
-        call = ServerCall(self, request, entry, deadline_s)
+        if entry.usual or entry.internal:
+            call = ServerCall(self, request, entry, deadline_s)
+        else:
+            call = ChainedCall(self, request, entry, deadline_s, thread.policy)
         self.in_flight[call] = True
         if queued:
             call.number = self.last_queued = self.last_queued + 1
@@ -342,6 +391,8 @@ class Session:
                 self._on_request(event)
             case tuple():
                 self._on_request(request_of(event))
+            case StreamFrame():
+                self._table().receive(event)
             case BadRequest(correlation_id, errno, text):
                 self._timers.message_received = True
                 self._send_error(correlation_id, errno, text)
@@ -391,6 +442,7 @@ class Session:
                 self._send_error(request.correlation_id, Errno.UNAUTHENTICATED, text)
         if checked.authenticated:
             self._authenticator = None
+            self.names = (checked.name, *self.names) if checked.name else self.names
             self._decoder.usual = self._thread.observe is None
         if checked.close:
             self._send_output(Out(b"", close=True))
@@ -427,7 +479,10 @@ class Session:
             if outcome is not None:
                 if isinstance(outcome, RpcError):
                     self._thread.count_failure()
-                _observe_reply(call.request, outcome)
+                observe_reply(call.request, outcome)
+                if call.request.stream is not None:
+                    call.request.stream.reply(frame, isinstance(outcome, RpcError))
+                    return True
                 if is_oneway(call.request):
                     return True
             transport = self._transport
@@ -458,7 +513,8 @@ class Session:
         A reply that is being written may count twice, and none is missed: its thread enters
         `_replying` before it pops the call, and the two are read here in the other order.
         """
-        return len(self.in_flight) + len(self._replying)
+        count = len(self.in_flight) + len(self._replying)
+        return count if self._streams is None else max(count, len(self._streams.open))
 
     def _write_inline(self, request: Request | UsualRequest, frame: Frame) -> None:
         """Send the reply of an inline handler, or an error if too many replies wait."""
@@ -527,7 +583,8 @@ class Session:
 
     def refuse_queued(self, call: ServerCall, text: str) -> None:
         """Refuse a call that the workers' queue has no room for."""
-        self.last_queued -= 1  # the refused calls are the last ones of their session
+        self.last_queued -= call.number > 0  # the refused calls are the last ones of their session
+        call.release()
         if self.in_flight.pop(call, False):
             self._thread.calls -= 1
             call.entry.calls -= 1
@@ -544,8 +601,10 @@ class Session:
             self._write_adapter_reply(request, RpcError.from_errno(errno, text))
             return
         if request.observer is not None:
-            _observe_reply(request, RpcError.from_errno(errno, text))
-        if not is_oneway(request):
+            observe_reply(request, RpcError.from_errno(errno, text))
+        if request.stream is not None:
+            request.stream.reply(encode_error(request.correlation_id, errno, text), True)
+        elif not is_oneway(request):
             self._send_error(request.correlation_id, errno, text)
 
     def _send_error(self, correlation_id: int, errno: int, text: str) -> None:
@@ -585,7 +644,7 @@ class Session:
 
     def _write_adapter_reply(self, request: AdapterRequest, answer: object) -> None:
         """Send an answer, or an RpcError; then handle the requests that waited for it."""
-        _observe_reply(request, answer if isinstance(answer, RpcError) else None)
+        observe_reply(request, answer if isinstance(answer, RpcError) else None)
         if self._transport.closed:
             return
         writer = request.writer
@@ -630,8 +689,14 @@ class Session:
         """Cancel the calls with this id; return False if there are none."""
         calls = self._pop_calls(lambda call: call.request.correlation_id == correlation_id)
         self._cancel(calls)
-        _observe_no_reply(calls, "cancelled by the caller")
+        observe_no_reply(calls, "cancelled by the caller")
         return bool(calls)
+
+    def cancel_call(self, call: ServerCall) -> None:
+        """Cancel a call whose client has reset its stream, unless it has ended."""
+        if self.in_flight.pop(call, False):
+            self._cancel([call])
+            observe_no_reply([call], "cancelled by the caller")
 
     def _cancel(self, calls: list[ServerCall]) -> None:
         self._thread.cancelled += len(calls)
@@ -668,6 +733,13 @@ class Session:
         loop, timers, transport = self._thread.loop, self._timers, self._transport
         if transport.paused:
             timers.skip_pause(loop.now_s)
+        # Our clients open a new connection at once, and close this one after its last call.
+        if (
+            loop.now_s >= timers.old_at_s
+            and not (self._timers.heartbeats and self.send_goaway(IDLE))
+            and self.is_idle()
+        ):
+            self._send_output(Out(b"", close=True))
         due_s, reason = timers.due(self.unanswered(), transport.stalled_since_s)
         if timers.may_close(loop.now_s) and due_s <= loop.now_s:
             if not self._send_timeout_notice(reason):
@@ -756,7 +828,7 @@ class Session:
                 errno = STATUS_ERRNO_BASE + StatusCode.UNAVAILABLE
                 text = "the server stopped while the method was executed"
                 self._reply_error(call.request, errno, text)
-        _observe_no_reply(calls, _STOPPING)
+        observe_no_reply(calls, _STOPPING)
         self.close(_STOPPING)
 
     def close(self, reason: str) -> None:
@@ -794,7 +866,9 @@ class Session:
         # One-way calls go on: their callers do not wait, and may close the connection.
         calls = self._pop_calls(lambda call: not is_oneway(call.request))
         self._cancel(calls)
-        _observe_no_reply(calls, reason)
+        observe_no_reply(calls, reason)
+        if self._streams is not None:
+            self._streams.end_all(reason)
         if self._dropped_frames:
             self._warn_dropped("since the last warning")
         self._thread.remove(self, reason)
@@ -804,31 +878,3 @@ class Session:
             hook = hooks.pop(key, None)
             if hook is not None:  # else `add_end_hook` has removed it
                 run_hook(hook)
-
-
-def _observe_reply(request: Request, outcome: RpcError | int | None) -> None:
-    """Report the end of a call to its observer, if it has one. The thread that answers it."""
-    observer, request.observer = request.observer, None
-    if observer is not None:
-        observer.on_reply(outcome)
-
-
-def _observe_no_reply(calls: list[ServerCall], reason: str) -> None:
-    """Report the end of those calls to their observers that were not answered."""
-    for call in calls:
-        observer, call.request.observer = call.request.observer, None
-        if observer is not None:
-            observer.on_no_reply(reason)
-
-
-def _warn_slow(entry: MethodEntry, started_s: float) -> None:
-    """Log an inline handler that blocked its pool thread, not more often than every 10 s."""
-    now_s = monotonic()
-    if now_s >= entry.warn_again_s:
-        entry.warn_again_s = now_s + _WARN_EVERY_S
-        log.warning(
-            "inline handler blocked its pool thread method=%s.%s ms=%.1f",
-            entry.service,
-            entry.method,
-            (now_s - started_s) * 1000.0,
-        )

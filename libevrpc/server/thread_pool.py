@@ -5,22 +5,30 @@ from __future__ import annotations
 import logging
 import socket
 import threading
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from math import inf
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.observer import Observe
+from libevrpc.observe.scope import CallScope
 from libevrpc.protocols.adapter import ProtocolAdapter
-from libevrpc.protocols.events import MessageLimits
+from libevrpc.protocols.events import MessageLimits, RequestHead
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
-from libevrpc.server.authentication import Authenticator
+from libevrpc.server.authentication import Authenticator, TlsCheck
 from libevrpc.server.calls import ServerCall
+from libevrpc.server.chained import ChainedCall
 from libevrpc.server.connection_timers import TimerLimits
 from libevrpc.server.methods import MethodTable
+from libevrpc.server.policy import CallPolicy
 from libevrpc.server.session import Session
 from libevrpc.server.workers import WorkerPool
+
+if TYPE_CHECKING:
+    from libevrpc.net.tls import ServerTls
 
 __all__ = ["PoolThread"]
 
@@ -30,6 +38,22 @@ _CHECK_WAITING_S = 0.001
 """How often a loop checks for calls that wait for a worker, and for replies that are held."""
 _CHECK_DRAINED_S = 0.005
 """How often a stopping loop checks whether its last call has ended: workers do not report it."""
+
+
+class _InlineScope(CallScope):
+    """Also takes the head of a usual request, which may run without a `ServerCall`."""
+
+    __slots__ = ("_loop",)
+
+    def __init__(self, loop: EventLoop) -> None:
+        super().__init__()
+        self._loop = loop
+        loop.post(lambda: self.enter(this_thread_only=True))
+
+    def inherited(self, call: Any) -> tuple[float, Mapping[str, str]]:
+        if not isinstance(call, RequestHead):
+            return super().inherited(call)
+        return self._loop.now_s + call.timeout_ms / 1000.0 if call.timeout_ms > 0 else inf, {}
 
 
 class PoolThread:
@@ -50,10 +74,12 @@ class PoolThread:
 
     __slots__ = (
         "_all_closed",
+        "_coroutines",
         "_drain_except",
         "_drain_from_s",
         "_drained",
         "_failed_lock",
+        "_tls",
         "_workers",
         "accepted",
         "adapters",
@@ -69,8 +95,10 @@ class PoolThread:
         "message_limits",
         "methods",
         "observe",
+        "policy",
         "refused",
         "reply_bytes_max",
+        "scope",
         "sessions",
         "settings",
         "stopping",
@@ -87,8 +115,13 @@ class PoolThread:
         message_limits: MessageLimits,
         authenticator: Authenticator | None,
         adapters: Sequence[ProtocolAdapter],
+        policy: CallPolicy,
+        tls: ServerTls | None,
     ) -> None:
         self.loop = EventLoop(name)
+        self.scope = _InlineScope(self.loop)
+        self.policy, self._tls = policy, tls
+        self._coroutines: list[ChainedCall] = []
         self.settings = settings
         self.methods = methods
         self.message_limits = message_limits
@@ -98,6 +131,7 @@ class PoolThread:
             idle_s=settings.idle_timeout_s,
             silence_s=settings.client_timeout_s,
             stalled_write_s=settings.stalled_write_timeout_s,
+            age_s=settings.connection_age_max_s,
         )
         self.authenticator = authenticator
         self.adapters = adapters
@@ -121,8 +155,9 @@ class PoolThread:
         return self.loop.post(lambda: self._start_session(sock, peer))
 
     def _start_session(self, sock: socket.socket, peer: str) -> None:
+        secured = None if self._tls is None else self._tls.accept(sock, peer)
         transport = Transport(
-            sock,
+            secured or sock,
             self.loop,
             peer=peer,
             unsent_bytes_max=self.settings.unsent_bytes_max,
@@ -133,6 +168,21 @@ class PoolThread:
         self.accepted += 1
         self.sessions.add(session)
         session.start()
+        if self._tls is not None and secured is not None:
+            transport.start(TlsCheck(self._tls, secured, transport, session))
+
+    def add_coroutine(self, call: ServerCall) -> None:
+        """Start a call of an async handler, together with the others of this turn."""
+        assert isinstance(call, ChainedCall)
+        if not self._coroutines:
+            self.loop.post(self._submit_coroutines)  # jobs run after the turn's reads
+        self._coroutines.append(call)
+
+    def _submit_coroutines(self) -> None:
+        calls, self._coroutines = self._coroutines, []
+        if not self.policy.runner.submit(calls):
+            for call in calls:
+                call.session.refuse_queued(call, "the server's asyncio loop is closed")
 
     def remove(self, session: Session, reason: str) -> None:
         """Remove a session whose connection has ended."""

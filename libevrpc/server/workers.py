@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Sequence
 from time import monotonic
 
+from libevrpc.observe.scope import CallScope
 from libevrpc.server.calls import ServerCall
 
 __all__ = ["WorkerPool"]
@@ -185,7 +186,8 @@ class WorkerPool:
 
     def _work(self) -> None:
         """Run calls until the pool stops. A worker sleeps on a lock of its own."""
-        sleep = threading.Lock()
+        scope, sleep = CallScope(), threading.Lock()
+        scope.enter(this_thread_only=True)
         sleep.acquire()
         while True:
             with self._lock:
@@ -194,7 +196,8 @@ class WorkerPool:
                 self._busy += 1
                 self._busy_s -= monotonic()
             while True:
-                self._run_queued()
+                self._run_queued(scope)
+                scope.call = None
                 with self._lock:
                     if self._jobs:
                         continue
@@ -209,12 +212,12 @@ class WorkerPool:
                     break
             sleep.acquire()
 
-    def _run_queued(self) -> None:
+    def _run_queued(self, scope: CallScope) -> None:
         """Run calls until the queue is empty; fast ones without the lock."""
         jobs = self._jobs
         while jobs:
             try:
-                call = jobs.popleft()
+                call = scope.call = jobs.popleft()
             except IndexError:  # another worker has taken the last one
                 return
             self._progressed = True

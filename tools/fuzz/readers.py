@@ -20,7 +20,14 @@ from libevrpc.protocols.adapter import (
     SendNow,
 )
 from libevrpc.protocols.adapter_context import AdapterContext
-from libevrpc.protocols.events import BadRequest, Broken, Dropped, MessageLimits, Request
+from libevrpc.protocols.events import (
+    BadRequest,
+    Broken,
+    Dropped,
+    MessageLimits,
+    Request,
+    StreamFrame,
+)
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.server.adapters import ADAPTERS, AdapterEntry, open_adapters
 from libevrpc.server.methods import Handling, MethodEntry
@@ -28,7 +35,7 @@ from libevrpc.server.methods import Handling, MethodEntry
 __all__ = ["Readers"]
 
 LIMITS = MessageLimits(1 << 20, 64 * 1024, 1 << 20)
-_HARMLESS = (Request, BadRequest, Dropped, PauseReading, EndByReset, EndPlainly)
+_HARMLESS = (Request, BadRequest, Dropped, PauseReading, EndByReset, EndPlainly, StreamFrame)
 SLACK_BYTES = 4096
 """What a decoder may count beyond what it was given: copies of a name, a length."""
 

@@ -27,7 +27,7 @@ def program() -> Callable[..., int]:
     """Return what the installed program `libevrpc` runs, of the checkout we are in."""
     setup = configparser.ConfigParser()
     setup.read("setup.cfg")
-    (script,) = setup["options.entry_points"]["console_scripts"].split("\n")[1:]
+    script, *_ = setup["options.entry_points"]["console_scripts"].split("\n")[1:]
     module, _, function = script.partition("= ")[2].partition(":")
     main: Callable[..., int] = getattr(importlib.import_module(module), function)
     return main

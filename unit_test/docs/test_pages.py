@@ -30,7 +30,9 @@ WAIT_S = 40.0
 END = "(end of a command)"
 
 
-@pytest.mark.parametrize("page", ["guide", "lars", "migrating"])
+@pytest.mark.parametrize(
+    "page", ["async", "guide", "interceptors", "lars", "migrating", "streaming", "testing"]
+)
 def test_python_blocks_are_one_program(page: str, tmp_path: Path) -> None:
     text = (ROOT / "docs" / f"{page}.md").read_text()
     code = "\n".join(block for language, block in BLOCK.findall(text) if language == "python")

@@ -17,7 +17,7 @@ from libevrpc.protocols.events import (
 )
 from libevrpc.protocols.prpc.codec import PrpcDecoder, request_of
 
-REQUEST_FIELDS = tuple(sorted(set(Request.__slots__) - {"observer"}))
+REQUEST_FIELDS = tuple(sorted(set(Request.__slots__) - {"observer", "offer", "stream"}))
 REPLY_FIELDS = tuple(sorted(Reply.__slots__))
 SMALL = MessageLimits(body_bytes_max=4096, header_bytes_max=1024)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable
 from typing import Any, cast
 
 import pytest
@@ -11,21 +11,6 @@ from libevrpc import ConfigError, RpcClient, RpcError, RpcServer, UsageError
 from unit_test.fix_rpc import ECHO, Foo, Serving, echo_pb2
 
 pytestmark = pytest.mark.live
-
-
-class Async:
-    async def answer(self) -> int:
-        return 1
-
-
-class Stream:
-    async def answers(self) -> AsyncIterator[int]:
-        yield 1
-
-
-class Lazy:
-    def answers(self) -> Iterator[int]:
-        yield 1
 
 
 class Moody:
@@ -39,27 +24,17 @@ class Moody:
         return 42
 
 
-@pytest.mark.parametrize(
-    ("target", "wanted"),
-    [
-        (Foo, r"Foo is a class: serve an object of it, Foo\(\)"),
-        (Async(), r"Async.answer is async: write a plain method"),
-        (Stream(), r"Stream.answers is async"),
-        (Lazy(), r"Lazy.answers is a generator: return a list"),
-    ],
-)
-def test_objects_that_cannot_work_are_refused(target: object, wanted: str) -> None:
-    server = RpcServer("127.0.0.1:0")
-    with pytest.raises(UsageError, match=wanted):
-        server.add_object(target)
+def test_a_class_is_refused() -> None:
+    with pytest.raises(UsageError, match=r"serve an object of it, Foo\(\)"):
+        RpcServer("127.0.0.1:0").add_object(Foo)
 
 
-def test_an_async_protobuf_handler_is_refused() -> None:
-    async def echo(request: object) -> object:
-        return request
+def test_a_generator_for_a_single_response_is_refused() -> None:
+    def echo(request: object) -> object:
+        yield request
 
     server = RpcServer("127.0.0.1:0")
-    with pytest.raises(UsageError, match="Echo is async"):
+    with pytest.raises(UsageError, match="Echo is a generator"):
         server.add_service({"echo": echo}, ECHO)
     with pytest.raises(UsageError, match="needs the service's descriptor"):
         server.add_service({"echo": echo}, cast(Any, echo_pb2))

@@ -321,7 +321,7 @@ def test_a_token_is_in_no_repr(file_with: Files) -> None:
 
 
 def test_the_end_of_a_stream_is_handled_without_a_token(caplog: pytest.LogCaptureFixture) -> None:
-    authenticator = Authenticator(Tokens([TOKEN.encode()]))
+    authenticator = Authenticator(lambda: Tokens([TOKEN.encode()]))
     bad = BadRequest(1, 1003, "bad")
     broken = Broken(ProtocolError("junk"))
     for now_s in (100.0, 105.0, 111.0):

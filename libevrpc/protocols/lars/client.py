@@ -114,7 +114,7 @@ class LarsClient:
             UsageError: module or host are impossible.
         """
         index = _port_index(modid, cmdid)
-        if isinstance(retcode, bool) or type(retcode) in (type(None), str) or type(port) is not int:
+        if type(retcode) is bool or not (hasattr(retcode, "__index__") and type(port) is int):
             raise UsageError("port and retcode are whole numbers; retcode 0 is a success")
         frame = _report_frame(modid, cmdid, ip, port, retcode != 0, self._swapped)
         with contextlib.suppress(OSError):

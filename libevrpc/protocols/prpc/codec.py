@@ -11,6 +11,8 @@ offset size                             meaning
 ..     attachment size (in the meta)    raw attachment
 ====== ================================ =============================================
 
+Frames of streams have the same shape, with ``STRM`` and a StreamFrameMeta.
+
 `PrpcDecoder` takes bytes in pieces of any size and returns events. An error ends the stream with
 one `Broken`, after the events of all complete frames before it. Memory is allocated for what has
 arrived of a frame, never for what its header announces.
@@ -29,7 +31,7 @@ from typing import Any, Final, Literal
 from google.protobuf.message import DecodeError
 
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, ProtocolError, RpcError
-from libevrpc.gen.rpc_meta_pb2 import RpcMeta
+from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta, StreamSettings
 from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
 from libevrpc.protocols.checksum import CRC32C, checksum_fault, masked_crc32c
 from libevrpc.protocols.events import (
@@ -42,6 +44,7 @@ from libevrpc.protocols.events import (
     Request,
     RequestHead,
     SignedRequest,
+    StreamFrame,
     UsualRequest,
 )
 
@@ -49,15 +52,20 @@ __all__ = [
     "META_ROOM_BYTES",
     "PrpcDecoder",
     "RequestEncoder",
+    "decode_wrapped",
     "encode_error",
     "encode_reply",
     "encode_request",
     "encode_signed",
+    "encode_stream_frame",
     "encode_usual_reply",
     "request_of",
+    "with_stream",
 ]
 
 MAGIC: Final = b"PRPC"
+STREAM_MAGIC: Final = b"STRM"
+MAGICS: Final = (MAGIC, STREAM_MAGIC)
 MAGIC_BYTES: Final = len(MAGIC)
 HEADER: Final = Struct(">4sII")
 HEADER_BYTES: Final = HEADER.size
@@ -199,7 +207,7 @@ class PrpcDecoder:
         end = len(data)
         while end - position >= HEADER_BYTES:
             magic, body_bytes, meta_bytes = _unpack_header(data, position)
-            if magic != MAGIC:
+            if magic not in MAGICS:
                 break
             start = position + HEADER_BYTES
             payload_at, stop = start + meta_bytes, start + body_bytes
@@ -216,6 +224,8 @@ class PrpcDecoder:
             elif stop > end:
                 self._keep(data[position:], HEADER_BYTES + body_bytes)
                 return b""
+            elif magic == STREAM_MAGIC:
+                events.append(_stream_frame(data[start:payload_at], data[payload_at:stop]))
             else:
                 events.append(self._decode(data[start:payload_at], data[payload_at:stop]))
                 if self._layout is not None and stop < end:
@@ -283,7 +293,8 @@ class PrpcDecoder:
             payload_at = HEADER_BYTES + _unpack_header(first)[2]
             if payload_at <= len(first):
                 parts[0] = first[payload_at:]
-                events.append(self._decode(first[HEADER_BYTES:payload_at], b"".join(parts)))
+                decode = self._decode if first.startswith(MAGIC) else _stream_frame
+                events.append(decode(first[HEADER_BYTES:payload_at], b"".join(parts)))
                 return b""
         return b"".join(parts)
 
@@ -295,7 +306,7 @@ class PrpcDecoder:
 
     def _begin(self, rest: bytes, events: list[Event]) -> bytes:
         """Take an incomplete header, or a message that is not PRPC; return what is left of it."""
-        if len(rest) >= MAGIC_BYTES and not rest.startswith(MAGIC):
+        if len(rest) >= MAGIC_BYTES and not rest.startswith(MAGICS):
             return self._read_other(rest, events)
         self._keep(rest, MAGIC_BYTES if len(rest) < MAGIC_BYTES else HEADER_BYTES)
         return b""
@@ -376,6 +387,8 @@ def _request(encoded: bytes, body: bytes) -> Event:
     )
     if isinstance(request, SignedRequest):
         request.authentication_data = meta.authentication_data
+    if meta.HasField("stream_settings"):
+        request.offer = meta.stream_settings
     return request
 
 
@@ -404,6 +417,28 @@ def _reply(encoded: bytes, body: bytes) -> Event:
         meta.content_type,
         _user_fields(meta),
     )
+
+
+def _stream_frame(encoded: bytes, body: bytes) -> Event:
+    try:
+        return StreamFrame(StreamFrameMeta.FromString(encoded), body)
+    except DecodeError as exc:
+        raise ProtocolError(f"meta of a stream cannot be decoded: {exc}") from None
+
+
+def decode_wrapped(data: bytes) -> tuple[Reply, StreamSettings | None]:
+    """Decode the reply in a STRM frame, and the settings with which it accepts the stream.
+
+    Raises:
+        ProtocolError: `data` is not one reply.
+    """
+    magic, body_bytes, meta_bytes = _unpack_header(data[:HEADER_BYTES].ljust(HEADER_BYTES))
+    if magic == MAGIC and meta_bytes <= body_bytes == len(data) - HEADER_BYTES:
+        encoded = data[HEADER_BYTES : HEADER_BYTES + meta_bytes]
+        meta, reply = _parse(encoded), _reply(encoded, data[HEADER_BYTES + meta_bytes :])
+        if isinstance(reply, Reply):
+            return reply, meta.stream_settings if meta.HasField("stream_settings") else None
+    raise ProtocolError("a stream has other data where its reply should be")
 
 
 def _parse(encoded: bytes) -> RpcMeta:
@@ -601,6 +636,22 @@ def encode_error(
         status = (user_fields or {}).get(STATUS_FIELD, "")[:STATUS_DIGITS_MAX]
         del meta.user_fields[:]
         return bytes(_frame(meta, correlation_id, b"", b"", 0, 0, {STATUS_FIELD: status}, False))
+
+
+def encode_stream_frame(meta: StreamFrameMeta, data: bytes) -> Frame:
+    """Return one STRM frame. Any thread."""
+    encoded = meta.SerializeToString()
+    start = _pack_header(STREAM_MAGIC, len(encoded) + len(data), len(encoded)) + encoded
+    return start + data if len(data) < LONG_BYTES else Pieces(start, data)
+
+
+def with_stream(frame: Frame, settings: StreamSettings) -> bytes:
+    """Return a request that offers a stream, or a reply that accepts one. Any thread."""
+    data, field = bytes(frame), RpcMeta(stream_settings=settings).SerializeToString()
+    _, body_bytes, meta_bytes = _unpack_header(data)
+    header = _pack_header(MAGIC, body_bytes + len(field), meta_bytes + len(field))
+    meta_end = HEADER_BYTES + meta_bytes
+    return b"".join((header, data[HEADER_BYTES:meta_end], field, data[meta_end:]))
 
 
 def _request_meta(service: str, method: str, timeout_ms: int, log_id: int) -> RpcMeta:

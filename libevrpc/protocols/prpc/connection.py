@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint
-from libevrpc.errors import Errno
+from libevrpc.errors import Errno, RpcError
 from libevrpc.net.dialer import DialTimes, Outcome, dial_in_background
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
@@ -27,7 +27,7 @@ from libevrpc.protocols.client_connection import (
     dial_failure,
     send_failure,
 )
-from libevrpc.protocols.events import Broken, Reply
+from libevrpc.protocols.events import Broken, Reply, StreamFrame
 from libevrpc.protocols.prpc.codec import PrpcDecoder
 from libevrpc.protocols.prpc.extensions import (
     GOAWAY_FIELD,
@@ -40,6 +40,8 @@ from libevrpc.protocols.prpc.extensions import (
     read_hello,
     token_frame,
 )
+from libevrpc.protocols.prpc.streams import StreamTable
+from libevrpc.protocols.stream import Stream
 
 __all__ = ["Connection"]
 
@@ -148,6 +150,7 @@ class Connection:
         "open",
         "peer",
         "stale",
+        "streams",
     )
 
     def __init__(
@@ -162,6 +165,7 @@ class Connection:
         self.open = self.going_away = self.stale = False
         self.needs_hello = True
         self.extended = False
+        self.streams = StreamTable()
         self._endpoint = endpoint
         self._loop = loop
         self._options = options
@@ -249,6 +253,22 @@ class Connection:
         """Send `frame`, which has no reply; return the failure if it was not sent."""
         self._sent_oneway = True
         return None if self._send(None, frame) else self._send_failure()
+
+    def keep_open_for(self, stream: Stream) -> None:
+        """Count a raw stream as a future in flight, so that it is read and drained. The reader."""
+
+        def on_done(call: ClientCall) -> None:
+            text = "unexpected reply" if call.failure is None else call.failure.text
+            stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, text))
+
+        def release(_: object) -> None:
+            self._pending.pop(call_id, None)
+            self._futures.pop(call_id, None)
+            self._close_if_drained()
+
+        call_id, self._sent_oneway = self.next_id(), True  # its messages have no replies either
+        self._futures[call_id] = self._pending[call_id] = ClientCall(call_id, _NEVER_S, on_done)
+        stream.on_end.append(release)
 
     def probe(self, call: ClientCall) -> None:
         """Send a heartbeat whose reply completes `call`; see `ClientConnection`."""
@@ -514,6 +534,11 @@ class Connection:
                         continue
                     call.reply = event
                     self._complete(call, on_loop)
+                elif type(event) is StreamFrame:  # a stream has the id of its call
+                    reply = self.streams.receive(event)
+                    if reply and (call := self._pending.pop(event.meta.stream_id, None)):
+                        call.reply = reply
+                        self._complete(call, on_loop)
                 elif type(event) is Broken:
                     text = f"{self.peer}: {event.error}"
                     self.end(CallFailure(Errno.BAD_RESPONSE, text, sent=True))
@@ -579,6 +604,11 @@ class Connection:
     def _close_if_drained(self) -> None:
         """End a connection that takes no more calls and has none in flight."""
         if self.going_away and not self._pending:
+            transport = self._transport
+            if self._sent_oneway and transport is not None and transport.unsent_bytes:
+                loop = self._loop  # closing now would drop one-way requests
+                loop.post(lambda: loop.call_at(loop.now_s + _IDLE_S, self._close_if_drained))
+                return
             text = f"{self.peer} is not used any more"
             self.end(CallFailure(Errno.STOPPING, text, sent=False, stale=self.stale))
 
@@ -623,7 +653,7 @@ class Connection:
 
     def _begin(self, sock: socket.socket) -> None:
         """Send what is queued, then let callers send and read. Loop thread."""
-        transport = self._new_transport(sock)
+        transport = self.streams.transport = self._new_transport(sock)
         transport.start(self, reading=False)
         self._poll.register(sock.fileno(), select.POLLIN)
         self._last_read_s = time.monotonic()
@@ -699,6 +729,9 @@ class Connection:
 
     def on_eof(self) -> None:
         """End the connection: the server has closed it. The reader's thread."""
+        error = None if self._transport is None else self._transport.read_error
+        if error is not None and error.errno == Errno.TLS:
+            self.end(CallFailure(Errno.TLS, f"{self.peer}: {error.strerror}", sent=True))
         self.end(CallFailure(Errno.EOF, f"{self.peer} closed the connection", sent=True))
 
     def on_shut(self, reason: str) -> None:

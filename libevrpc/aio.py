@@ -1,0 +1,263 @@
+"""The client for asyncio: `libevrpc.RpcClient` with coroutines. See docs/async.md.
+
+The connections belong to the library's own loop thread, so one client serves any number of asyncio
+loops and threads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, Generic, Self, Unpack, overload
+
+from google.protobuf.descriptor import ServiceDescriptor
+
+from libevrpc.client import stubs
+from libevrpc.client.broadcast import Mode, broadcast
+from libevrpc.client.client import ClientBase
+from libevrpc.client.future import CallFuture, Request, Response, send_oneway
+from libevrpc.client.layers import Encode, Outgoing, start_call
+from libevrpc.client.options import CallOptions
+from libevrpc.client.streaming import Exchange, StreamHandle, StreamInvocation, new_stream
+from libevrpc.client.stubs import CallArguments, MethodBase, StreamArguments
+from libevrpc.errors import RpcError
+from libevrpc.net.asyncio_bridge import Waiter
+from libevrpc.protocols.stream import Stream
+
+__all__ = [
+    "BidiStreamingMethod",
+    "ClientStreamingMethod",
+    "RpcClient",
+    "ServerStreamingMethod",
+    "StreamCall",
+    "Stub",
+    "StubMethod",
+]
+
+
+async def _awaited(future: CallFuture[Any]) -> Any:
+    """Return the result of a call; cancel it if this task is cancelled."""
+    future.add_done_callback((waiter := Waiter()).wake)
+    try:
+        await waiter
+    except BaseException:
+        future.cancel()
+        raise
+    return future.result()
+
+
+def _call(options: CallOptions, request: Any, encode: Encode) -> Awaitable[Any]:
+    if options.layered:
+        return Outgoing(options, request, encode).run_async(
+            lambda *made: _awaited(start_call(*made))
+        )
+    return _awaited(CallFuture(options, encode(request)).start())
+
+
+def _on_thread(
+    action: Callable[..., Any], options: CallOptions, request: Any, encode: Encode
+) -> Awaitable[Any]:
+    """Make a call that may block until the registry has answered."""
+    return Outgoing(options, request, encode).run_async(partial(asyncio.to_thread, action))
+
+
+async def _exchange(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[Any] | None) -> Any:
+    """Run a streaming call to its end, with a task that sends `requests`."""
+
+    async def run(options: CallOptions, payload: bytes) -> Any:
+        ended = exchange.start(options, payload)
+        if requests is None:
+            return await _awaited(ended)
+        sending = asyncio.create_task(_send_all(exchange, requests))
+        try:
+            return await _awaited(ended)
+        finally:
+            sending.cancel()
+
+    try:
+        return await exchange.outgoing.run_async(run)
+    finally:
+        exchange.cancel()
+
+
+async def _send_all(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[Any]) -> None:
+    try:
+        if isinstance(requests, AsyncIterable):
+            async for message in requests:
+                await exchange.stream.send_async(exchange.encode(message))
+        else:
+            for message in requests:
+                await exchange.stream.send_async(exchange.encode(message))
+        exchange.stream.half_close()
+    except Exception as exc:  # noqa: BLE001 - the caller gets it
+        exchange.sending_failed(exc)
+
+
+class StreamCall(StreamHandle, Generic[Request, Response]):
+    """`libevrpc.StreamCall` for `async for` and `async with`."""
+
+    def __init__(
+        self, exchange: Exchange, requests: Iterable[Request] | AsyncIterable[Request] | None = None
+    ) -> None:
+        super().__init__(exchange)
+        self._task = asyncio.get_running_loop().create_task(_exchange(exchange, requests))
+        # asyncio would log the error of a call that the program has left on purpose.
+        self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
+
+    async def send(self, request: Request) -> None:
+        """See `libevrpc.StreamCall.send`."""
+        await self._exchange.stream.send_async(self._exchange.encode(request))
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Response:
+        exchange = self._exchange
+        try:
+            if (data := await exchange.stream.receive_async()) is not None:
+                response: Response = exchange.decode(data)
+                return response
+            exchange.finish(None)
+        except RpcError as exc:
+            exchange.finish(exc)
+        except asyncio.CancelledError:
+            exchange.cancel()
+            raise
+        await self._task
+        raise StopAsyncIteration
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        self.cancel()
+        await asyncio.wait([self._task])
+
+
+class StubMethod(MethodBase[Request, Response]):
+    """A method without streams; see `libevrpc.StubMethod`."""
+
+    async def __call__(self, request: Request, **options: Unpack[CallArguments]) -> Response:
+        """Call it; cancelling the task cancels the call."""
+        response: Response = await _call(self.options(**options), request, self.encode)
+        return response
+
+    async def oneway(self, request: Request, **options: Unpack[StreamArguments]) -> None:
+        """Send the request; there is no reply."""
+        await _on_thread(send_oneway, self.options(**options, oneway=True), request, self.encode)
+
+    async def broadcast(
+        self, request: Request, *, mode: Mode = "first_error", **options: Unpack[CallArguments]
+    ) -> dict[str, Any]:
+        """Call all servers at once."""
+        found: dict[str, Any] = await _on_thread(
+            partial(broadcast, mode), self.options(**options), request, self.encode
+        )
+        return found
+
+
+class ServerStreamingMethod(MethodBase[Request, Response]):
+    """A method with a stream of responses."""
+
+    def __call__(
+        self, request: Request, **options: Unpack[StreamArguments]
+    ) -> StreamCall[Request, Response]:
+        """Start the call."""
+        return StreamCall(Exchange(self.options(**options), request, self.encode))
+
+
+class ClientStreamingMethod(MethodBase[Request, Response]):
+    """A method with a stream of requests."""
+
+    async def __call__(
+        self,
+        requests: Iterable[Request] | AsyncIterable[Request],
+        **options: Unpack[StreamArguments],
+    ) -> Response:
+        """Send the requests, and return the response."""
+        response: Response = await _exchange(
+            Exchange(self.options(**options), None, self.encode), requests
+        )
+        return response
+
+
+class BidiStreamingMethod(MethodBase[Request, Response]):
+    """A method with streams both ways."""
+
+    def __call__(
+        self,
+        requests: Iterable[Request] | AsyncIterable[Request] | None = None,
+        **options: Unpack[StreamArguments],
+    ) -> StreamCall[Request, Response]:
+        """Start the call. A task sends `requests`; without them, use `StreamCall.send`."""
+        return StreamCall(Exchange(self.options(**options), None, self.encode), requests)
+
+
+class Stub(stubs.Stub):
+    """The methods of one service, as coroutines."""
+
+    _KINDS = (StubMethod, ServerStreamingMethod, ClientStreamingMethod, BidiStreamingMethod)
+
+    def __getattr__(self, name: str) -> Any:
+        return super().__getattr__(name)
+
+
+class RpcClient(ClientBase):
+    """Has the arguments and methods of `libevrpc.RpcClient`; use it with `async with`."""
+
+    def stub(self, service: ServiceDescriptor) -> Stub:
+        """Return the methods of a protobuf service."""
+        return Stub(self, service)
+
+    @overload
+    async def call(
+        self, method: str, /, *arguments: Any, result: type[Response], **keywords: Any
+    ) -> Response: ...
+    @overload
+    async def call(self, method: str, /, *arguments: Any, **keywords: Any) -> Any: ...
+    async def call(self, method: str, /, *arguments: Any, **keywords: Any) -> Any:
+        """Call a plain object's method; cancelling the task cancels the call."""
+        return await _call(*self._prepare(method, arguments, keywords))
+
+    async def oneway(self, method: str, /, *arguments: Any, **keywords: Any) -> None:
+        """Send a call of a plain object's method; there is no reply."""
+        await _on_thread(send_oneway, *self._prepare(method, arguments, keywords, oneway=True))
+
+    async def broadcast(
+        self, method: str, /, *arguments: Any, mode: Mode = "first_error", **keywords: Any
+    ) -> dict[str, Any]:
+        """Call a plain object's method on all servers at once."""
+        found: dict[str, Any] = await _on_thread(
+            partial(broadcast, mode), *self._prepare(method, arguments, keywords)
+        )
+        return found
+
+    def stream(self, method: str, /, *arguments: Any, **keywords: Any) -> StreamCall[None, Any]:
+        """Call a plain object's generator."""
+        return StreamCall(Exchange(*self._prepare(method, arguments, keywords, streams=True)))
+
+    async def open_stream(
+        self, method: str | MethodBase[Any, Any], /, *arguments: Any, **keywords: Any
+    ) -> Stream:
+        """Call a method whose handler accepts a raw stream, and return that."""
+        options, request, encode = self._prepare(method, arguments, keywords)
+        with contextlib.ExitStack() as unless_open:
+            stream = unless_open.enter_context(new_stream(options))
+            stream.response = await Outgoing(options, request, encode).run_async(
+                lambda *made: _awaited(StreamInvocation(stream, *made).start())
+            )
+            if stream.connected:
+                unless_open.pop_all()
+        return stream
+
+    async def close(self) -> None:
+        """Close the connections; calls in flight fail. Any number of times."""
+        await asyncio.to_thread(self._close)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()

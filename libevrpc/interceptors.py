@@ -1,0 +1,182 @@
+"""Interceptors for clients and servers: a log, Prometheus metrics, OpenTelemetry spans."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import weakref
+from collections.abc import Iterator
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from libevrpc.errors import ConfigError, RpcError, StatusCode
+from libevrpc.observe.interception import Call
+from libevrpc.observe.oneline import one_line
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import TracerProvider
+    from prometheus_client import CollectorRegistry
+
+__all__ = ["Metrics", "Tracing", "log_call", "status_of"]
+
+log = logging.getLogger("libevrpc.calls")
+
+BUCKETS_S = (
+    0.0001,
+    0.00025,
+    0.0005,
+    0.001,
+    0.0025,
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1,
+    2.5,
+    5,
+    10,
+    60,
+)
+_SERVER_FAULTS = (
+    StatusCode.UNKNOWN,
+    StatusCode.DEADLINE_EXCEEDED,
+    StatusCode.UNIMPLEMENTED,
+    StatusCode.INTERNAL,
+    StatusCode.UNAVAILABLE,
+    StatusCode.DATA_LOSS,
+)
+"""These make a server's span an error (OpenTelemetry's semantic conventions for gRPC)."""
+
+
+def status_of(error: BaseException) -> StatusCode:
+    """Return the status of what was raised at an interceptor's `yield`."""
+    if isinstance(error, RpcError):
+        return error.code
+    return StatusCode.UNKNOWN if isinstance(error, Exception) else StatusCode.CANCELLED
+
+
+def log_call(call: Call) -> Iterator[None]:
+    """Log one line at the end of each call: at INFO, or at WARNING if it has failed."""
+    began_s, code = monotonic(), StatusCode.OK
+    try:
+        yield
+    except BaseException as exc:
+        code = status_of(exc)
+        raise
+    finally:
+        caller = getattr(call.controller, "identity", "")
+        text = f"{call.side} method={call.service}/{call.method} peer={call.controller.peer or '-'}"
+        text += f" identity={caller}" if caller else ""
+        level, took_ms = logging.WARNING if code else logging.INFO, (monotonic() - began_s) * 1000
+        log.log(level, "%s ms=%.3f %s", one_line(text), took_ms, code.name)
+
+
+_families: weakref.WeakKeyDictionary[Any, tuple[Any, Any, Any]] = weakref.WeakKeyDictionary()
+"""Of each registry, which takes a name only once."""
+_families_lock = threading.Lock()
+
+
+class Metrics:
+    """Counts and times every call, by side, service, method and status.
+
+    Args:
+        registry: of prometheus_client; None: its default one.
+
+    Raises:
+        ConfigError: the extra `metrics` is missing.
+    """
+
+    def __init__(self, registry: CollectorRegistry | None = None) -> None:
+        try:
+            from prometheus_client import REGISTRY, Counter, Gauge, Histogram
+        except ImportError:
+            raise ConfigError(
+                "Metrics needs prometheus_client: pip install 'libevrpc[metrics]'"
+            ) from None
+        own = REGISTRY if registry is None else registry
+        labels = ("side", "service", "method")
+        with _families_lock:
+            if own not in _families:
+                _families[own] = (
+                    Counter(
+                        "libevrpc_calls_total",
+                        "Calls that have ended",
+                        (*labels, "code"),
+                        registry=own,
+                    ),
+                    Gauge("libevrpc_calls_in_flight", "Calls that run", labels, registry=own),
+                    Histogram(
+                        "libevrpc_call_seconds",
+                        "Duration of calls",
+                        labels,
+                        registry=own,
+                        buckets=BUCKETS_S,
+                    ),
+                )
+            self._calls, self._in_flight, self._seconds = _families[own]
+
+    def __call__(self, call: Call) -> Iterator[None]:
+        """Surround one call."""
+        labels, began_s, code = (call.side, call.service, call.method), monotonic(), StatusCode.OK
+        in_flight = self._in_flight.labels(*labels)
+        in_flight.inc()
+        try:
+            yield
+        except BaseException as exc:
+            code = status_of(exc)
+            raise
+        finally:
+            in_flight.dec()
+            self._calls.labels(*labels, code.name).inc()
+            self._seconds.labels(*labels).observe(monotonic() - began_s)
+
+
+class Tracing:
+    """Makes a span of every call, and passes the trace context on in the metadata.
+
+    Args:
+        provider: of OpenTelemetry; None: its global one.
+
+    Raises:
+        ConfigError: the extra `otel` is missing.
+    """
+
+    def __init__(self, provider: TracerProvider | None = None) -> None:
+        try:
+            from opentelemetry import trace
+        except ImportError:
+            raise ConfigError("Tracing needs opentelemetry: pip install 'libevrpc[otel]'") from None
+        self._tracer = trace.get_tracer("libevrpc", tracer_provider=provider)
+
+    def __call__(self, call: Call) -> Iterator[None]:
+        """Surround one call."""
+        from opentelemetry import context, propagate, trace
+
+        serves, code = call.side == "server", StatusCode.OK
+        parent = propagate.extract(call.metadata) if serves else None
+        names = {"rpc.system": "libevrpc", "rpc.service": call.service, "rpc.method": call.method}
+        kind = trace.SpanKind.SERVER if serves else trace.SpanKind.CLIENT
+        span = self._tracer.start_span(f"{call.service}/{call.method}", parent, kind, names)
+        token = context.attach(trace.set_span_in_context(span, parent))
+        try:
+            if not serves:
+                propagate.inject(call.metadata)
+            yield
+        except BaseException as exc:
+            code = status_of(exc)
+            if not serves or code in _SERVER_FAULTS:
+                span.set_status(trace.StatusCode.ERROR, one_line(str(exc)))
+            raise
+        finally:
+            context.detach(token)
+            host, _, port = call.controller.peer.rpartition(":")
+            if port.isdecimal():
+                other = "client" if serves else "server"
+                span.set_attributes(
+                    {f"{other}.address": host.strip("[]"), f"{other}.port": int(port)}
+                )
+            span.set_attribute("rpc.grpc.status_code", int(code))
+            span.end()

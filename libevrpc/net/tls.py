@@ -1,0 +1,332 @@
+"""TLS: contexts that follow their files, and sockets that encrypt through memory buffers.
+
+`ssl.SSLSocket` does not fit: one thread reads a connection while others send on it, which OpenSSL
+forbids (openssl-threads(7)), and it keeps decrypted bytes that epoll does not report.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+import ssl
+import threading
+from collections.abc import Iterable
+from time import monotonic
+from typing import Any
+
+from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.config.credentials import Reloading
+from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.errors import ConfigError, Errno
+from libevrpc.observe.oneline import one_line
+
+__all__ = ["ClientTls", "ServerTls", "TlsSocket"]
+
+log = logging.getLogger(__name__)
+
+CHUNK_BYTES = 256 * 1024
+"""Encrypted at a time, which bounds what a connection holds beyond its transport's limits."""
+RECORD_BYTES = 16 * 1024
+HELLO = b"\x16\x03"
+"""How a handshake record begins (RFC 8446, 5.1)."""
+WARN_EVERY_S = 10.0
+_NO_TLS = "the server does not answer with TLS; is its tls_cert_file set?"
+_CAUSES = {
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the server requires a certificate; set tls_cert_file",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the client has sent no certificate",
+    "TLSV1_ALERT_UNKNOWN_CA": "the peer does not trust the issuer of our certificate",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the peer finds our certificate expired",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "the peer refuses our certificate, as for a wrong name",
+    "WRONG_VERSION_NUMBER": _NO_TLS,
+}
+_HINTS = {
+    **dict.fromkeys((18, 19, 20, 21), "; its issuer is unknown: see tls_ca_file"),
+    **dict.fromkeys((62, 64), "; see tls_server_name"),
+}
+"""By X509_V_ERR_* of OpenSSL's x509_vfy.h."""
+
+
+def _error(exc: OSError) -> OSError:
+    """Return the failure of a handshake or a record with one clear line."""
+    if isinstance(exc, ssl.SSLCertVerificationError):
+        cause = exc.verify_message.rstrip(".") + _HINTS.get(exc.verify_code, "")
+        text = f"the peer's certificate is refused: {cause}"
+    elif isinstance(exc, ssl.SSLError):
+        reason = getattr(exc, "reason", None) or str(exc)
+        text = _CAUSES.get(reason) or reason.lower().replace("_", " ")
+    else:
+        text = "no handshake within connect_timeout_s" if isinstance(exc, TimeoutError) else _NO_TLS
+    return OSError(Errno.TLS, f"TLS: {one_line(text)}")
+
+
+class TlsSocket(socket.socket):
+    """Takes over a connected socket. One thread may receive while another one sends.
+
+    `_tls_lock` covers OpenSSL and no socket call; `_order_lock` keeps the records in order. Without
+    a time-out, `recv` returns all that it can decrypt, even if that is more than it was asked for.
+    """
+
+    def __init__(self, sock: socket.socket, context: ssl.SSLContext, name: str | None) -> None:
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, name is None, name)
+        super().__init__(fileno=sock.detach())
+        self.setblocking(False)
+        self._tls_lock, self._order_lock = threading.Lock(), threading.Lock()
+        self._records = memoryview(b"")  # that the kernel had no room for
+        self._owed = 0
+        self._shaken = self._peer_closed = False
+
+    def shake_hands(self, until_s: float) -> None:
+        """Do a client's handshake. Blocks."""
+        data = b""
+        while True:
+            self.settimeout(max(0.001, until_s - monotonic()))
+            self._decrypt(data)
+            if self._shaken:
+                self.setblocking(False)
+                return
+            if not (data := super().recv(RECORD_BYTES)):
+                raise ConnectionResetError
+
+    def peer_names(self) -> tuple[str, ...]:
+        """Return the URIs and host names of the peer's certificate; else its common name."""
+        with self._tls_lock:
+            found: Any = (self._tls.getpeercert() if self._shaken else None) or {}
+        other = found.get("subjectAltName", ())
+        names = [name for wanted in ("URI", "DNS") for kind, name in other if kind == wanted]
+        subject = (pair for part in found.get("subject", ()) for pair in part)
+        return tuple(names or (name for kind, name in subject if kind == "commonName"))
+
+    def recv(self, size: int, flags: int = 0, /) -> bytes:
+        """See the class."""
+        while not self._peer_closed and (data := super().recv(max(size, RECORD_BYTES))):
+            if plain := self._received(data):
+                return plain
+            if not self.gettimeout() and not self._peer_closed:
+                raise BlockingIOError
+        return b""
+
+    def _received(self, data: bytes) -> bytes:
+        try:
+            return self._decrypt(data)
+        except ssl.SSLError as exc:
+            raise _error(exc) from None
+
+    def _decrypt(self, data: bytes) -> bytes:
+        parts = []
+        try:
+            with self._tls_lock:
+                self._incoming.write(data)
+                if not self._shaken:
+                    self._tls.do_handshake()
+                    self._shaken = True
+                while self._incoming.pending and not self._peer_closed:
+                    parts.append(self._tls.read(RECORD_BYTES))
+                    self._peer_closed = not parts[-1]
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLZeroReturnError:
+            self._peer_closed = True
+        finally:
+            if self._outgoing.pending:  # the handshake, an alert or a new key
+                with self._order_lock, contextlib.suppress(OSError):
+                    self._flush(b"")
+        return b"".join(parts)
+
+    def send(self, data: Any, flags: int = 0, /) -> int:
+        """Encrypt and send as much as the kernel takes; the next call must go on from there.
+
+        While a part of the records waits, their last byte counts as unsent. So the caller comes
+        back when the socket is writable, and needs no knowledge of this buffer.
+        """
+        with self._order_lock:
+            if self._records and not self._flush(b""):
+                raise BlockingIOError
+            taken, self._owed = self._owed, 0
+            view = memoryview(data)
+            while taken < len(view):
+                chunk = view[taken : taken + CHUNK_BYTES]
+                taken += len(chunk)
+                if not self._flush(chunk):
+                    self._owed = 1
+                    return taken - 1
+            return taken
+
+    def sendall(self, data: Any, flags: int = 0, /) -> None:
+        """Send a greeting on a socket with a time-out."""
+        while data:
+            data = data[self.send(data) :]
+
+    def sendmsg(self, buffers: Iterable[Any], *ignored: Any) -> int:
+        """See `send`."""
+        return self.send(b"".join(buffers))
+
+    def shutdown(self, how: int, /) -> None:
+        """Send close_notify, which shows that nothing is cut off (RFC 8446, 6.1), and shut down."""
+        if self._shaken and not self._records:
+            with self._tls_lock, contextlib.suppress(ssl.SSLError):
+                self._tls.unwrap()
+            with self._order_lock, contextlib.suppress(OSError):
+                self._flush(b"")
+        super().shutdown(how)
+
+    def _flush(self, plain: bytes | memoryview) -> bool:
+        """Encrypt `plain` and send all records; return False if some wait. Under `_order_lock`."""
+        with self._tls_lock:
+            while plain:
+                plain = plain[self._tls.write(plain) :]
+            if self._outgoing.pending:
+                self._records = memoryview(bytes(self._records) + self._outgoing.read())
+        try:
+            while self._records:
+                self._records = self._records[super().send(self._records) :]
+        except BlockingIOError:
+            return False
+        self._records = memoryview(b"")
+        return True
+
+
+class AcceptedSocket(TlsSocket):
+    """A server's end, which finds out from the first bytes whether the client uses TLS.
+
+    Attributes:
+        plaintext: it does not; then all bytes pass unchanged.
+    """
+
+    def __init__(self, sock: socket.socket, server: ServerTls, peer: str) -> None:
+        super().__init__(sock, server.context(), None)
+        self.plaintext = False
+        self._server, self._peer = server, peer
+        self._first: bytes | None = b""
+        self._failed = False
+
+    def _received(self, data: bytes) -> bytes:
+        if self._first is not None:
+            data = self._first = self._first + data
+            if len(data) < len(HELLO):
+                return b""
+            self._first, self.plaintext = None, not data.startswith(HELLO)
+        if self.plaintext:
+            return data
+        try:
+            return b"" if self._failed else super()._received(data)
+        except OSError as exc:
+            self._server.warn(self._peer, str(exc.strerror))
+            if self._shaken:
+                raise
+            # Read on until the client closes: a reset would destroy the alert on its way there.
+            self._failed = True
+            self.shutdown(socket.SHUT_WR)
+            return b""
+
+    def send(self, data: Any, flags: int = 0, /) -> int:
+        """See `TlsSocket.send`."""
+        return socket.socket.send(self, data) if self.plaintext else super().send(data)
+
+
+class ServerTls:
+    """The TLS of one server. Thread-safe.
+
+    Raises:
+        ConfigError: a file or the context is wrong.
+    """
+
+    def __init__(self, settings: ServerSettings, given: ssl.SSLContext | None) -> None:
+        if given is None and not settings.tls_cert_file:
+            raise ConfigError(f"tls = {settings.tls}: needs tls_cert_file, or an ssl_context")
+        self.required = settings.tls != "optional"
+        self.context = _contexts(settings, given, ssl.PROTOCOL_TLS_SERVER)
+        self._warned: dict[str, float] = {}
+
+    @property
+    def authenticates(self) -> bool:
+        """True if every client must have a certificate."""
+        return self.required and self.context().verify_mode == ssl.CERT_REQUIRED
+
+    def accept(self, sock: socket.socket, peer: str) -> AcceptedSocket:
+        """Return the socket to use instead of an accepted one."""
+        return AcceptedSocket(sock, self, peer)
+
+    def warn(self, peer: str, cause: str) -> None:
+        """Log a failure, each cause once in `WARN_EVERY_S`. OpenSSL has a fixed set of them."""
+        if monotonic() >= self._warned.get(cause, 0.0):
+            self._warned[cause] = monotonic() + WARN_EVERY_S
+            log.warning("refused peer=%s: %s", peer, cause)
+
+
+class ClientTls:
+    """The TLS of outgoing connections; see `DialTimes.secure`. Thread-safe.
+
+    Args:
+        settings: name the files.
+        given: a context to use instead.
+        name: that certificates must have; empty: the host that is dialled.
+
+    Raises:
+        ConfigError: a file or the context is wrong.
+    """
+
+    def __init__(
+        self,
+        settings: ClientSettings | ServerSettings,
+        given: ssl.SSLContext | None = None,
+        name: str = "",
+    ) -> None:
+        self._context = _contexts(settings, given, ssl.PROTOCOL_TLS_CLIENT)
+        self._name = name
+
+    def __call__(self, sock: socket.socket, endpoint: Endpoint, timeout_s: float) -> socket.socket:
+        """Shake hands, and return the socket to use instead. Blocks.
+
+        Raises:
+            OSError: 1016, with the cause; the socket is closed.
+        """
+        name = (self._name or endpoint.host or "localhost").removesuffix(".")
+        try:
+            sock = secured = TlsSocket(sock, self._context(), name)
+            secured.shake_hands(monotonic() + timeout_s)
+        except (OSError, ValueError) as exc:
+            sock.close()
+            raise _error(exc if isinstance(exc, OSError) else ssl.SSLError(0, str(exc))) from None
+        return secured
+
+
+def _contexts(
+    settings: ClientSettings | ServerSettings, given: Any, protocol: Any
+) -> Reloading[ssl.SSLContext]:
+    """Return what returns the context for each new connection."""
+    if given is None:
+        paths = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
+        return Reloading("certificate", paths, lambda: _load(settings, protocol))
+    if not isinstance(given, ssl.SSLContext) or given.protocol not in (protocol, ssl.PROTOCOL_TLS):
+        raise ConfigError(f"argument ssl_context: must be an ssl.SSLContext({protocol.name})")
+    return Reloading("certificate", (), lambda: given)
+
+
+def _load(settings: ClientSettings | ServerSettings, protocol: Any) -> ssl.SSLContext:
+    context = ssl.SSLContext(protocol)  # TLS 1.2 or later
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    cert, key, issuers = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
+    place = f"tls_ca_file = {issuers}"
+    try:
+        if issuers:
+            context.load_verify_locations(issuers)
+        place = f"tls_cert_file = {cert}" + (f", tls_key_file = {key}" if key else "")
+        if cert:
+            context.load_cert_chain(cert, key or None, password="")  # never ask at the terminal
+    except ssl.SSLError as exc:
+        right = "must be PEM text in ASCII; a certificate needs its key, without a password"
+        mismatch = exc.reason == "KEY_VALUES_MISMATCH"
+        raise ConfigError(
+            f"{place}: {'the key is of another certificate' if mismatch else right}"
+        ) from None
+    except OSError as exc:
+        raise ConfigError(f"{place}: cannot read it: {exc.strerror}") from None
+    if protocol is ssl.PROTOCOL_TLS_CLIENT:
+        if not issuers:
+            context.load_default_certs()
+    elif isinstance(settings, ServerSettings) and issuers:
+        modes = {"required": ssl.CERT_REQUIRED, "optional": ssl.CERT_OPTIONAL, "off": ssl.CERT_NONE}
+        context.verify_mode = modes[settings.tls_client_cert]
+    return context

@@ -1,0 +1,299 @@
+"""Streams on a PRPC connection, in brpc's STRM frames (stream.cpp, streaming_rpc_protocol.cpp).
+
+A request offers a stream, and the first DATA frame from the server holds a reply that accepts it.
+For a raw stream that is the reply of the call. A streaming method accepts at once with an empty
+reply, and its call stays in flight until a CLOSE frame brings the real one.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from typing import Any
+
+from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode
+from libevrpc.gen.rpc_meta_pb2 import StreamFrameMeta, StreamSettings
+from libevrpc.net.pieces import Frame
+from libevrpc.net.transport import Transport
+from libevrpc.protocols.events import Reply, StreamFrame
+from libevrpc.protocols.prpc.codec import (
+    META_ROOM_BYTES,
+    decode_wrapped,
+    encode_reply,
+    encode_stream_frame,
+    with_stream,
+)
+from libevrpc.protocols.stream import UNARY, Stream, Streams
+
+__all__ = ["ClientStream", "ServerStream", "StreamTable"]
+
+RST, CLOSE, DATA, FEEDBACK = range(1, 5)
+NO_ID = -1
+WINDOW_BYTES = 2**20
+"""A sender waits while the peer has not consumed this much."""
+UNCONSUMED_BYTES_MAX = 8 * 2**20
+"""A stream that gets a message while it holds more is reset: the connection is always read."""
+MESSAGES_MAX = 2**21
+"""Likewise, since empty messages of raw streams count nothing. brpc's window has as many bytes."""
+MESSAGE_COST_BYTES = 64
+"""Added to each message of a streaming method, for the memory that it takes beside its bytes."""
+CROWDED_BYTES = 2**20
+"""While more waits for the kernel, all streams of a connection wait, and calls get through."""
+CROWDED_CHECK_S = 0.002
+SPARE_BYTES = 2**30
+"""Beyond `unsent_bytes_max`: each stream may add one message at the same moment."""
+
+
+class StreamTable:
+    """The open streams of one connection. Thread-safe; one thread at a time calls `receive`."""
+
+    transport: Transport
+    """Set before the first frame is received or sent."""
+
+    def __init__(self) -> None:
+        self.open: dict[int, _StrmStream] = {}
+        self.ids = itertools.count()
+        self._watching = False
+
+    def receive(self, frame: StreamFrame) -> Reply | None:
+        """Pass a frame to its stream; on a client, return the reply that ends a call."""
+        meta = frame.meta
+        stream = self.open.get(meta.stream_id)
+        if stream is not None:
+            return stream.on_frame(meta, frame.data)
+        if meta.frame_type == DATA and meta.HasField("source_stream_id"):
+            reset = StreamFrameMeta(stream_id=meta.source_stream_id, frame_type=RST)
+            self.transport.send(encode_stream_frame(reset, b""))
+        return None
+
+    def is_crowded(self) -> bool:
+        """Return True if senders must wait; they are notified when that is over."""
+        if self.transport.unsent_bytes <= CROWDED_BYTES:
+            return False
+        if not self._watching:
+            self._watching = True
+            self.transport.loop.post(self._watch)
+        return True
+
+    def _watch(self) -> None:
+        loop = self.transport.loop
+        if self.transport.unsent_bytes > CROWDED_BYTES:
+            loop.call_at(loop.now_s + CROWDED_CHECK_S, self._watch)
+            return
+        self._watching = False
+        for stream in list(self.open.values()):
+            stream.notify()
+
+    def end_all(self, reason: str) -> None:
+        """End the streams of a connection that has ended."""
+        for stream in list(self.open.values()):
+            stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, reason))
+
+
+class _StrmStream(Stream):
+    """What both ends have in common.
+
+    Attributes:
+        connected: the reply that accepts it was sent or received.
+    """
+
+    def __init__(self, streams: Streams, body_bytes_max: int) -> None:
+        super().__init__(streams, body_bytes_max - META_ROOM_BYTES)
+        self.connected = False
+        self._table = StreamTable()
+        self._id = NO_ID
+        self._peer = StreamSettings()
+        self._peer_ended = False
+        self._cost = 0 if streams == UNARY else MESSAGE_COST_BYTES
+        self._part = bytearray()  # of a message that goes on in the next frame
+        self._sent = self._confirmed = 0
+        self._received = self._taken = self._reported = 0
+
+    def on_frame(self, meta: StreamFrameMeta, data: bytes) -> Reply | None:
+        """See `StreamTable.receive`."""
+        if meta.frame_type in (RST, CLOSE):
+            self._peer_ended = True
+            clean = meta.frame_type == CLOSE and self.streams == UNARY
+            self.end(
+                None if clean else RpcError(StatusCode.ABORTED, "the peer has reset the stream")
+            )
+        elif meta.frame_type == FEEDBACK:
+            self._confirmed = max(self._confirmed, meta.feedback.consumed_size)
+            self.notify()
+        elif meta.frame_type == DATA and not self._add(meta, data):
+            text = "the peer ignores the stream's window, or sends too long a message"
+            self.end(RpcError(StatusCode.RESOURCE_EXHAUSTED, text), drop=True)
+        return None
+
+    def _add(self, meta: StreamFrameMeta, data: bytes) -> bool:
+        """Keep what a DATA frame brings; return False if that is too much."""
+        with self._changed:
+            if meta.half_close or self._received_all or self._ended:
+                self._received_all = True
+            elif (
+                self._received - self._taken > UNCONSUMED_BYTES_MAX
+                or len(self._inbox) > MESSAGES_MAX
+                or len(self._part) + len(data) > self._message_bytes_max
+            ):
+                return False
+            elif meta.has_continuation:
+                self._part += data
+            else:
+                if self._part:
+                    data, self._part = bytes(self._part) + data, bytearray()
+                self._inbox.append(data)
+                self._received += len(data) + self._cost
+            self.notify()
+        return True
+
+    def _join(self, table: StreamTable, own_id: int) -> None:
+        self._table, self._id = table, own_id
+        table.open[own_id] = self
+
+    def _settings(self) -> StreamSettings:
+        made = StreamSettings(stream_id=self._id, need_feedback=True, writable=True)
+        if self.streams != UNARY:
+            made.streams_requests, made.streams_responses = self.streams
+        return made
+
+    def _emit(self, frame_type: int, data: bytes = b"", **fields: Any) -> None:
+        meta = StreamFrameMeta(
+            stream_id=self._peer.stream_id,
+            source_stream_id=self._id,
+            frame_type=frame_type,
+            **fields,
+        )
+        transport = self._table.transport
+        if not transport.send(encode_stream_frame(meta, data), None, SPARE_BYTES):
+            transport.close("too much waits for the peer to read")
+
+    def _has_room(self) -> bool:
+        return self._sent - self._confirmed < WINDOW_BYTES and not self._table.is_crowded()
+
+    def _write(self, data: bytes) -> None:
+        self._sent += len(data) + self._cost
+        self._emit(DATA, data)
+
+    def _consumed(self, data: bytes) -> None:
+        self._taken += len(data) + self._cost
+        # The peer of a raw stream may have any window, so it gets feedback before this end waits.
+        due = WINDOW_BYTES // 4 if self._cost or self._inbox else 1
+        if self._taken - self._reported >= due and self._peer.need_feedback:
+            self._reported = self._taken
+            self._emit(FEEDBACK, feedback={"consumed_size": self._taken})
+
+    def _release(self) -> None:
+        if self.connected and not self._peer_ended:
+            self._emit(CLOSE if self._error is None else RST)
+        self._table.open.pop(self._id, None)
+
+
+class ClientStream(_StrmStream):
+    """The client's end. It exists before a server is chosen; senders wait until one accepts."""
+
+    on_connect: Callable[[], object] | None = None
+
+    def offer(self, table: StreamTable, call_id: int, request: Frame) -> bytes:
+        """Move to the connection of a new try; return its request with the offer."""
+        with self._changed:
+            self._table.open.pop(self._id, None)
+            if not self._ended:
+                self._join(table, call_id)
+            return with_stream(request, self._settings())
+
+    def half_close(self) -> None:
+        """Send no more messages, and go on receiving."""
+        with self._changed:
+            if self.connected and not (self._sent_all or self._ended):
+                self._emit(DATA, half_close=True)
+            self._sent_all = True
+            self.notify()
+
+    def on_frame(self, meta: StreamFrameMeta, data: bytes) -> Reply | None:
+        """See `StreamTable.receive`."""
+        if not meta.has_reply and (self.connected or meta.frame_type != DATA):
+            return super().on_frame(meta, data)
+        try:
+            reply, accepted = decode_wrapped(data)
+        except ProtocolError as exc:
+            return Reply(self._id, Errno.BAD_RESPONSE, str(exc), b"")
+        with self._changed:
+            if self.connected:
+                self._peer_ended = True
+                self._table.open.pop(self._id, None)  # a reset may follow, for late messages
+            elif accepted is not None and not reply.error_code:
+                if (accepted.streams_requests, accepted.streams_responses) != self.streams:
+                    return reply
+                self._connect(accepted)
+                return reply if self.streams == UNARY else None
+        return reply
+
+    def _connect(self, accepted: StreamSettings) -> None:
+        self._peer, self.connected = accepted, True
+        if self._ended:
+            self._emit(RST)
+        elif self._sent_all:
+            self._emit(DATA, half_close=True)
+        elif self.on_connect is not None:
+            self.on_connect()
+        self._sent_all |= not accepted.writable
+        self.notify()
+
+    def _has_room(self) -> bool:
+        return self.connected and super()._has_room()
+
+
+class ServerStream(_StrmStream):
+    """The server's end, from the offer on. It sends the reply of its call."""
+
+    def __init__(
+        self, table: StreamTable, offer: StreamSettings, call_id: int, body_bytes_max: int
+    ) -> None:
+        super().__init__((offer.streams_requests, offer.streams_responses), body_bytes_max)
+        self._table, self._peer, self._call_id = table, offer, call_id
+        self._sent_all = not offer.writable
+        self._early: list[bytes] = []  # sent by a handler before its reply
+
+    def accept(self) -> None:
+        """See `Stream.accept`. A raw stream is connected with the reply of its call."""
+        with self._changed:
+            if self._ended or self._id != NO_ID:
+                return
+            self._join(self._table, next(self._table.ids))
+            if self.streams != UNARY:
+                self._connect(encode_reply(self._call_id, b""))
+
+    def reply(self, frame: Frame, failed: bool) -> None:
+        """Send the reply of the call; end the stream unless it is a raw one that begins now."""
+        with self._changed:
+            if self.connected:
+                self._emit(CLOSE, bytes(frame), has_reply=True)
+            elif failed or self._id == NO_ID:
+                self._emit(DATA, bytes(frame))
+            else:
+                self._connect(frame)
+                return
+            self._peer_ended = True
+        self.end(RpcError(StatusCode.CANCELLED, "the call has ended"), drop=True)
+
+    def _connect(self, reply: Frame) -> None:
+        self._emit(DATA, with_stream(reply, self._settings()))
+        self.connected = True
+        for data in self._early:
+            self._emit(DATA, data)
+        self._early.clear()
+        if self._ended:
+            self._release()
+
+    def _write(self, data: bytes) -> None:
+        if self.connected:
+            super()._write(data)
+        else:
+            self._sent += len(data)
+            self._early.append(data)
+
+    def _release(self) -> None:
+        # The end of a call is its reply, or is known to the client: a reset would hide the status.
+        overflowed = self._error is not None and self._error.code is StatusCode.RESOURCE_EXHAUSTED
+        self._peer_ended |= self.streams != UNARY and not overflowed
+        super()._release()

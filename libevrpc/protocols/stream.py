@@ -1,0 +1,202 @@
+"""`Stream`: messages in both directions with flow control, for threads and for coroutines."""
+
+from __future__ import annotations
+
+import threading
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable
+from copy import copy
+from typing import TYPE_CHECKING, Any, Self, TypeVar
+
+from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.net.eventloop import on_any_loop
+
+if TYPE_CHECKING:
+    from libevrpc.net.asyncio_bridge import Waiter
+
+__all__ = ["UNARY", "Stream", "Streams"]
+
+Streams = tuple[bool, bool]
+"""Whether a method streams its requests, and its responses."""
+UNARY: Streams = (False, False)
+STEPS_PER_TURN = 64
+"""Messages after which a coroutine lets others run, although it need not wait."""
+
+_T = TypeVar("_T")
+
+
+class Stream(ABC):
+    """One end of a stream of byte strings. Thread-safe; iterate it with `for` or `async for`.
+
+    Attributes:
+        response: on a client, the reply to the call that has opened it.
+        streams: those of the method whose messages it carries; `UNARY` for a raw stream.
+        on_end: called once, without a lock, when the stream has ended. Not for users.
+    """
+
+    def __init__(self, streams: Streams, message_bytes_max: int) -> None:
+        self.response: Any = None
+        self.streams = streams
+        self.on_end: list[Callable[[RpcError | None], object]] = []
+        self._message_bytes_max = message_bytes_max
+        self._changed = threading.Condition()
+        self._waiters: set[Waiter] = set()
+        self._inbox: deque[bytes] = deque()
+        self._received_all = self._sent_all = self._ended = False
+        self._error: RpcError | None = None
+        self._steps = 0
+
+    @property
+    def closed(self) -> bool:
+        """True once either side has ended it; messages may still wait to be received."""
+        return self._ended
+
+    def send(self, data: bytes, timeout_s: float | None = None) -> None:
+        """Send a message; wait while the peer has not consumed enough of the earlier ones.
+
+        Raises:
+            RpcError: the stream has ended, or the message is too long.
+            TimeoutError: there was no room within `timeout_s`; nothing is sent.
+            UsageError: it would have to wait on a loop thread.
+        """
+        with self._changed:
+            self._wait(self._writable, timeout_s)
+            self._put(data)
+
+    def receive(self, timeout_s: float | None = None) -> bytes | None:
+        """Wait for the next message; return None after the last one. Raises as `send`."""
+        with self._changed:
+            self._wait(self._readable, timeout_s)
+            return self._take()
+
+    async def send_async(self, data: bytes) -> None:
+        """See `send`."""
+        await self._when(self._writable, lambda: self._put(data))
+
+    async def receive_async(self) -> bytes | None:
+        """See `receive`."""
+        return await self._when(self._readable, self._take)
+
+    def close(self) -> None:
+        """End both directions; the peer still gets what was sent. Any number of times."""
+        self.end(None, drop=True)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> bytes:
+        if (data := self.receive()) is None:
+            raise StopIteration
+        return data
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        if (data := await self.receive_async()) is None:
+            raise StopAsyncIteration
+        return data
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    # -- for connections and calls ------------------------------------------------------
+
+    def accept(self) -> None:  # noqa: B027 - not every protocol has this step
+        """Let the client send: the handler begins. Not for users."""
+
+    def end(self, error: RpcError | None, *, drop: bool = False) -> None:
+        """End the stream; the reader gets `error` after the messages, unless these are dropped."""
+        with self._changed:
+            if drop:
+                self._inbox.clear()
+            if self._ended:
+                return
+            self._ended, self._error = True, error
+            self._release()
+            self.notify()
+        while self.on_end:
+            self.on_end.pop()(error)
+
+    def notify(self) -> None:
+        """Wake the threads and coroutines that wait. Not for users."""
+        with self._changed:
+            self._changed.notify_all()
+            while self._waiters:
+                self._waiters.pop().wake()
+
+    # -- for subclasses: under the lock -------------------------------------------------
+
+    @abstractmethod
+    def _has_room(self) -> bool:
+        """Return whether a message may be sent; if not, `notify` must follow."""
+
+    @abstractmethod
+    def _write(self, data: bytes) -> None:
+        """Send a message."""
+
+    @abstractmethod
+    def _consumed(self, data: bytes) -> None:
+        """Give the peer room for a message that the program has taken."""
+
+    @abstractmethod
+    def _release(self) -> None:
+        """Leave the connection, and notify the peer if it has not ended the stream itself."""
+
+    # -- inside -------------------------------------------------------------------------
+
+    def _writable(self) -> bool:
+        return self._ended or self._sent_all or self._has_room()
+
+    def _readable(self) -> bool:
+        return bool(self._inbox) or self._received_all or self._ended
+
+    def _put(self, data: bytes) -> None:
+        if self._ended or self._sent_all:
+            text = "the stream takes no more messages"
+            raise copy(self._error) or RpcError(StatusCode.FAILED_PRECONDITION, text)
+        data = b"".join((data,))  # copies what its owner could change, and refuses text
+        if len(data) > self._message_bytes_max:
+            text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
+            raise RpcError(StatusCode.INVALID_ARGUMENT, text)
+        self._write(data)
+
+    def _take(self) -> bytes | None:
+        if not self._inbox:
+            if self._error is not None:
+                raise copy(self._error)  # the stream must not keep the frames of its readers
+            return None
+        data = self._inbox.popleft()
+        if not self._ended:
+            self._consumed(data)
+        return data
+
+    def _wait(self, ready: Callable[[], bool], timeout_s: float | None) -> None:
+        if not ready():
+            if on_any_loop():
+                raise UsageError("waiting for a stream would stop the loop thread that serves it")
+            if not self._changed.wait_for(ready, timeout_s):
+                raise TimeoutError(f"the stream is not ready after {timeout_s:g} s")
+
+    async def _when(self, ready: Callable[[], bool], step: Callable[[], _T]) -> _T:
+        self._steps += 1
+        if not self._steps % STEPS_PER_TURN:
+            import asyncio  # programs without coroutines do not load it
+
+            await asyncio.sleep(0)
+        while True:
+            with self._changed:
+                if ready():
+                    return step()
+                from libevrpc.net.asyncio_bridge import Waiter
+
+                self._waiters.add(waiter := Waiter())
+            try:
+                await waiter
+            finally:
+                with self._changed:
+                    self._waiters.discard(waiter)

@@ -1,0 +1,100 @@
+"""The asyncio loop on which a server runs its `async def` handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from libevrpc.server.chained import ChainedCall
+
+__all__ = ["CoroutineRunner"]
+
+
+class CoroutineRunner:
+    """Runs calls as tasks. Thread-safe.
+
+    Args:
+        loop: the program's; None: a new one on a thread of its own, by uvloop if that is installed.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        self._loop = loop or _new_loop()
+        self._tasks: dict[ChainedCall, asyncio.Task[None]] = {}
+        self._stopped = asyncio.Event()
+        self._thread: threading.Thread | None = None
+        if loop is None:
+            self._thread = threading.Thread(target=self._run, name="libevrpc-asyncio", daemon=True)
+            self._thread.start()
+
+    def is_current(self) -> bool:
+        """Return True in a coroutine or a callback of this loop."""
+        with contextlib.suppress(RuntimeError):
+            return asyncio.get_running_loop() is self._loop
+        return False
+
+    def submit(self, calls: Sequence[ChainedCall]) -> bool:
+        """Start the calls; return False if the program has closed the loop."""
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._start, calls)
+            return True
+        return False
+
+    def cancel(self, call: ChainedCall) -> None:
+        """Cancel the task of a call."""
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._cancel, call)
+
+    def stop(self, timeout_s: float) -> None:
+        """Wait until the handlers have ended, then end an own loop. For any other thread."""
+        ended = threading.Event()
+
+        def wait() -> None:
+            tasks = asyncio.gather(*self._tasks.values(), return_exceptions=True)
+            tasks.add_done_callback(lambda _: ended.set())
+
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(wait)
+            ended.wait(timeout_s)
+            self._loop.call_soon_threadsafe(self._end)
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+
+    def _end(self) -> None:
+        for task in self._tasks.values():
+            task.cancel()
+        self._stopped.set()
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            while not self._stopped.is_set():
+                # asyncio passes these on from any task, also from one that a handler has made.
+                with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                    runner.run(self._stopped.wait())
+
+    def _start(self, calls: Sequence[ChainedCall]) -> None:
+        for call in calls:
+            task = self._loop.create_task(self._serve(call), context=call.context)
+            if not task.done():  # an eager one may be
+                self._tasks[call] = task
+
+    async def _serve(self, call: ChainedCall) -> None:
+        try:
+            await call.run_async()
+        finally:
+            self._tasks.pop(call, None)
+
+    def _cancel(self, call: ChainedCall) -> None:
+        if call.started and call in self._tasks:  # one that starts later finds its call ended
+            self._tasks[call].cancel()
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()

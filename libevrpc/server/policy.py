@@ -1,0 +1,160 @@
+"""What a server puts around its handlers: access rules, concurrency limits, interceptors."""
+
+from __future__ import annotations
+
+import contextvars
+import logging
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from libevrpc.balancing.limiter import AutoLimiter, Limiter
+from libevrpc.config.settings import ServerSettings
+from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
+from libevrpc.observe.interception import Chain, Interceptor
+from libevrpc.protocols.events import Request
+from libevrpc.protocols.stream import UNARY, Streams
+from libevrpc.server.methods import MethodEntry
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from libevrpc.server.coroutines import CoroutineRunner
+    from libevrpc.server.session import Session
+
+__all__ = ["CallPolicy", "patterns_of"]
+
+log = logging.getLogger(__name__)
+
+ANY = "*"
+_KINDS: Mapping[Streams, str] = {
+    UNARY: "no stream",
+    (True, False): "a stream of requests",
+    (False, True): "a stream of responses",
+    (True, True): "streams both ways",
+}
+
+
+class CallPolicy:
+    """Decides which calls run, and how. One per server; thread-safe.
+
+    Attributes:
+        context: each `ChainedCall` gets a copy; the context variables of the server's start.
+        gate: returns an error to refuse a call with; for `libevrpc.testing`.
+
+    Raises:
+        ConfigError: `allow` or `concurrency_max` is wrong.
+    """
+
+    def __init__(self, settings: ServerSettings, interceptors: Iterable[Interceptor]) -> None:
+        self.chain = Chain(interceptors)
+        self.context = contextvars.Context()
+        self.limiter_lock = threading.Lock()
+        self.gate: Callable[[Session, MethodEntry], RpcError | None] | None = None
+        self._runner: CoroutineRunner | None = None
+        self._allow = _by_pattern("allow", settings.allow, "Stock.count=billing shop")
+        self._limits = _by_pattern("concurrency_max", settings.concurrency_max, "Stock.count=8")
+        for value in self._limits.values():
+            if value.lower() not in ("auto", "") and not (value.isdecimal() and len(value) < 10):
+                raise ConfigError(f"concurrency_max = {value}: must be auto or a whole number")
+
+    def apply(self, entry: MethodEntry) -> None:
+        """Give a new method its rules.
+
+        Raises:
+            UsageError: an interceptor is async, and the handler is not.
+        """
+        if self.chain.is_async and not entry.is_async:
+            name = f"{entry.service}.{entry.method}"
+            raise UsageError(f"an interceptor is async, so {name} must be `async def` too")
+        callers = _rule_of(self._allow, entry).split()
+        if self._allow and ANY not in callers:
+            entry.callers = frozenset(callers)
+        limit = _rule_of(self._limits, entry).lower()
+        if limit == "auto":  # the duration of a stream shows nothing about the load
+            entry.limiter = AutoLimiter() if entry.streams == UNARY else None
+        elif int(limit or 0):
+            entry.limiter = Limiter(int(limit))
+        if self.chain.interceptors or entry.limiter or entry.callers is not None:
+            entry.usual = False
+
+    def admit(self, session: Session, request: Request, entry: MethodEntry) -> RpcError | None:
+        """Return why a call is refused; otherwise it has its place in the limiter."""
+        if entry.callers is not None and entry.callers.isdisjoint(session.identities(request)):
+            caller = next(iter(session.identities(request)), "a caller without an identity")
+            return RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {entry.label}")
+        offered = UNARY if request.stream is None else request.stream.streams
+        if offered != entry.streams:
+            text = f"{entry.label} has {_KINDS[entry.streams]}, the call {_KINDS[offered]}"
+            hint = "; use client.stream() for a generator" if entry.shape else ""
+            return RpcError.from_errno(Errno.BAD_REQUEST, text + hint)
+        if self.gate is not None and not entry.internal and (error := self.gate(session, entry)):
+            return error
+        if entry.limiter is not None:
+            with self.limiter_lock:
+                if not entry.limiter.acquire():
+                    text = f"{entry.label} is at its limit of {entry.limiter.limit} calls at once"
+                    return RpcError.from_errno(Errno.LIMIT, text)
+        return None
+
+    def start(self, entries: Iterable[MethodEntry]) -> None:
+        """Note the context, and log the rules that match no method."""
+        self.context = contextvars.copy_context()
+        known = {
+            pattern for entry in entries for pattern in patterns_of(entry.service, entry.method)
+        }
+        for name, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
+            for pattern in rules.keys() - known:
+                log.warning("%s: %s is no service or method of this server", name, pattern)
+
+    # -- coroutines: under the server's lock --------------------------------------------
+
+    @property
+    def runner(self) -> CoroutineRunner:
+        """Runs the async handlers; there is one before such a handler can be called."""
+        assert self._runner is not None
+        return self._runner
+
+    def start_runner(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        """Make the runner, unless there is one."""
+        if self._runner is None:
+            from libevrpc.server.coroutines import CoroutineRunner  # loads asyncio
+
+            self._runner = CoroutineRunner(loop)
+
+    def on_runner(self) -> bool:
+        """Return True on the loop of the async handlers."""
+        return self._runner is not None and self._runner.is_current()
+
+    def stop(self, timeout_s: float) -> None:
+        """End the runner."""
+        if self._runner is not None:
+            self._runner.stop(timeout_s)
+
+
+def patterns_of(service: str, method: str) -> tuple[str, ...]:
+    """Return what a rule may call a method, the most exact first."""
+    short = service.rpartition(".")[2]
+    return f"{service}.{method}", f"{short}.{method}", service, short, ANY
+
+
+def _rule_of(rules: Mapping[str, str], entry: MethodEntry) -> str:
+    return next(
+        (rules[each] for each in patterns_of(entry.service, entry.method) if each in rules), ""
+    )
+
+
+def _by_pattern(name: str, items: Iterable[str], example: str) -> dict[str, str]:
+    """Read ``pattern=value`` items. In `allow` a comma between two callers must not mean ``*=``."""
+    rules = {}
+    for item in items:
+        pattern, mark, value = (item if "=" in item or name == "allow" else f"*={item}").partition(
+            "="
+        )
+        pattern = pattern.strip().replace("/", ".").removesuffix(".*")
+        if not (mark and pattern) or "=" in value or pattern in rules:
+            raise ConfigError(
+                f"{name} = {item}: write one rule for each service or method, such as {example}"
+            )
+        rules[pattern] = value.strip()
+    return rules

@@ -1,0 +1,250 @@
+"""For tests of services: a server with its client, chosen faults, a controller made by hand."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict, dataclass
+from math import inf
+from time import monotonic
+from typing import Any, Self, cast
+
+from libevrpc import aio
+from libevrpc.client.client import RpcClient
+from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, UsageError
+from libevrpc.observe.interception import Call, Interceptor
+from libevrpc.protocols.events import Request
+from libevrpc.server.calls import ServerCall
+from libevrpc.server.controller import ServerController
+from libevrpc.server.methods import MethodEntry
+from libevrpc.server.policy import patterns_of
+from libevrpc.server.server import RpcServer
+from libevrpc.server.session import Session
+
+__all__ = ["Controller", "Faults", "Served", "serve"]
+
+
+def serve(*services: object, interceptors: Iterable[Interceptor] = (), **settings: Any) -> Served:
+    """Return a server on a free loopback port and its clients, for `with` or `async with`.
+
+    Environment variables of libevrpc do not apply, so a test never registers anywhere by them.
+
+    Args:
+        services: plain objects, objects of service bases, or pairs (object, service descriptor).
+        interceptors, settings: of the server.
+    """
+    usual = asdict(ServerSettings(listen=("127.0.0.1:0",), drain_s=0.0, switch_interval_s=0.0))
+    server = _Server(interceptors, usual | settings)
+    for each in services:
+        if isinstance(each, tuple):
+            server.add_service(*each)
+        elif hasattr(each, "DESCRIPTOR"):
+            server.add_service(each)
+        else:
+            server.add_object(each)
+    return Served(server, server.faults)
+
+
+class Served:
+    """A server under test. `address`, `client` and `async_client` are set when it has started."""
+
+    def __init__(self, server: RpcServer, faults: Faults) -> None:
+        self.server = server
+        self.faults = faults
+
+    def _connect(self) -> Self:
+        settings = asdict(ClientSettings(token_file=self.server.settings.token_file))
+        self.address = self.server.address
+        self.client = RpcClient(self.address, **settings)
+        self.async_client = aio.RpcClient(self.address, **settings)
+        return self
+
+    def _disconnect(self) -> None:
+        self.client.close()
+        self.async_client._close()  # noqa: SLF001 - there may be no asyncio loop
+
+    def __enter__(self) -> Self:
+        self.server.start()
+        return self._connect()
+
+    def __exit__(self, *exception: object) -> None:
+        self._disconnect()
+        self.server.stop()
+
+    async def __aenter__(self) -> Self:
+        await self.server.__aenter__()
+        return self._connect()
+
+    async def __aexit__(self, *exception: object) -> None:
+        await asyncio.to_thread(self._disconnect)
+        await self.server.stop_async()
+
+
+@dataclass
+class _Fault:
+    kind: str
+    method: str
+    times: float
+    value: Any
+
+
+class Faults:
+    """What goes wrong at a server under test. Thread-safe.
+
+    `method` is ``Service.Method``, a service, or ``*``. `times` counts requests, retries too.
+    """
+
+    def __init__(self, entries: Callable[[], Iterable[MethodEntry]]) -> None:
+        self._entries = entries
+        self._lock = threading.Lock()
+        self._faults: list[_Fault] = []
+
+    def delay(self, seconds: float, method: str = "*", *, times: float = inf) -> None:
+        """Wait before the handler."""
+        self._add("delay", method, times, seconds)
+
+    def refuse(
+        self,
+        method: str = "*",
+        code: StatusCode = StatusCode.RESOURCE_EXHAUSTED,
+        *,
+        times: float = inf,
+    ) -> None:
+        """Answer with an error instead of the handler. Clients retry after the default one."""
+        if code is StatusCode.OK:
+            raise UsageError("refuse with OK: pass the code of an error")
+        self._add("refuse", method, times, code)
+
+    def drop(self, method: str = "*", *, times: float = inf) -> None:
+        """Close the connection when the request arrives; its other calls fail too."""
+        self._add("drop", method, times, True)
+
+    def clear(self) -> None:
+        """End all faults."""
+        self._faults = []
+
+    def _add(self, kind: str, method: str, times: float, value: object) -> None:
+        method = method.replace("/", ".")
+        if not any(method in patterns_of(each.service, each.method) for each in self._entries()):
+            raise UsageError(f"{method} is no service or method of this server")
+        self._faults.append(_Fault(kind, method, times, value))
+
+    def take(self, kind: str, service: str, method: str) -> Any:
+        """Return the value of the fault that a request meets, or None. Not for users."""
+        with self._lock:
+            for each in self._faults:
+                if (
+                    each.kind == kind
+                    and each.times >= 1
+                    and each.method in patterns_of(service, method)
+                ):
+                    each.times -= 1
+                    return each.value
+        return None
+
+
+class _Server(RpcServer):
+    def __init__(self, interceptors: Iterable[Interceptor], settings: dict[str, Any]) -> None:
+        self.faults = faults = Faults(lambda: self._methods.by_name.values())
+        super().__init__(
+            interceptors=[*interceptors, lambda call: _Delay(call, faults)], **settings
+        )
+        self._policy.gate = self._refusal
+
+    def _refusal(self, session: Session, entry: MethodEntry) -> RpcError | None:
+        if self.faults.take("drop", entry.service, entry.method):
+            session.close("dropped by the test")
+            return RpcError.from_errno(Errno.FAILED_SOCKET, "dropped by the test")
+        code = self.faults.take("refuse", entry.service, entry.method)
+        if code is None:
+            return None
+        errno = STATUS_ERRNO_BASE + code if code is StatusCode.UNKNOWN else None  # else INTERNAL's
+        return RpcError(code, "refused by the test", errno=errno)
+
+
+class _Delay:
+    """Waits in the way that fits the handler."""
+
+    def __init__(self, call: Call, faults: Faults) -> None:
+        self._call = call
+        self._seconds = faults.take("delay", call.service, call.method)
+
+    def __enter__(self) -> None:
+        if self._seconds:
+            self._call.controller.wait_cancelled(self._seconds)
+
+    async def __aenter__(self) -> None:
+        if self._seconds:
+            await asyncio.sleep(self._seconds)
+
+    def __exit__(self, *exception: object) -> None:
+        pass
+
+    async def __aexit__(self, *exception: object) -> None:
+        pass
+
+
+class Controller(ServerController):
+    """A controller for a handler that a test calls directly. The arguments are what it shows."""
+
+    def __init__(
+        self,
+        *,
+        metadata: Mapping[str, str] | None = None,
+        attachment: bytes = b"",
+        timeout_s: float = 5.0,
+        identity: str = "",
+        peer: str = "127.0.0.1:1",
+        service: str = "",
+        method: str = "",
+    ) -> None:
+        request = Request(
+            1, service, method, 0, 0, b"", attachment, user_fields=dict(metadata or {})
+        )
+        self._local = _LocalCall(request, monotonic() + timeout_s, identity, peer)
+        super().__init__(cast("ServerCall", self._local))
+
+    @property
+    def replies(self) -> list[Any]:
+        """The response or the `RpcError` that the handler has sent by `defer`, if any."""
+        return self._local.replies
+
+    def cancel(self) -> None:
+        """Cancel the call, as its caller would."""
+        self._local.cancelled = True
+        self.run_cancel_hooks()
+
+    def disconnect(self) -> None:
+        """Cancel the call, and run the hooks of `on_disconnect`."""
+        self.cancel()
+        while self._local.end_hooks:
+            self._local.end_hooks.popitem()[1]()
+
+
+class _LocalCall:
+    """What a controller uses of a `ServerCall` and its `Session`."""
+
+    def __init__(self, request: Request, deadline_s: float, identity: str, peer: str) -> None:
+        self.request = self.entry = request
+        self.session = self
+        self.deadline_s, self.peer, self._identity = deadline_s, peer, identity
+        self.cancelled = False
+        self.replies: list[Any] = []
+        self.end_hooks: dict[object, Callable[[], object]] = {}
+
+    def identities(self, request: Request) -> tuple[str, ...]:
+        return (self._identity,) if self._identity else ()
+
+    def add_end_hook(self, key: object, hook: Callable[[], object]) -> bool:
+        self.end_hooks[key] = hook
+        return True
+
+    def reply(self, *outcome: object) -> bool:
+        return not (self.replies or self.cancelled)
+
+    fail = reply
+
+    def settled(self, result: Any, error: RpcError | None) -> None:
+        self.replies.append(result if error is None else error)
