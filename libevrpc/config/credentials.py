@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import re
 import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
+from time import monotonic
 from typing import Generic, TypeVar
 
 from libevrpc.config.textfile import decode_text
@@ -42,7 +45,9 @@ whether a file has a key or a token, since a token may also be 64 hexadecimal di
 TOKEN_CHARS_MIN = 16
 TOKEN_CHARS_MAX = 512
 _NAME = re.compile(r"#\s*name\s*[:=]\s*(\S.*)", re.IGNORECASE)
-"""Names the next token. A comment, since a token may have any form."""
+"""Names the token on the next line. A comment, since a token may have any form."""
+_READ_AGAIN_S = 0.25
+"""After a failure, which may pass without a change of the file, as a lack of descriptors does."""
 _T = TypeVar("_T")
 
 
@@ -78,7 +83,7 @@ def read_secrets(path: str | Path, what: str, *, comments: bool = False) -> list
     if not secrets:
         hint = "write one line, user:password" if what == "auth_file" else "see `libevrpc keygen`"
         raise ConfigError(f"{what} = {path}: it has no secret; {hint}")
-    return list(filter(None, lines)) if comments else secrets
+    return lines if comments else secrets
 
 
 def write_secret(path: str | Path, about: str, secret: str) -> None:
@@ -151,13 +156,11 @@ def read_tokens(path: str) -> Tokens | None:
     """
     if not path:
         return None
-    tokens, names = [], [""]
-    for line in read_secrets(path, "token_file", comments=True):
-        if named := _NAME.fullmatch(line):
-            names[-1] = named[1]
-        elif not line.startswith("#"):
+    tokens, names = [], []
+    for above, line in pairwise(["", *read_secrets(path, "token_file", comments=True)]):
+        if line and not line.startswith("#"):
             tokens.append(line)
-            names.append("")
+            names.append(named[1] if (named := _NAME.fullmatch(above)) else "")
     for token in tokens:
         fits = TOKEN_CHARS_MIN <= len(token) <= TOKEN_CHARS_MAX
         if not fits or not token.isascii() or not token.isprintable():
@@ -183,15 +186,18 @@ class Reloading(Generic[_T]):
         self._paths = list(filter(None, paths))
         self._seen = list(map(_state, self._paths))  # first: a change during the read is noticed
         self._value = read()
+        self._again_s = math.inf
 
     def __call__(self) -> _T:
         """Return the newest valid value."""
         state = list(map(_state, self._paths))
-        if state != self._seen:
+        if state != self._seen or monotonic() >= self._again_s:
             try:
-                self._value = self._read()
+                self._value, self._again_s = self._read(), math.inf
             except ConfigError as exc:
-                log.warning("the previous %s stays in use: %s", self._what, exc)
+                self._again_s = monotonic() + _READ_AGAIN_S
+                if state != self._seen:
+                    log.warning("the previous %s stays in use: %s", self._what, exc)
             self._seen = state
         return self._value
 

@@ -208,7 +208,7 @@ def _as_argument(name: str, value: object, wanted: object) -> object:
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
     if name in RULES_BY_METHOD:
-        value = _as_rules(value)
+        value = _as_rules(name, value)
     if wanted == tuple[str, ...]:
         words = _split(value) if isinstance(value, str) else value
         if isinstance(words, Sequence) and all(isinstance(word, str) for word in words):
@@ -221,13 +221,16 @@ def _as_argument(name: str, value: object, wanted: object) -> object:
     return value
 
 
-def _as_rules(value: object) -> object:
+def _as_rules(name: str, value: object) -> object:
     """Return a number, or a dict of names and values, as an ini file would have it."""
     if not isinstance(value, Mapping):
         return str(value) if type(value) is int else value
-    lists = {
-        key: each if isinstance(each, list | tuple | set) else [each] for key, each in value.items()
-    }
+    many = (list, tuple, set, frozenset)
+    lists = {key: each if isinstance(each, many) else [each] for key, each in value.items()}
+    for word in (word for each in lists.values() for word in each):
+        # The name "billing admin" would let in both billing and admin.
+        if not isinstance(word, str | int) or len(str(word).split()) > 1:
+            raise ConfigError(f"argument {name}: {word!r} must be one word; put several in a list")
     # An empty dict must not mean "no rules", which allows all.
     return [f"{key}={' '.join(map(str, each))}" for key, each in lists.items()] or ["*="]
 

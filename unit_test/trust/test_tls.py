@@ -6,6 +6,7 @@ import ssl
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
 import trustme
@@ -14,6 +15,7 @@ from launch.process import free_ports
 from center.embed import CenterNode
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer
 from libevrpc.cli.main import main
+from libevrpc.config.credentials import Reloading, read_tokens
 from unit_test.fix_rpc import WAIT_S, wait_until
 from unit_test.fix_streams import BLOCK, KINDS, Kinds, message
 
@@ -137,6 +139,8 @@ def test_wrong_settings(pem):
         ({"ssl_context": ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)}, "TLS_SERVER"),
         ({"listen": "0.0.0.0:0", "tls_cert_file": pem()}, "without protection"),
         ({"allow": "Who=a, b"}, "one rule"),
+        ({"allow": {"Who": ["billing admin"]}}, "one word"),
+        ({"allow": {"Who": None}}, "one word"),
         ({"concurrency_max": "many"}, "auto"),
     ):
         with pytest.raises(ConfigError, match=words):
@@ -185,3 +189,20 @@ def test_a_cluster_with_mutual_tls(rpc_serve, pem, tmp_path):
         assert node.status()
         assert "requires TLS" in ask(node, tls="off")
         served.server.stop()
+
+
+@pytest.mark.parametrize("left", ["# revoked-token-of-admin", "", "# a guest"])
+def test_the_name_of_a_removed_token_does_not_pass_to_the_next(tmp_path, left):
+    (path := tmp_path / "tokens").touch(0o600)
+    path.write_text(f"# name: admin\n{left}\n{'x' * 16}\n")
+    assert read_tokens(str(path)).name_of(b"x" * 16) == ""
+
+
+def test_a_changed_file_is_read_again_after_a_passing_failure(tmp_path, caplog):
+    failure = ConfigError("Too many open files")
+    read = Mock(side_effect=["old", failure, failure, "new"])
+    newest = Reloading("token", [str(tmp_path / "file")], read)
+    (tmp_path / "file").touch()
+    assert newest() == "old"
+    wait_until(lambda: newest() == "new")
+    assert len(caplog.messages) == 1
