@@ -108,6 +108,16 @@ _around = contextmanager(lambda generator: generator)
 _around_async = asynccontextmanager(lambda generator: generator)
 
 
+def _require_answer(call: Call, error: RuntimeError) -> None:
+    """Raise unless `error` only says that a generator has answered and returned without a yield."""
+    if str(error) != "generator didn't yield":  # contextlib has no class for it
+        raise error
+    if not call.answered:  # it may have meant to refuse the call
+        raise UsageError(
+            "an interceptor has returned without a yield: it must yield, raise or set call.response"
+        ) from None
+
+
 class Chain:
     """The interceptors of a client or a server; the first one is the outermost. Immutable.
 
@@ -125,20 +135,26 @@ class Chain:
 
     def enter(self, call: Call, stack: ExitStack) -> None:
         """Run each interceptor up to its `yield`; closing `stack` runs the rest."""
-        for interceptor in self.interceptors:
-            if not call.answered:
-                _enter(interceptor(call), stack)
+        try:
+            for interceptor in self.interceptors:
+                if not call.answered:
+                    _enter(interceptor(call), stack)
+        except RuntimeError as exc:
+            _require_answer(call, exc)
 
     async def enter_async(self, call: Call, stack: AsyncExitStack) -> None:
         """See `enter`."""
-        for interceptor in self.interceptors:
-            made: Any = None if call.answered else interceptor(call)
-            if inspect.isasyncgen(made):
-                made = _around_async(made)
-            if hasattr(made, "__aenter__"):
-                await stack.enter_async_context(made)
-            else:
-                _enter(await made if inspect.isawaitable(made) else made, stack)
+        try:
+            for interceptor in self.interceptors:
+                made: Any = None if call.answered else interceptor(call)
+                if inspect.isasyncgen(made):
+                    made = _around_async(made)
+                if hasattr(made, "__aenter__"):
+                    await stack.enter_async_context(made)
+                else:
+                    _enter(await made if inspect.isawaitable(made) else made, stack)
+        except RuntimeError as exc:
+            _require_answer(call, exc)
 
 
 def _enter(made: Any, stack: ExitStack | AsyncExitStack) -> None:

@@ -251,3 +251,21 @@ def test_a_controller_by_hand():
     controller.on_disconnect("key", lambda: hooks.append(2))
     controller.disconnect()
     assert (controller.replies, controller.cancelled, hooks) == ([1], True, [1, 2])
+
+
+def test_an_interceptor_may_return_before_its_yield(rpc_serve):
+    def cached(call):
+        if call.request.value == b"known":
+            call.response = message(b"cached")
+        elif not call.request.value:
+            yield
+
+    async def cached_async(call):
+        for _ in cached(call):
+            yield
+
+    for handler, interceptor in ((Kinds(), cached), (AsyncKinds(), cached_async)):
+        one = rpc_serve(handler, interceptors=[interceptor]).client.stub(KINDS).One
+        assert one(message(b"known")).value == b"cached"
+        with pytest.raises(RpcError, match="without a yield"):
+            one(message(b"other"))
