@@ -18,7 +18,7 @@ from libevrpc.client import stubs
 from libevrpc.client.broadcast import Mode, broadcast
 from libevrpc.client.client import ClientBase
 from libevrpc.client.future import CallFuture, Request, Response, send_oneway
-from libevrpc.client.layers import Encode, Outgoing, start_call
+from libevrpc.client.layers import Encode, Outgoing, cancel_error, start_call
 from libevrpc.client.options import CallOptions
 from libevrpc.client.streaming import Exchange, StreamHandle, StreamInvocation, new_stream
 from libevrpc.client.stubs import CallArguments, MethodBase, StreamArguments
@@ -93,6 +93,9 @@ async def _send_all(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[
         exchange.stream.half_close()
     except Exception as exc:  # noqa: BLE001 - the caller gets it
         exchange.sending_failed(exc)
+    except asyncio.CancelledError:  # also of something that `requests` has awaited
+        exchange.sending_failed(cancel_error())
+        raise
 
 
 class StreamCall(StreamHandle, Generic[Request, Response]):
@@ -108,7 +111,12 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
 
     async def send(self, request: Request) -> None:
         """See `libevrpc.StreamCall.send`."""
-        await self._exchange.stream.send_async(self._exchange.encode(request))
+        try:
+            await self._exchange.stream.send_async(self._exchange.encode(request))
+        except RpcError:
+            if self._task.done() and not self._task.cancelled():
+                self._task.result()  # such as the refusal of an interceptor
+            raise
 
     def __aiter__(self) -> Self:
         return self
@@ -120,7 +128,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
                 response: Response = exchange.decode(data)
                 return response
             exchange.finish(None)
-        except RpcError as exc:
+        except Exception as exc:  # noqa: BLE001 - raised below, through the interceptors
             exchange.finish(exc)
         except asyncio.CancelledError:
             exchange.cancel()

@@ -117,6 +117,10 @@ class Exchange:
             self.stream.half_close()
         except Exception as exc:  # noqa: BLE001 - the caller gets it
             self.sending_failed(exc)
+        except BaseException as exc:
+            self.finish(exc)
+            if not self.stream.streams[1]:  # this is the caller's thread: Ctrl-C must not be lost
+                raise
 
     def sending_failed(self, error: BaseException) -> None:
         """End the call, unless the server has: then its responses and its status count."""
@@ -188,7 +192,12 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
         Raises:
             RpcError: the call has ended.
         """
-        self._exchange.stream.send(self._exchange.encode(request))
+        try:
+            self._exchange.stream.send(self._exchange.encode(request))
+        except RpcError:
+            if self._outcome.done():
+                self._outcome.result()  # such as the refusal of an interceptor
+            raise
 
     def __iter__(self) -> Self:
         return self
@@ -200,7 +209,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
                 response: Response = exchange.decode(data)
                 return response
             exchange.finish(None)
-        except RpcError as exc:
+        except Exception as exc:  # noqa: BLE001 - raised below, through the interceptors
             exchange.finish(exc)
         self._outcome.result()
         raise StopIteration

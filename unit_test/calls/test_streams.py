@@ -11,7 +11,7 @@ from contextlib import closing
 
 import pytest
 
-from libevrpc import ClientController, ProtocolError, RpcClient, RpcError, UsageError
+from libevrpc import ClientController, ProtocolError, RpcClient, RpcError, UsageError, aio
 from libevrpc.gen.rpc_meta_pb2 import StreamFrameMeta, StreamSettings
 from libevrpc.protocols.prpc import codec, streams
 from unit_test.fix_rpc import ECHO, WAIT_S, Raw, echo_pb2, request, wait_until
@@ -291,3 +291,40 @@ def test_random_frames_harm_no_other_call(served, caplog):
     assert not [each for each in caplog.records if each.exc_info]
     with pytest.raises(ProtocolError):
         codec.decode_wrapped(OPEN)
+
+
+def test_any_exception_of_the_requests_ends_the_call(rpc_serve):
+    def requests(error):
+        yield message()
+        raise error
+
+    served = rpc_serve(Kinds())
+    with pytest.raises(SystemExit):
+        list(served.client.stub(KINDS).Both(requests(SystemExit), timeout_s=WAIT_S))
+    up = served.async_client.stub(KINDS).Up
+    with pytest.raises(RpcError, match="CANCELLED"):
+        asyncio.run(up(requests(asyncio.CancelledError), timeout_s=WAIT_S))
+
+
+def test_failures_of_a_clients_interceptor_end_the_call_and_are_raised(rpc_serve):
+    def failing(call):
+        if call.streams_requests:
+            raise PermissionError
+        call.on_response.append(lambda _: 1 / 0)
+
+    async def main():
+        async with aio.RpcClient(served.address, interceptors=[failing]) as client:
+            with pytest.raises(PermissionError):
+                await client.stub(KINDS).Both().send(message())
+            with pytest.raises(ZeroDivisionError):
+                await anext(call := client.stub(KINDS).Down(message()))
+            assert not call.cancel()
+
+    served = rpc_serve(Kinds())
+    asyncio.run(main())
+    with RpcClient(served.address, interceptors=[failing]) as client:
+        with pytest.raises(PermissionError):
+            client.stub(KINDS).Both().send(message())
+        with pytest.raises(ZeroDivisionError):
+            next(call := client.stub(KINDS).Down(message()))
+        assert not call.cancel()
