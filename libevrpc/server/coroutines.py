@@ -64,7 +64,8 @@ class CoroutineRunner:
             self._thread.join(timeout_s)
 
     def _end(self) -> None:
-        for task in self._tasks.values():
+        for call, task in self._tasks.items():
+            call.cancelled = True  # so that it is not logged as a failure of its handler
             task.cancel()
         self._stopped.set()
 
