@@ -58,6 +58,14 @@ class CallPolicy:
             if value.lower() not in ("auto", "") and not (value.isdecimal() and len(value) < 10):
                 raise ConfigError(f"concurrency_max = {value}: must be auto or a whole number")
 
+    def check_rules(self, entries: Iterable[MethodEntry]) -> None:
+        """Raise ConfigError if a misspelt rule would leave a service's method to a wider one."""
+        known = [patterns_of(each.service, each.method) for each in entries]
+        wider = {pattern for each in known for pattern in each[2:]}
+        for pattern in set(self._allow).difference(*known):
+            if pattern.rpartition(".")[0] in wider and wider & self._allow.keys():
+                raise ConfigError(f"allow: {pattern} is no method of that service")
+
     def apply(self, entry: MethodEntry) -> None:
         """Give a new method its rules.
 

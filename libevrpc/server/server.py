@@ -254,6 +254,7 @@ class RpcServer:
             raise UsageError(
                 f"the processes are forked already: add {name} before start() or `with`"
             )
+        self._policy.check_rules(entries)
         for entry in entries:
             self._policy.apply(entry)
         with self._change_lock:

@@ -120,6 +120,8 @@ class Session:
         "_adapter_answers",
         "_adapter_used",
         "_authenticator",
+        "_by_id",
+        "_by_id_calls",
         "_deadline_timer",
         "_decoder",
         "_dropped_frames",
@@ -156,7 +158,8 @@ class Session:
         self.in_flight: dict[ServerCall, bool] = {}
         self.names: tuple[str, ...] = ()
         self._streams: StreamTable | None = None
-        self.last_queued = 0
+        self._by_id: dict[int, list[ServerCall]] | None = None  # see `cancel`
+        self.last_queued = self._by_id_calls = 0
         self.last_started = 0
         self.flush_scheduled = False
         self.supports_goaway = False
@@ -687,7 +690,15 @@ class Session:
 
     def cancel(self, correlation_id: int) -> bool:
         """Cancel the calls with this id; return False if there are none."""
-        calls = self._pop_calls(lambda call: call.request.correlation_id == correlation_id)
+        # Cancels in a row share one index: a search for each would take quadratic time.
+        if not self._by_id or self._thread.calls != self._by_id_calls + 1:
+            self._by_id = {}
+            self._thread.loop.post(lambda: setattr(self, "_by_id", None))
+            for call in list(self.in_flight):
+                self._by_id.setdefault(call.request.correlation_id, []).append(call)
+        self._by_id_calls = self._thread.calls
+        found = self._by_id.get(correlation_id, ())
+        calls = [call for call in found if self.in_flight.pop(call, False)]
         self._cancel(calls)
         observe_no_reply(calls, "cancelled by the caller")
         return bool(calls)
@@ -867,6 +878,8 @@ class Session:
         calls = self._pop_calls(lambda call: not is_oneway(call.request))
         self._cancel(calls)
         observe_no_reply(calls, reason)
+        if any(not call.entry.usual for call in list(self.in_flight)):
+            self._end_expired_calls()  # sets the timer again: they hold tasks or limiter places
         if self._streams is not None:
             self._streams.end_all(reason)
         if self._dropped_frames:

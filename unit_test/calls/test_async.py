@@ -123,3 +123,11 @@ def test_a_stop_cancels_the_one_way_call_of_a_client_that_has_left(rpc_serve, mo
     served.server.stop()
     assert handler.ended.get(timeout=WAIT_S) is True
     assert "handler failed" not in caplog.text
+
+
+def test_a_one_way_call_keeps_its_deadline_after_its_client_has_left(rpc_serve):
+    served = rpc_serve(handler := AsyncKinds())
+    served.client.stub(KINDS).One(message())
+    served.client.stub(KINDS).One.oneway(message(b"wait"), timeout_s=1.0)
+    served.client.close()
+    assert handler.ended.get(timeout=WAIT_S) is True

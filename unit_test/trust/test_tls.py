@@ -206,3 +206,8 @@ def test_a_changed_file_is_read_again_after_a_passing_failure(tmp_path, caplog):
     assert newest() == "old"
     wait_until(lambda: newest() == "new")
     assert len(caplog.messages) == 1
+
+
+def test_a_misspelt_rule_does_not_leave_its_method_open():
+    with pytest.raises(ConfigError, match="no method"):
+        RpcServer(allow="Who.Name=admin, Who=*").add_object(Who())
