@@ -117,7 +117,9 @@ def check_security(centers: CentersList, settings: CenterSettings) -> None:
         ConfigError: one is, and `security` is not none.
     """
     certified = (
-        settings.tls_ca_file and tls_mode(settings) == settings.tls_client_cert == "required"
+        settings.tls_ca_file
+        and tls_mode(settings) == "required"
+        and settings.tls_client_cert in ("auto", "required")
     )
     if settings.security == "none" or (centers.keyed and (settings.token_file or certified)):
         return

@@ -118,6 +118,10 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
                 self._task.result()  # such as the refusal of an interceptor
             raise
 
+    async def done_sending(self) -> None:
+        """End the stream of requests; the responses go on."""
+        self._exchange.stream.half_close()
+
     def __aiter__(self) -> Self:
         return self
 

@@ -183,6 +183,7 @@ class RpcError(EvrpcError):
         errno: int | None = None,
         details: Mapping[str, str] | None = None,
     ) -> None:
+        code = StatusCode.__members__.get(getattr(code, "name", ""), code)  # also one of grpcio
         super().__init__(code, text)  # the arguments with which pickle creates a copy
         self.code = code
         self.errno = errno_of(code) if errno is None else int(errno)

@@ -17,7 +17,7 @@ from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, Usag
 from libevrpc.observe.interception import Call, Interceptor
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls import ServerCall
-from libevrpc.server.controller import ServerController
+from libevrpc.server.controller import EndHooks, ServerController
 from libevrpc.server.methods import MethodEntry
 from libevrpc.server.policy import patterns_of
 from libevrpc.server.server import RpcServer
@@ -219,8 +219,7 @@ class Controller(ServerController):
     def disconnect(self) -> None:
         """Cancel the call, and run the hooks of `on_disconnect`."""
         self.cancel()
-        while self._local.end_hooks:
-            self._local.end_hooks.popitem()[1]()
+        self._local.end_hooks.run()
 
 
 class _LocalCall:
@@ -232,14 +231,10 @@ class _LocalCall:
         self.deadline_s, self.peer, self._identity = deadline_s, peer, identity
         self.cancelled = False
         self.replies: list[Any] = []
-        self.end_hooks: dict[object, Callable[[], object]] = {}
+        self.end_hooks = EndHooks()
 
     def identities(self, request: Request) -> tuple[str, ...]:
         return (self._identity,) if self._identity else ()
-
-    def add_end_hook(self, key: object, hook: Callable[[], object]) -> bool:
-        self.end_hooks[key] = hook
-        return True
 
     def reply(self, *outcome: object) -> bool:
         return not (self.replies or self.cancelled)

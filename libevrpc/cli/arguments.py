@@ -35,6 +35,7 @@ class Parser(argparse.ArgumentParser):
 
 def add_client_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of every command that calls a server."""
+    parser.epilog = "For TLS set LIBEVRPC_CLIENT_TLS_CA_FILE and the client's other variables."
     parser.add_argument(
         "--timeout",
         type=seconds,

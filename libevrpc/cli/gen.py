@@ -63,6 +63,11 @@ def run(given: argparse.Namespace) -> ExitStatus:
         raise UsageError(
             "two files have one name below their roots: pass their common folder as -I"
         )
+    # Their imports too, except Google's, which come with packages.
+    needed = run_protoc("gen", *(f"-I{each}" for each in roots), *names).file
+    names = [
+        each.name for each in needed if each.name in names or not each.name.startswith("google/")
+    ]
     written = [out / f"{stem_of(name)}_pb2.{end}" for name in names for end in ("py", "pyi")]
     try:
         out.mkdir(parents=True, exist_ok=True)

@@ -152,10 +152,6 @@ class StreamHandle:
         self._exchange = exchange
         self._process = os.getpid()
 
-    def done_sending(self) -> None:
-        """End the stream of requests; the responses go on."""
-        self._exchange.stream.half_close()
-
     def cancel(self) -> bool:
         """Cancel the call, at the server too; False: it has ended otherwise. Any thread."""
         return self._exchange.cancel()
@@ -198,6 +194,10 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
             if self._outcome.done():
                 self._outcome.result()  # such as the refusal of an interceptor
             raise
+
+    def done_sending(self) -> None:
+        """End the stream of requests; the responses go on."""
+        self._exchange.stream.half_close()
 
     def __iter__(self) -> Self:
         return self

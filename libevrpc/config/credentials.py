@@ -162,6 +162,8 @@ def read_tokens(path: str) -> Tokens | None:
             tokens.append(line)
             names.append(named[1] if (named := _NAME.fullmatch(above)) else "")
     for token in tokens:
+        if token.endswith(NOTES["token_file"]):
+            raise ConfigError(f"token_file = {path}: a line break is missing before a #")
         fits = TOKEN_CHARS_MIN <= len(token) <= TOKEN_CHARS_MAX
         if not fits or not token.isascii() or not token.isprintable():
             raise ConfigError(

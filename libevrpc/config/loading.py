@@ -88,6 +88,10 @@ def parse_value(kind: type[Settings], name: str, text: str) -> object:
     """
     wanted, rule = get_type_hints(kind)[name], rules_of(kind)[name]
     plain = plain_value(text)
+    if name.endswith("_file") and "-----BEGIN" in text:
+        raise ConfigError(f"{name}: must be the path of a file, not its content")
+    if name == "allow" and re.match(r"\s*;\s*\S+\s*=", text.strip().removeprefix(plain)):
+        raise ConfigError(f"{name} = {text}: ; begins a comment; separate rules by commas")
     try:
         if wanted == tuple[str, ...]:
             value: object = _parse_words(plain)
@@ -207,6 +211,8 @@ def _from_arguments(kind: type[Settings], arguments: Mapping[str, object]) -> di
 def _as_argument(name: str, value: object, wanted: object) -> object:
     if isinstance(value, os.PathLike):
         value = os.fspath(value)
+    if name.endswith("_file") and (isinstance(value, bytes) or "-----BEGIN" in str(value)):
+        raise ConfigError(f"argument {name}: must be the path of a file as text, not its content")
     if name in RULES_BY_METHOD:
         value = _as_rules(name, value)
     if wanted == tuple[str, ...]:
@@ -216,6 +222,8 @@ def _as_argument(name: str, value: object, wanted: object) -> object:
         raise ConfigError(f"argument {name} = {value!r}: must be a string or a list of strings")
     if wanted is float and isinstance(value, int) and not isinstance(value, bool):
         return float(value)
+    if name == "tls" and isinstance(value, bool):
+        return "required" if value else "off"
     if type(value) is not wanted or (isinstance(value, float) and not math.isfinite(value)):
         raise ConfigError(f"argument {name} = {value!r}: must be {_TYPE_NAMES[wanted]}")
     return value
@@ -229,7 +237,7 @@ def _as_rules(name: str, value: object) -> object:
     lists = {key: each if isinstance(each, many) else [each] for key, each in value.items()}
     for word in (word for each in lists.values() for word in each):
         # The name "billing admin" would let in both billing and admin.
-        if not isinstance(word, str | int) or len(str(word).split()) > 1:
+        if not isinstance(word, str | int) or len(str(word).replace(",", " ").split()) > 1:
             raise ConfigError(f"argument {name}: {word!r} must be one word; put several in a list")
     # An empty dict must not mean "no rules", which allows all.
     return [f"{key}={' '.join(map(str, each))}" for key, each in lists.items()] or ["*="]
@@ -320,7 +328,7 @@ def warn_of_unknown_variables(
     """
     for variable in environ:
         upper = variable.upper()
-        if not upper.startswith(PREFIX) or variable.startswith(TEST_PREFIX):
+        if not upper.startswith(PREFIX) or variable.startswith((TEST_PREFIX, f"{PREFIX}PURE")):
             continue
         if _PLATFORM.search(upper):
             continue

@@ -147,8 +147,8 @@ def tls_key_file() -> Any:
 
 def tls_client_cert() -> Any:
     """Declare whether clients need a certificate."""
-    about = "whether clients need a certificate, once tls_ca_file is set"
-    return setting("required", about, choices=("required", "optional", "off"))
+    about = "whether clients need a certificate; auto: required once tls_ca_file is set"
+    return setting("auto", about, choices=("auto", "required", "optional", "off"))
 
 
 def registry_tls() -> Any:

@@ -588,8 +588,9 @@ def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:
     """Return the setting `tls`, with `auto` decided."""
     if settings.tls != "auto":
         return settings.tls
+    asks = getattr(settings, "tls_client_cert", "") in ("required", "optional")
     files = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
-    return "required" if any((*files, getattr(settings, "tls_server_name", ""))) else "off"
+    return "required" if any((*files, getattr(settings, "tls_server_name", ""), asks)) else "off"
 
 
 def spelled_tags(text: str) -> str:

@@ -73,7 +73,7 @@ class ServerArguments(TypedDict, total=False):
     tls_ca_file: str | PathLike[str] | None
     """issuers of the certificates of clients and centers, as PEM"""
     tls_client_cert: str | None
-    """whether clients need a certificate, once tls_ca_file is set"""
+    """whether clients need a certificate; auto: required once tls_ca_file is set"""
     registry_tls: str | None
     """TLS to the centers, with the files above; auto: if TLS is required for calls"""
     allow: str | Sequence[str] | int | Mapping[str, object] | None

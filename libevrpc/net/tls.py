@@ -237,6 +237,11 @@ class ServerTls:
             raise ConfigError(f"tls = {settings.tls}: needs tls_cert_file, or an ssl_context")
         self.required = settings.tls != "optional"
         self.context = _contexts(settings, given, ssl.PROTOCOL_TLS_SERVER)
+        wish = settings.tls_client_cert
+        asks = bool(settings.tls_ca_file) if wish == "auto" else wish != "off"
+        if asks and self.context().verify_mode == ssl.CERT_NONE:
+            needed = "tls_ca_file" if given is None else "verify_mode in the ssl_context"
+            raise ConfigError(f"tls_client_cert = {wish}: needs {needed}, or write off")
         self._warned: dict[str, float] = {}
 
     @property
@@ -316,7 +321,8 @@ def _load(settings: ClientSettings | ServerSettings, protocol: Any) -> ssl.SSLCo
         if cert:
             context.load_cert_chain(cert, key or None, password="")  # never ask at the terminal
     except ssl.SSLError as exc:
-        right = "must be PEM text in ASCII; a certificate needs its key, without a password"
+        right = "must be PEM text in ASCII with LF or CRLF"
+        right += "; it needs its key, without a password" * place.startswith("tls_cert")
         mismatch = exc.reason == "KEY_VALUES_MISMATCH"
         raise ConfigError(
             f"{place}: {'the key is of another certificate' if mismatch else right}"
@@ -327,6 +333,6 @@ def _load(settings: ClientSettings | ServerSettings, protocol: Any) -> ssl.SSLCo
         if not issuers:
             context.load_default_certs()
     elif isinstance(settings, ServerSettings) and issuers:
-        modes = {"required": ssl.CERT_REQUIRED, "optional": ssl.CERT_OPTIONAL, "off": ssl.CERT_NONE}
-        context.verify_mode = modes[settings.tls_client_cert]
+        modes = {"optional": ssl.CERT_OPTIONAL, "off": ssl.CERT_NONE}
+        context.verify_mode = modes.get(settings.tls_client_cert, ssl.CERT_REQUIRED)
     return context

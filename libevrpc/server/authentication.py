@@ -133,7 +133,8 @@ class TlsCheck:
         self._session.on_bytes(data)
 
     def _refuse(self, data: bytes) -> None:
-        text = "plaintext, and this port requires TLS: set tls_ca_file, or use https"
+        text = "plaintext, and this port requires TLS: use https, or set tls_ca_file"
+        text += " (LIBEVRPC_CLIENT_TLS_CA_FILE)"
         self._tls.warn(self._session.peer, text)
         if data.startswith(MAGIC):  # as the answer to a wrong token, which fails all calls
             self._transport.send(encode_error(PING_ID, Errno.UNAUTHENTICATED, text))

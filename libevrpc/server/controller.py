@@ -17,10 +17,12 @@ from libevrpc.protocols.stream import Stream
 if TYPE_CHECKING:
     from libevrpc.server.calls import ServerCall
 
-__all__ = ["Deferred", "ServerController", "run_hook"]
+__all__ = ["Deferred", "EndHooks", "ServerController", "run_hook"]
 
 log = logging.getLogger(__name__)
 log.addFilter(escape_traceback)
+
+_END_HOOKS_MAX = 64
 
 
 class ServerController:
@@ -149,7 +151,7 @@ class ServerController:
         of that connection with an equal `key`. Return False, and run no hook, if the connection
         has ended already or has 64 hooks.
         """
-        return self._call.session.add_end_hook(key, hook)
+        return self._call.session.end_hooks.add(key, hook)
 
     # -- the outcome --------------------------------------------------------------------
 
@@ -219,6 +221,31 @@ class Deferred:
         if sent := self._call.fail(error.errno or Errno.INTERNAL, error.text, error.code):
             self._call.settled(None, error)
         return sent
+
+
+class EndHooks:
+    """What to run when a connection ends. Thread-safe."""
+
+    __slots__ = ("_hooks",)
+
+    def __init__(self) -> None:
+        self._hooks: dict[object, Callable[[], object]] | None = {}
+
+    def add(self, key: object, hook: Callable[[], object]) -> bool:
+        """See `ServerController.on_disconnect`."""
+        hooks = self._hooks
+        if hooks is None or (key not in hooks and len(hooks) >= _END_HOOKS_MAX):
+            return False
+        hooks[key] = hook
+        # If the connection has ended meanwhile, either `run` takes the hook or it is removed.
+        return self._hooks is not None or hooks.pop(key, None) is None
+
+    def run(self) -> None:
+        """Run the hooks, and take no more."""
+        hooks, self._hooks = self._hooks, None
+        for key in list(hooks or ()):
+            if hooks and (hook := hooks.pop(key, None)) is not None:
+                run_hook(hook)
 
 
 def run_hook(hook: Callable[[], object]) -> None:

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from google.protobuf.descriptor import FileDescriptor, ServiceDescriptor
+from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
 
 from libevrpc.errors import Errno, RpcError
 from libevrpc.gen import internal_pb2
+from libevrpc.protocols.adapter import AdapterRequest
+from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.server.calls import ServerCall
 from libevrpc.server.methods import Handling, MethodEntry
 from libevrpc.server.services import service_entries, shown_signature
 
-__all__ = ["Offer", "internal_entries"]
+__all__ = ["Offer", "internal_entries", "internal_refusal"]
+
+_INTERNAL_BYTES_MAX = 4096
+"""Longest request of the internal service, whose messages hold a number or a name."""
 
 Offer = ServiceDescriptor | tuple[str, dict[str, str]]
 """A service for its description: a protobuf service, or a plain object's name and signatures."""
@@ -46,6 +51,26 @@ def internal_entries(offers: Callable[[], dict[str, Offer]]) -> list[MethodEntry
     return entries
 
 
+def internal_refusal(request: Request) -> tuple[int, str] | None:
+    """Return number and text if a request is not for the internal service, which runs inline."""
+    if isinstance(request, AdapterRequest):
+        return Errno.NO_SERVICE, f"{INTERNAL_SERVICE} is for PRPC alone"
+    if request.compress_type:
+        return Errno.BAD_REQUEST, f"{INTERNAL_SERVICE} takes no compressed requests"
+    if len(request.payload) > _INTERNAL_BYTES_MAX:
+        text = f"{INTERNAL_SERVICE} takes requests up to {_INTERNAL_BYTES_MAX} bytes"
+        return Errno.BAD_REQUEST, text
+    return None
+
+
+def types_of(method: MethodDescriptor) -> tuple[str, str]:
+    """Return the types of request and response as a .proto has them."""
+    return (
+        "stream " * method.client_streaming + method.input_type.full_name,
+        "stream " * method.server_streaming + method.output_type.full_name,
+    )
+
+
 def _describe(offers: dict[str, Offer], wanted: str) -> internal_pb2.DescribeResponse:
     names = list(offers)
     if wanted:
@@ -66,11 +91,8 @@ def _describe(offers: dict[str, Offer], wanted: str) -> internal_pb2.DescribeRes
                 described.methods.add(name=method, signature=signature)
             continue
         for each in offer.methods:
-            described.methods.add(
-                name=each.name,
-                input_type=each.input_type.full_name,
-                output_type=each.output_type.full_name,
-            )
+            request, result = types_of(each)
+            described.methods.add(name=each.name, input_type=request, output_type=result)
         _add_file(offer.file, files)
     response.files.extend(files.values())
     return response

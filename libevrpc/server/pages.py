@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.protocols.http.pages import MethodPage
-from libevrpc.server.internal import Offer
+from libevrpc.server.internal import Offer, types_of
 from libevrpc.server.statistics import ServerStatistics
 
 __all__ = ["MethodPage", "services_text"]
@@ -46,7 +46,4 @@ def _ms(seconds: float | None) -> str:
 def _signatures(offer: Offer) -> list[tuple[str, str]]:
     if isinstance(offer, tuple):
         return list(offer[1].items())
-    return [
-        (each.name, f"({each.input_type.full_name}) -> {each.output_type.full_name}")
-        for each in offer.methods
-    ]
+    return [(each.name, "({}) -> {}".format(*types_of(each))) for each in offer.methods]

@@ -93,7 +93,8 @@ class CallPolicy:
             return RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {entry.label}")
         offered = UNARY if request.stream is None else request.stream.streams
         if offered != entry.streams:
-            text = f"{entry.label} has {_KINDS[entry.streams]}, the call {_KINDS[offered]}"
+            text = f"{entry.label} has {_KINDS[entry.streams]},"
+            text += f" but was called with {_KINDS[offered]}"
             hint = "; use client.stream() for a generator" if entry.shape else ""
             return RpcError.from_errno(Errno.BAD_REQUEST, text + hint)
         if self.gate is not None and not entry.internal and (error := self.gate(session, entry)):
@@ -159,7 +160,7 @@ def _by_pattern(name: str, items: Iterable[str], example: str) -> dict[str, str]
         pattern, mark, value = (item if "=" in item or name == "allow" else f"*={item}").partition(
             "="
         )
-        pattern = pattern.strip().replace("/", ".").removesuffix(".*")
+        pattern = pattern.strip(" /").replace("/", ".").removesuffix(".*")
         if not (mark and pattern) or "=" in value or pattern in rules:
             raise ConfigError(
                 f"{name} = {item}: write one rule for each service or method, such as {example}"

@@ -83,7 +83,7 @@ def python(*words):
 
 @pytest.mark.slow
 def test_generated_modules_run_and_are_typed():
-    assert main(["gen", *FILES, "-o", "api"]) == 0
+    assert main(["gen", "my-shop.proto", "-o", "api"]) == 0
     assert (
         " ".join(python("program.py").split())
         == r'UNIMPLEMENTED Gets """one""" \N. And more. Trailing.'
