@@ -10,6 +10,7 @@ JOBS   ?= 4
 # Interpreters for `make test-all`; empty: one of each other supported version that is found.
 PYTHONS ?=
 
+PLANE      = $(wildcard libevrpc/protocols/prpc/plane_c/*)
 MYPY_PATHS = $(wildcard libevrpc center tools)
 RUFF_PATHS = $(wildcard libevrpc center samples tools unit_test)
 
@@ -27,11 +28,12 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-faults test-all test-old check fmt bench sim services install clean python
+.PHONY: help demo test test-plane test-faults test-all test-old check fmt bench sim services install clean python
 
 help:
 	@echo 'make demo      three centers, three servers and a client, while centers and servers are killed'
-	@echo 'make test      the tests; COVERAGE=1: with their coverage gates'
+	@echo 'make test      the tests; COVERAGE=1: on the Python path, with the coverage gates'
+	@echo 'make test-plane  the data plane in C, also with sanitizers'
 	@echo 'make test-faults  centers on hosts of their own, cut off, frozen and flooded (as root)'
 	@echo 'make test-all  the tests without sockets on each other supported python (or PYTHONS=...)'
 	@echo 'make test-old  quick tests with the oldest allowed releases of the dependencies'
@@ -52,7 +54,7 @@ python:
 	@'$(PYTHON)' -c 'import venv, ensurepip' 2>/dev/null || { \
 	  echo '$(PYTHON) lacks the venv module: on Debian, apt-get install python3-venv' >&2; exit 1; }
 
-$(STAMP): setup.cfg pyproject.toml | python
+$(STAMP): setup.cfg setup.py pyproject.toml $(PLANE) | python
 	@echo 'installing libevrpc and what its tests need in $(VENV): about a minute' >&2
 	@test -x $(BIN)/python || '$(PYTHON)' -m venv $(VENV)
 	@$(BIN)/python -m pip install --quiet --editable '.[dev,cli,crc,http,metrics,otel,snappy,sql,zk]'
@@ -70,8 +72,11 @@ $(VENV)/.collected: $(STAMP)
 test: $(VENV)/.collected
 	@$(if $(ARGS),,echo 'running the tests: about five minutes on two quiet cores' >&2)
 	@$(if $(COVERAGE),$(BIN)/coverage erase)
-	@$(if $(COVERAGE),$(BIN)/coverage run,$(BIN)/python) -m pytest -p tools.coverage_gate \
+	@$(if $(COVERAGE),LIBEVRPC_PURE=1 $(BIN)/coverage run,$(BIN)/python) -m pytest -p tools.coverage_gate \
 	  -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(or $(ARGS),--ignore=unit_test/faults)
+
+test-plane: $(STAMP)
+	@tools/test_plane.sh $(ARGS)
 
 # Not in parallel: their time limits hold only on an otherwise idle machine.
 test-faults: $(STAMP)
@@ -125,5 +130,5 @@ install: python
 
 clean:
 	rm -rf $(VENV) .venv-* build dist *.egg-info htmlcov .coverage* .pytest_cache .mypy_cache \
-	  .ruff_cache .hypothesis .import_linter_cache
+	  .ruff_cache .hypothesis .import_linter_cache libevrpc/protocols/prpc/*.so
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

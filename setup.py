@@ -1,4 +1,4 @@
-"""Empty the build folder before each build; setup.cfg has no option for that.
+"""What setup.cfg has no option for: the optional data plane in C, and an empty build folder.
 
 setuptools puts all of `build/lib` into a wheel, also modules that have long been renamed.
 """
@@ -6,9 +6,20 @@ setuptools puts all of `build/lib` into a wheel, also modules that have long bee
 from __future__ import annotations
 
 import shutil
+import sys
 
-from setuptools import setup
+from setuptools import Extension, setup
 from setuptools.command.build_py import build_py
+
+FOLDER = "libevrpc/protocols/prpc/plane_c"
+# Not for the stable ABI, which lacks vectorcall before Python 3.12.
+PLANE = Extension(
+    "libevrpc.protocols.prpc._plane",
+    [f"{FOLDER}/{name}.c" for name in ("module", "server", "client")],
+    depends=[f"{FOLDER}/plane.h"],
+    libraries=["m"],
+    optional=True,
+)
 
 
 class FreshBuild(build_py):
@@ -21,4 +32,5 @@ class FreshBuild(build_py):
         super().run()
 
 
-setup(cmdclass={"build_py": FreshBuild})
+# The data plane relies on the GIL.
+setup(cmdclass={"build_py": FreshBuild}, ext_modules=[] if "t" in sys.abiflags else [PLANE])

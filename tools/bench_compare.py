@@ -83,6 +83,7 @@ class Peer:
         only: letters of its cells.
         path: another checkout of libevrpc.
         processes: how many serve; more than one share all processors with the client.
+        pure: without the data plane in C.
     """
 
     server: Sequence[str]
@@ -91,10 +92,12 @@ class Peer:
     only: str = "abcdefgh"
     path: str = ""
     processes: int = 1
+    pure: bool = False
 
     @property
     def environment(self) -> dict[str, str] | None:
-        return {**os.environ, "PYTHONPATH": self.path} if self.path else None
+        own = {"PYTHONPATH": self.path, "LIBEVRPC_PURE": "1" * self.pure}
+        return {**os.environ, **{name: value for name, value in own.items() if value}}
 
 
 def python(name: str) -> tuple[str, ...]:
@@ -110,6 +113,11 @@ PEERS = {
     "libevrpc inline, 2 processes": Peer(python("libevrpc-inline-2"), only="fk", processes=2),
     "libevrpc workers, 2 processes": Peer(python("libevrpc-workers-2"), only="fk", processes=2),
     "libevrpc, its own client": Peer(python("libevrpc-inline"), "libevrpc", only="abcde"),
+    "libevrpc inline, Python only": Peer(python("libevrpc-inline"), only="abcde", pure=True),
+    "libevrpc workers, Python only": Peer(python("libevrpc-workers"), only="abcde", pure=True),
+    "libevrpc, its own client, Python only": Peer(
+        python("libevrpc-inline"), "libevrpc", only="abcde", pure=True
+    ),
     "thriftpy2": Peer(python("thriftpy2"), "thriftpy2", only="acdefg"),
     "grpcio": Peer(python("grpcio"), "grpcio", only="abcdefg"),
     "grpc.aio": Peer(python("grpc.aio"), "grpc.aio", only="abcdefg"),
@@ -265,17 +273,18 @@ def middle(rounds: list[Figures]) -> Figures:
 
 
 def shares(rounds: dict[str, list[Figures]]) -> Iterator[str]:
-    """Yield our processor time per call as a share of the other checkout's.
+    """Yield our processor time per call as a share of the other checkout's, else of the C echo's.
 
     It is the median of the rounds' ratios: the speed of a shared machine changes within seconds.
     """
     for name, ours in rounds.items():
-        if name + OTHER in rounds and ours[0].calls_per_s:
+        base = name + OTHER if name + OTHER in rounds else "C epoll echo"
+        if name.startswith("libevrpc") and name in PEERS and base in rounds and ours[0].calls_per_s:
             column = "server_us" if PEERS[name].client == "C" else "client_us"
-            pairs = zip(ours, rounds[name + OTHER], strict=True)
+            pairs = zip(ours, rounds[base], strict=True)
             ratios = [getattr(a, column) / getattr(b, column) for a, b in pairs]
             spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-            yield f"share of {column}, {name}: {median(ratios):.2f} ({spread})"
+            yield f"share of {column} of {base}, {name}: {median(ratios):.2f} ({spread})"
 
 
 def row(name: str, figures: Figures) -> str:

@@ -1,4 +1,4 @@
-"""Measure coroutines and TLS beside grpcio, streams, overload and outliers.
+"""Measure coroutines and TLS beside grpcio, streams, overload, outliers, busy handlers.
 
 Needs the extra `bench`. Servers are child processes of this program.
 """
@@ -12,6 +12,7 @@ import socket
 import sys
 import tempfile
 import time
+import timeit
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -32,6 +33,7 @@ from libevrpc import (
     ServerController,
     StatusCode,
     aio,
+    inline,
 )
 
 MIB = 2**20
@@ -55,6 +57,15 @@ class Bench:
         if self.fault[0] and random.random() < 0.5:
             raise RpcError(StatusCode[self.fault[0]], "as asked")
 
+    quick = staticmethod(inline(lambda data: data))
+
+    def hold(self, burn_s: float, block_s: float) -> None:
+        until_s = time.monotonic() + burn_s
+        while time.monotonic() < until_s:
+            continue
+        if block_s:
+            time.sleep(block_s)
+
     def set_fault(self, code: str, slowdown: float) -> None:
         self.fault = code, slowdown
 
@@ -70,10 +81,10 @@ class Bench:
 # -- children ---------------------------------------------------------------------------
 
 
-def serve_libevrpc(cert: str = "", limit: str = "") -> None:
+def serve_libevrpc(cert: str = "", limit: str = "", workers: str = str(WORKERS)) -> None:
     server = RpcServer(
         "127.0.0.1:0",
-        workers=WORKERS,
+        workers=int(workers),
         tls_cert_file=cert,
         concurrency_max=limit,
         calls_per_connection_max=MANY,
@@ -145,6 +156,17 @@ def serve_fastapi(kind: str, target: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as sock:
         print(f"127.0.0.1:{sock.getsockname()[1]}", flush=True)
         uvicorn.Server(uvicorn.Config(app, log_level="error")).run([sock])
+
+
+def serve_timer(target: str, method: str) -> None:
+    with RpcClient(target) as client:
+        took = timeit.repeat(
+            partial(client.call, f"Bench.{method}", b""),
+            partial(time.sleep, 0.001),
+            number=1,
+            repeat=1000,
+        )
+    print(f"{sorted(took)[-10] * 1000:.1f}", flush=True)
 
 
 @contextmanager
@@ -300,8 +322,35 @@ def outliers() -> None:
                 )
 
 
+def isolation() -> None:
+    """Time an echo beside handlers that were fast, and so may begin on its loop."""
+
+    def hold(client: RpcClient, until_s: float, *seconds: float) -> int:
+        calls = 0
+        while time.monotonic() < until_s:
+            client.call("Bench.hold", *seconds)
+            calls += 1
+        return calls
+
+    for method, callers, seconds in (("echo", 1, (0.1, 0.0)), ("quick", 100, (0.0, 0.05))):
+        with (
+            child("libevrpc", "", "", "100") as (_, address),
+            RpcClient(address) as client,
+            ThreadPoolExecutor(callers) as pool,
+        ):
+            hold(client, time.monotonic() + 0.2, 0, 0)
+            until_s = time.monotonic() + 5
+            counts = [pool.submit(hold, client, until_s, *seconds) for _ in range(callers)]
+            with child("timer", address, method) as (_, p99_ms):
+                wait(counts)
+            share = sum(each.result() for each in counts) * sum(seconds) / callers / 5
+        print(f"{callers} x (burn, block) {seconds}: {share:.2f} of ideal; echo p99 {p99_ms} ms")
+
+
 def main() -> None:
-    parts = {each.__name__: each for each in (coroutines, tls, streams, overload, outliers)}
+    parts = {
+        each.__name__: each for each in (coroutines, tls, streams, overload, outliers, isolation)
+    }
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("part", nargs="?", choices=parts, help="default: all, about three minutes")
     parser.add_argument("--child", nargs="+", help=argparse.SUPPRESS)

@@ -2,12 +2,18 @@
 # In the root of a clone:
 #   docker build -f config/deploy/Dockerfile -t libevrpc .
 
-FROM python:3.13-slim
+# This image has the compiler for the data plane.
+FROM python:3.13 AS build
 
 COPY setup.cfg setup.py pyproject.toml README.md LICENSE /src/
 COPY libevrpc /src/libevrpc
 COPY center /src/center
-RUN pip install --no-cache-dir '/src[crc,http]' && rm -r /src \
+RUN pip wheel --wheel-dir /wheels '/src[crc,http]'
+
+FROM python:3.13-slim
+
+COPY --from=build /wheels /wheels
+RUN pip install --no-cache-dir /wheels/*.whl \
     && useradd --system libevrpc \
     && install -d -o libevrpc /var/lib/libevrpc
 

@@ -14,6 +14,7 @@ from libevrpc.cli import bench, call, gen, keygen, lars, listing, registry, rout
 from libevrpc.cli.arguments import Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
 from libevrpc.errors import ConfigError, EvrpcError
+from libevrpc.protocols.prpc import plane
 
 __all__ = ["main"]
 
@@ -50,7 +51,9 @@ def parser() -> Parser:
         epilog="exit status: 0 ok, 1 the call failed, 2 usage or configuration, 3 unreachable,"
         " 130 interrupted",
     )
-    made.add_argument("--version", action="version", version=f"libevrpc {__version__}")
+    made.formatter_class = argparse.RawDescriptionHelpFormatter  # keeps these two lines
+    version = f"libevrpc {__version__}\ndata plane: {plane.DESCRIPTION}"
+    made.add_argument("--version", action="version", version=version)
     commands = made.add_subparsers(dest="command", metavar="COMMAND", required=True)
     for name, (module, about) in COMMANDS.items():
         each = commands.add_parser(name, help=about, description=f"{about[0].upper()}{about[1:]}.")

@@ -36,14 +36,15 @@ _DRAIN_BYTES = 4096
 _SLEEP_S_MAX = 86_400.0
 """epoll takes its time-out as milliseconds in 32 bits."""
 
-_loop_threads: set[int] = set()
+_loop_threads: dict[int, EventLoop] = {}
 # A forked child has no loop threads, and the system may give their numbers to its own threads.
 os.register_at_fork(after_in_child=_loop_threads.clear)
 
 
 def on_any_loop() -> bool:
-    """Return True on the thread of any loop, which must not block. Any thread."""
-    return threading.get_ident() in _loop_threads
+    """Return True on the thread of any loop, which must not block. Ask before blocking."""
+    thread = threading.get_ident()
+    return thread in _loop_threads and not _loop_threads[thread].give_up_role()
 
 
 class Watched(Protocol):
@@ -72,6 +73,7 @@ class EventLoop:
         "_closed",
         "_inbox_lock",
         "_jobs",
+        "_poll",
         "_poller",
         "_sleeping",
         "_stopping",
@@ -89,6 +91,7 @@ class EventLoop:
         self.now_s = time.monotonic()
         self.end_turn: Callable[[], float | None] | None = None
         self._poller = select.epoll()  # level-triggered; `selectors` would double a turn's cost
+        self._poll: Callable[[float, int], list[tuple[int, int]]] = self._poller.poll
         self._wakeup = WakeupPipe()
         self._poller.register(self._wakeup.fileno(), READ)
         self._watched: dict[int, Watched] = {}
@@ -124,6 +127,10 @@ class EventLoop:
     def on_loop(self) -> bool:
         """Return True on this loop's thread. Any thread."""
         return threading.get_ident() == self._thread.ident
+
+    def give_up_role(self) -> bool:
+        """Let another thread run the loop from now on; return False if that is not possible."""
+        return False
 
     def stop(self, timeout_s: float | None = None) -> bool:
         """Run the queued jobs, close the loop, join its thread. Any other thread; repeatable.
@@ -188,9 +195,17 @@ class EventLoop:
     # -- the thread ---------------------------------------------------------------------
 
     def _run(self) -> None:
-        thread = threading.get_ident()
-        _loop_threads.add(thread)
-        self._turn_until_stopped()
+        self._enter_thread()
+        try:
+            self._turn_until_stopped()
+            self._close()
+        finally:
+            _loop_threads.pop(threading.get_ident(), None)
+
+    def _enter_thread(self) -> None:
+        _loop_threads[threading.get_ident()] = self
+
+    def _close(self) -> None:
         for _ in range(_LAST_ROUNDS_MAX):  # jobs that end connections post further ones
             if not self._jobs:
                 break
@@ -198,10 +213,9 @@ class EventLoop:
         self._close_inbox()
         self._run_jobs(len(self._jobs))  # accepted before the inbox closed
         self._poller.close()
-        _loop_threads.discard(thread)
 
     def _turn_until_stopped(self) -> None:
-        poll, monotonic = self._poller.poll, time.monotonic
+        poll, monotonic = self._poll, time.monotonic
         jobs, timers, watched = self._jobs, self._timers, self._watched
         longest_s = _SLEEP_S_MAX
         # Not `while not self._stopping`: CPython 3.11 specializes a running function only at

@@ -344,6 +344,11 @@ class Transport:
         if missing_bytes and missing_bytes + buffered_bytes >= LONG_BYTES:
             self._missing_bytes = min(missing_bytes, max(READ_MISSING_BYTES, buffered_bytes))
 
+    def read_only(self, missing_bytes: int) -> None:
+        """End the next read with a short message, so that the one after begins with a header."""
+        if missing_bytes < PACED_BYTES:
+            self._missing_bytes = missing_bytes
+
     def receive(self) -> bytes | None:
         """Return what has arrived; b"" at the end of the stream or if it broke; None if nothing.
 

@@ -10,6 +10,7 @@ from typing import Any
 from libevrpc.balancing.limiter import Limiter
 from libevrpc.errors import Errno, UsageError
 from libevrpc.protocols.adapter import MissingMethod, ObjectShape
+from libevrpc.protocols.prpc.codec import encode_names
 from libevrpc.protocols.stream import UNARY, Streams
 from libevrpc.server.handler_times import HandlerTimes, MethodStatistics
 
@@ -17,7 +18,7 @@ __all__ = ["END_OF_STREAM", "Handling", "MethodEntry", "MethodTable"]
 
 END_OF_STREAM = object()
 """The result of a call whose responses were streamed; it is encoded as nothing."""
-_FAST_HANDLER_S = 100e-6
+FAST_HANDLER_S = 100e-6
 """A handler that usually takes less counts as fast: waking another worker would take longer."""
 _MEAN_SHARE = 1 / 16
 """Weight of a new duration in the running mean."""
@@ -50,9 +51,10 @@ class MethodEntry:
         calls: how often it was called; written without a lock, as `mean_s`.
         warn_again_s: when the next warning may name this inline method as slow.
         is_async, streams: the kind of its handler.
+        messages: of a protobuf method, the parser of its request and the class of its result.
         callers: identities that may call it; None: all.
         limiter: of its calls at once.
-        usual: it has none of these four and no interceptor, so it needs no `ChainedCall`.
+        usual: a plain handler without rules or interceptors, which needs no `ChainedCall`.
 
     Raises:
         UsageError: an inline handler would have to wait.
@@ -70,6 +72,7 @@ class MethodEntry:
         "is_async",
         "limiter",
         "mean_s",
+        "messages",
         "method",
         "service",
         "shape",
@@ -92,7 +95,9 @@ class MethodEntry:
         shape: ObjectShape | None = None,
         is_async: bool = False,
         streams: Streams = UNARY,
+        messages: tuple[Any, Any] = (None, None),
     ) -> None:
+        self.messages = messages
         self.is_async, self.streams = is_async, streams
         self.usual = not is_async and streams == UNARY
         if inline and not self.usual:
@@ -120,7 +125,12 @@ class MethodEntry:
         """Add the duration of one run to the mean."""
         share = _MEAN_SHARE if self.mean_s < 1.0 else 1.0
         self.mean_s += (seconds - self.mean_s) * share
-        self.fast = self.mean_s < _FAST_HANDLER_S
+        self.fast = self.mean_s < FAST_HANDLER_S
+
+    @property
+    def direct(self) -> bool:
+        """True if its calls need no `ServerCall`, so that the data plane can run them."""
+        return self.usual and self.handling is Handling.REQUEST
 
     @property
     def label(self) -> str:
@@ -140,11 +150,13 @@ class MethodTable:
 
     Attributes:
         by_name: the methods by full service name and method name.
+        routes: what the data plane needs of its methods, by their encoded names.
     """
 
     by_name: dict[tuple[str, str], MethodEntry] = field(default_factory=dict)
     _services: dict[str, list[str]] = field(default_factory=dict)
     _short: dict[str, str | None] = field(default_factory=dict)
+    routes: dict[bytes, tuple[Any, ...]] = field(default_factory=dict)
 
     def find(self, service: str, method: str) -> MethodEntry | MissingMethod:
         """Return the method by the full name of its service, or by a short name if it is unique.
@@ -220,8 +232,15 @@ class MethodTable:
                 raise UsageError(f"service {service!r} is served already")
             name = service.rpartition(".")[2]
             short[name] = None if name in short else service  # None: ambiguous
+        routes = {
+            encode_names(*name): (each, each.handler, each.times, each.inline, *each.messages)
+            for name, each in by_name.items()
+            if each.direct
+        }
         # Merged, since building them anew for each of a thousand services took seconds.
-        return MethodTable(self.by_name | by_name, self._services | services, short)
+        return MethodTable(
+            self.by_name | by_name, self._services | services, short, self.routes | routes
+        )
 
     def without(self, service: str) -> MethodTable:
         """Return a table without `service`.

@@ -77,6 +77,7 @@ def service_entries(
                 encode=_protobuf_encoder(method, json),
                 is_async=is_async(handler),
                 streams=(method.client_streaming, method.server_streaming),
+                messages=(parser_of(method.input_type), message_class(method.output_type)),
             )
         )
     return entries

@@ -38,6 +38,7 @@ from libevrpc.protocols.events import (
     UsualRequest,
 )
 from libevrpc.protocols.prpc.codec import (
+    decode_request,
     encode_error,
     encode_reply,
     encode_usual_reply,
@@ -58,7 +59,8 @@ from libevrpc.server.authentication import Authenticator
 from libevrpc.server.calls import ServerCall, observe_no_reply, observe_reply, too_long, warn_slow
 from libevrpc.server.chained import ChainedCall
 from libevrpc.server.connection_timers import TIMEOUT_NOTICE_S, ConnectionTimers
-from libevrpc.server.controller import run_hook
+from libevrpc.server.controller import EndHooks
+from libevrpc.server.internal import internal_refusal
 from libevrpc.server.methods import Handling, MethodEntry
 
 if TYPE_CHECKING:
@@ -83,11 +85,8 @@ _SPARE_BYTES = 8 * 1024 * 1024
 """How many bytes of errors may wait beyond `unsent_bytes_max`: as many as one read of the shortest
 requests can cause. Closing the connection instead would lose the replies of calls that ran, and
 brpc's clients repeat a call whose connection broke."""
-_INTERNAL_BYTES_MAX = 4096
-"""Longest request of the internal service, whose messages hold a number or a name."""
 _ADAPTER_INLINE_BYTES_MAX = 64 * 1024
 """Longest payload of another protocol that is decoded on the pool thread: JSON is slow."""
-_END_HOOKS_MAX = 64
 _NEXT_BYTES_S = 0.1
 """How long the rest of a message, or the first message after a connect, is waited for before the
 connection counts as idle."""
@@ -125,7 +124,6 @@ class Session:
         "_deadline_timer",
         "_decoder",
         "_dropped_frames",
-        "_end_hooks",
         "_goaway_sent_s",
         "_handshake_s",
         "_hello_received",
@@ -140,6 +138,7 @@ class Session:
         "_timer_check",
         "_timers",
         "_transport",
+        "end_hooks",
         "flush_scheduled",
         "in_flight",
         "last_queued",
@@ -182,12 +181,23 @@ class Session:
         self._paused = False
         self._dropped_frames = 0
         self._next_drop_warning_s = 0.0
-        self._end_hooks: dict[object, Callable[[], object]] | None = {}
+        self.end_hooks = EndHooks()
 
-    def start(self) -> None:
-        """Start reading."""
+    def start(self) -> tuple[object, ...]:
+        """Start reading; return the objects that the data plane works on."""
         self._transport.start(self)
         self._check_timers()
+        return self, self._transport, self._decoder, self._timers
+
+    def adopt(self, entry: MethodEntry, meta: bytes, unsent: bytes = b"") -> ServerCall:
+        """Enter a call that the data plane has begun; `unsent` are replies to earlier ones."""
+        request = decode_request(meta, b"")
+        assert isinstance(request, Request)
+        call = self._new_call(request, entry, request.timeout_ms, False)
+        call.started = True
+        if unsent:
+            self._send(unsent)
+        return call
 
     # -- requests -----------------------------------------------------------------------
 
@@ -334,15 +344,8 @@ class Session:
         entry = thread.methods.find(request.service, request.method)
         if not isinstance(entry, MethodEntry):
             self._refuse(request, entry.errno, entry.text)
-        elif entry.internal and isinstance(request, AdapterRequest):
-            self._refuse(request, Errno.NO_SERVICE, f"{entry.service} is for PRPC alone")
-        elif entry.internal and request.compress_type:
-            self._refuse(
-                request, Errno.BAD_REQUEST, f"{entry.service} takes no compressed requests"
-            )
-        elif entry.internal and len(request.payload) > _INTERNAL_BYTES_MAX:
-            text = f"{entry.service} takes requests up to {_INTERNAL_BYTES_MAX} bytes"
-            self._refuse(request, Errno.BAD_REQUEST, text)
+        elif entry.internal and (refusal := internal_refusal(request)):
+            self._refuse(request, *refusal)
         elif entry.internal:
             return entry
         elif thread.stopping and not (isinstance(request, AdapterRequest) or is_oneway(request)):
@@ -853,18 +856,6 @@ class Session:
         self.in_flight.clear()
         self._transport.abandon()
 
-    def add_end_hook(self, key: object, hook: Callable[[], object]) -> bool:
-        """Run `hook` when the connection ends, instead of the last hook with an equal `key`.
-
-        Thread-safe. Return False if the connection has ended or has too many hooks.
-        """
-        hooks = self._end_hooks
-        if hooks is None or (key not in hooks and len(hooks) >= _END_HOOKS_MAX):
-            return False
-        hooks[key] = hook
-        # If the connection has ended meanwhile, either `on_shut` runs the hook or it is removed.
-        return self._end_hooks is not None or hooks.pop(key, None) is None
-
     def on_eof(self) -> None:
         """Close the connection: the peer has closed its side and reads no answers."""
         self._transport.close("peer closed the connection")
@@ -885,9 +876,4 @@ class Session:
         if self._dropped_frames:
             self._warn_dropped("since the last warning")
         self._thread.remove(self, reason)
-        hooks, self._end_hooks = self._end_hooks, None
-        assert hooks is not None
-        for key in list(hooks):
-            hook = hooks.pop(key, None)
-            if hook is not None:  # else `add_end_hook` has removed it
-                run_hook(hook)
+        self.end_hooks.run()

@@ -17,6 +17,7 @@ from libevrpc.observe.observer import Observe
 from libevrpc.observe.scope import CallScope
 from libevrpc.protocols.adapter import ProtocolAdapter
 from libevrpc.protocols.events import MessageLimits, RequestHead
+from libevrpc.protocols.prpc import plane
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 from libevrpc.server.authentication import Authenticator, TlsCheck
 from libevrpc.server.calls import ServerCall
@@ -41,16 +42,17 @@ _CHECK_DRAINED_S = 0.005
 
 
 class _InlineScope(CallScope):
-    """Also takes the head of a usual request, which may run without a `ServerCall`."""
+    """Also takes the head of a request or its deadline, for calls without a `ServerCall`."""
 
     __slots__ = ("_loop",)
 
     def __init__(self, loop: EventLoop) -> None:
         super().__init__()
         self._loop = loop
-        loop.post(lambda: self.enter(this_thread_only=True))
 
     def inherited(self, call: Any) -> tuple[float, Mapping[str, str]]:
+        if isinstance(call, float):
+            return call, {}
         if not isinstance(call, RequestHead):
             return super().inherited(call)
         return self._loop.now_s + call.timeout_ms / 1000.0 if call.timeout_ms > 0 else inf, {}
@@ -66,6 +68,8 @@ class PoolThread:
         message_limits, reply_bytes_max, timer_limits, authenticator, adapters: for each connection.
         observe: makes the observer of each call; None: calls are not observed.
         holding: sessions that may hold replies back.
+        sessions: with their descriptors.
+        plain_connections: by descriptor, those without TLS; see `Session.start`.
         stopping: new calls are refused.
         batch: calls of this turn of the loop, not given to the workers yet.
         accepted, closed, timed_out: connections so far; see `ServerStatistics`.
@@ -95,6 +99,7 @@ class PoolThread:
         "message_limits",
         "methods",
         "observe",
+        "plain_connections",
         "policy",
         "refused",
         "reply_bytes_max",
@@ -118,11 +123,17 @@ class PoolThread:
         policy: CallPolicy,
         tls: ServerTls | None,
     ) -> None:
-        self.loop = EventLoop(name)
-        self.scope = _InlineScope(self.loop)
+        self.settings = settings
+        self.plain_connections: dict[int, tuple[object, ...]] = {}
+        if plane.IN_USE:
+            from libevrpc.server.plane_loop import PlaneLoop
+
+            self.loop: EventLoop = PlaneLoop(name, self, workers)
+        else:
+            self.loop = EventLoop(name)
+        self.loop.post(self.enter_scope)
         self.policy, self._tls = policy, tls
         self._coroutines: list[ChainedCall] = []
-        self.settings = settings
         self.methods = methods
         self.message_limits = message_limits
         self.timer_limits = TimerLimits(
@@ -138,7 +149,7 @@ class PoolThread:
         self.reply_bytes_max = settings.body_bytes_max - META_ROOM_BYTES
         self.observe: Observe | None = ServerCallLog if settings.log_calls else None
         self.stopping = False
-        self.sessions: set[Session] = set()
+        self.sessions: dict[Session, int] = {}
         self.batch: list[ServerCall] = []
         self.accepted = self.closed = self.timed_out = 0
         self.calls = self.refused = self.expired = self.cancelled = self.failed = 0
@@ -149,6 +160,11 @@ class PoolThread:
         self._drain_from_s = 0.0
         self._drain_except: ServerCall | None = None
         self._all_closed: threading.Event | None = None
+
+    def enter_scope(self) -> None:
+        """Make the scope of the thread that runs the loop from now on."""
+        self.scope = _InlineScope(self.loop)
+        self.scope.enter(this_thread_only=True)
 
     def add_connection(self, sock: socket.socket, peer: str) -> bool:
         """Take over an accepted socket. Thread-safe; return False if the loop is closed."""
@@ -166,10 +182,12 @@ class PoolThread:
         )
         session = Session(self, transport)
         self.accepted += 1
-        self.sessions.add(session)
-        session.start()
+        self.sessions[session] = sock.fileno()
+        parts = session.start()
         if self._tls is not None and secured is not None:
             transport.start(TlsCheck(self._tls, secured, transport, session))
+        else:
+            self.plain_connections[sock.fileno()] = parts
 
     def add_coroutine(self, call: ServerCall) -> None:
         """Start a call of an async handler, together with the others of this turn."""
@@ -186,7 +204,7 @@ class PoolThread:
 
     def remove(self, session: Session, reason: str) -> None:
         """Remove a session whose connection has ended."""
-        self.sessions.discard(session)
+        self.plain_connections.pop(self.sessions.pop(session, -1), None)
         self.holding.discard(session)
         self.closed += 1
         log.debug("connection closed peer=%s reason=%s", session.peer, reason)
@@ -281,6 +299,7 @@ class PoolThread:
         for session in self.sessions:
             session.abandon()
         self.sessions.clear()
+        self.plain_connections.clear()
 
     def _check_drained(self) -> None:
         drained, all_closed = self._drained, self._all_closed

@@ -33,6 +33,9 @@ class WorkerPool:
     Args:
         size: most threads; each is started when needed and then stays.
         queue_max: most calls that may wait.
+
+    Attributes:
+        lent: handlers that threads of the data plane run in place of a worker; it writes this.
     """
 
     __slots__ = (
@@ -42,6 +45,7 @@ class WorkerPool:
         "_idle",
         "_jobs",
         "_lock",
+        "_others",
         "_progressed",
         "_queue_max",
         "_running_fast",
@@ -49,9 +53,11 @@ class WorkerPool:
         "_size",
         "_stopping",
         "_threads",
+        "lent",
     )
 
     def __init__(self, size: int, queue_max: int) -> None:
+        self.lent = 0
         self._size = size
         self._queue_max = queue_max
         self._lock = threading.Lock()
@@ -59,6 +65,7 @@ class WorkerPool:
         self._idle: list[threading.Lock] = []
         self._gates: set[threading.Lock] = set()  # of the threads in `wait_for_fast_calls`
         self._threads: list[threading.Thread] = []
+        self._others: list[threading.Thread] = []
         self._searching = False  # a worker was woken and has not looked at the queue yet
         self._running_fast = 0  # busy workers without a slow handler: they take a call soon
         self._busy = 0  # workers that are not waiting for calls
@@ -132,6 +139,11 @@ class WorkerPool:
         if wakeup is not None:
             wakeup.release()
 
+    def join_at_stop(self, thread: threading.Thread) -> None:
+        """Have `stop` wait for another thread that may run a handler."""
+        with self._lock:
+            self._others.append(thread)
+
     def stop(self, timeout_s: float | None = None) -> None:
         """Run what is queued, then end the threads. May be called again.
 
@@ -141,7 +153,7 @@ class WorkerPool:
         with self._lock:
             self._stopping = True
             idle, self._idle = self._idle, []
-            threads = list(self._threads)
+            threads = self._threads + self._others
         for wakeup in idle:
             wakeup.release()
         until_s = None if timeout_s is None else monotonic() + timeout_s
@@ -163,7 +175,11 @@ class WorkerPool:
 
         Under the lock. Start a worker instead if all are busy and there may be more.
         """
-        if self._searching or not self._jobs:
+        if (
+            self._searching
+            or not self._jobs
+            or (self.lent and self._busy + self.lent >= self._size)
+        ):
             return None
         if self._idle:
             self._searching = True

@@ -19,17 +19,20 @@ from typing import Any
 import pytest
 
 from libevrpc import CallFuture, RpcClient, RpcError, RpcServer
+from libevrpc.protocols.prpc import plane
 from unit_test.fix_net import free_ports
 from unit_test.fix_rpc import ECHO, WAIT_S, echo_pb2, request, wait_until
 
-pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(300)]
 SECONDS = float(os.environ.get("LIBEVRPC_TEST_STRESS_S", "10"))
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(SECONDS + 290)]
 CALLERS = 16
 
 
 @pytest.fixture
-def busy_interpreter() -> Iterator[None]:
-    """Switch threads as often as the interpreter can."""
+def busy_interpreter(monkeypatch) -> Iterator[None]:
+    """Switch threads as often as the interpreter can; in C, let late handlers lose the loop."""
+    for module in ("methods", "plane_loop") if plane.IN_USE else ():
+        monkeypatch.setattr(f"libevrpc.server.{module}.FAST_HANDLER_S", 0.5)
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield

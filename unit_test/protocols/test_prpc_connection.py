@@ -16,6 +16,7 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.client_connection import ClientCall
 from libevrpc.protocols.events import Reply, Request
+from libevrpc.protocols.prpc import plane
 from libevrpc.protocols.prpc.codec import encode_error, encode_reply
 from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, NOTICE_ID
@@ -355,6 +356,7 @@ def test_a_retired_connection_refuses_calls_unsent(ends: Ends) -> None:
 def test_a_call_on_a_stale_connection_takes_a_new_one(
     serving: Serving, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
+    monkeypatch.setattr(plane, "IN_USE", False)  # the GOAWAY is injected into the Python path
     client = serving.client(retries_max=0)
     assert client.call("Foo.Sum", 1) == 1
     go_away_at_next_call(monkeypatch, "idle")
@@ -370,6 +372,7 @@ def test_a_call_on_a_stale_connection_takes_a_new_one(
 def test_a_call_takes_only_one_new_connection(
     serving: Serving, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(plane, "IN_USE", False)  # the GOAWAY is injected into the Python path
     client = serving.client(retries_max=0)
     go_away_at_next_call(monkeypatch, "idle", "idle")
     with pytest.raises(RpcError, match="takes no more calls"):

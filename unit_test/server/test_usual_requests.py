@@ -78,7 +78,8 @@ def test_replies_and_counters_are_those_of_the_general_way(serve, inline):
 
 
 @pytest.mark.parametrize(("inline", "name"), [(True, "libevrpc-loop-"), (False, "libevrpc-work-")])
-def test_handlers_run_on_the_same_threads_on_both_ways(serving, inline, name):
+def test_handlers_run_on_the_same_threads_on_both_ways(serve, inline, name):
+    serving = serve(workers=1)  # with more, the data plane may run a fast handler itself
     serving.server.add_object(Kinds(), inline=inline)
     client = serving.client()
     assert all(client.call("Kinds.thread").startswith(name) for _ in range(4))

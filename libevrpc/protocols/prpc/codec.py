@@ -31,7 +31,7 @@ from typing import Any, Final, Literal
 from google.protobuf.message import DecodeError
 
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, ProtocolError, RpcError
-from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta, StreamSettings
+from libevrpc.gen.rpc_meta_pb2 import RpcMeta, RpcRequestMeta, StreamFrameMeta, StreamSettings
 from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
 from libevrpc.protocols.checksum import CRC32C, checksum_fault, masked_crc32c
 from libevrpc.protocols.events import (
@@ -52,8 +52,10 @@ __all__ = [
     "META_ROOM_BYTES",
     "PrpcDecoder",
     "RequestEncoder",
+    "decode_request",
     "decode_wrapped",
     "encode_error",
+    "encode_names",
     "encode_reply",
     "encode_request",
     "encode_signed",
@@ -247,14 +249,14 @@ class PrpcDecoder:
         has_head = self.usual and len(encoded) > 1 and encoded[0] == 0x0A and encoded[1] < 0x80
         tail = _match_tail(encoded, 2 + encoded[1]) if has_head else None
         if tail is None:
-            return _request(encoded, body)
+            return decode_request(encoded, body)
         id_at, id_end = tail.span(1)
         key = encoded[:id_at], id_end, encoded[id_end:]
         layout = _heads.get(key)
         if layout is None:
             if len(_heads) >= HEADS_MAX:
                 _heads.clear()
-            request = _request(encoded, body)
+            request = decode_request(encoded, body)
             # A layout is made when a head comes again: many are unique by log id or time-out.
             if key not in _heads or not isinstance(request, Request):
                 _heads[key] = None
@@ -356,7 +358,7 @@ def _head_of(request: Request, id_bytes: int) -> RequestHead:
     )
 
 
-def _request(encoded: bytes, body: bytes) -> Event:
+def decode_request(encoded: bytes, body: bytes) -> Event:
     """Decode any request, from its meta and what follows that."""
     meta = _parse(encoded)
     call = meta.request
@@ -652,6 +654,13 @@ def with_stream(frame: Frame, settings: StreamSettings) -> bytes:
     header = _pack_header(MAGIC, body_bytes + len(field), meta_bytes + len(field))
     meta_end = HEADER_BYTES + meta_bytes
     return b"".join((header, data[HEADER_BYTES:meta_end], field, data[meta_end:]))
+
+
+def encode_names(service: str, method: str) -> bytes:
+    """Return how the first field of the meta begins in each request of a method."""
+    return RpcRequestMeta(
+        service_name=service.encode(errors="replace"), method_name=method.encode()
+    ).SerializeToString()
 
 
 def _request_meta(service: str, method: str, timeout_ms: int, log_id: int) -> RpcMeta:

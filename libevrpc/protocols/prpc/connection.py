@@ -28,6 +28,7 @@ from libevrpc.protocols.client_connection import (
     send_failure,
 )
 from libevrpc.protocols.events import Broken, Reply, StreamFrame
+from libevrpc.protocols.prpc import plane
 from libevrpc.protocols.prpc.codec import PrpcDecoder
 from libevrpc.protocols.prpc.extensions import (
     GOAWAY_FIELD,
@@ -133,6 +134,7 @@ class Connection:
         "_opened",
         "_options",
         "_pending",
+        "_plane",
         "_poll",
         "_queued",
         "_reader",
@@ -188,6 +190,7 @@ class Connection:
         self._loop_reads = False
         self._waiters: dict[ClientCall, None] = {}
         self._poll = select.poll()
+        self._plane: Any = None  # does the usual cases of `run` and `_take` in C
         self._last_read_s = 0.0
         self._reading_over = False  # no thread will read again
         self._shut = False  # the transport has shut the socket
@@ -329,6 +332,8 @@ class Connection:
     def run(self, call: ClientCall, frame: Any) -> None:
         """Send `frame` and wait until `call` is done, at the latest at its deadline. Any thread."""
         try:
+            if self._plane is not None and self._plane.run(self, call, frame):
+                return
             reads = self._reader_lock.acquire(False)
             if reads:
                 self._reader = call
@@ -519,13 +524,15 @@ class Connection:
         """Complete the calls whose replies are in `data`."""
         self._last_read_s = now_s
         decoder = self._decoder
-        events = decoder.receive_data(data)
-        if decoder.mid_message:
-            transport.expect(decoder.missing_bytes, decoder.buffered_bytes)
-        corked = on_loop and len(events) > 1  # what `on_done` functions send leaves in one piece
+        corked = on_loop and len(self._futures) > 1  # what `on_done` sends leaves in one piece
         if corked:
             transport.cork()
         try:
+            if on_loop and self._plane is not None and not decoder.mid_message:
+                data = self._plane.deliver(self, data)
+            events = decoder.receive_data(data) if data else ()
+            if decoder.mid_message:
+                transport.expect(decoder.missing_bytes, decoder.buffered_bytes)
             for event in events:
                 if type(event) is Reply:
                     call = self._pending.pop(event.correlation_id, None)
@@ -656,6 +663,8 @@ class Connection:
         transport = self.streams.transport = self._new_transport(sock)
         transport.start(self, reading=False)
         self._poll.register(sock.fileno(), select.POLLIN)
+        if type(transport) is Transport:  # a subclass has another protocol
+            self._plane = plane.open_reader(sock, self._options)
         self._last_read_s = time.monotonic()
         with self._state_lock:
             refused, sent = self._send_queued(transport)
