@@ -64,6 +64,7 @@ class PlaneLoop(EventLoop):
         self._overtaken: ServerCall | None = None
         self._moved = threading.Event()
         self._ended = threading.Event()
+        self._abandoned = False
 
     def on_loop(self) -> bool:
         """See `EventLoop.on_loop`; a worker's handler may lose the role at any moment."""
@@ -83,11 +84,19 @@ class PlaneLoop(EventLoop):
         self.stop_soon()
         return self._ended.wait(timeout_s) and super().stop(timeout_s)
 
+    def abandon(self) -> None:
+        """See `EventLoop.abandon`. If a handler has forked, its thread ends when it returns."""
+        super().abandon()
+        self._abandoned = True
+        self._plane.abandon()
+
     def _run(self, has_role: bool = True) -> None:
         while has_role or self._stand_by():
             try:
                 super()._run()
             except _OvertakenError as exc:
+                if self._abandoned:
+                    return
                 has_role = False
                 self._end_overtaken(*exc.args)
             else:

@@ -2,7 +2,10 @@
 
 import gc
 import itertools
+import os
 import random
+import select
+import signal
 import socket
 import sys
 import threading
@@ -240,3 +243,34 @@ def test_no_more_handlers_run_than_there_are_workers(start):
     single = start(workers=1)
     single.action = int
     assert {single.client.call("Service.act") for _ in range(50)} == {"elsewhere"}
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("overtaken", [False, True])
+def test_a_forked_child_ends_with_its_handler_and_runs_no_other_call(start, overtaken):
+    service, parent, children = start(), os.getpid(), []
+    ours, theirs = socket.socketpair()
+    other = SimpleNamespace(mark=lambda: os.getpid() == parent or theirs.send(b"ran twice"))
+    service.server.add_object(other, "Other", inline=True)
+
+    def fork():
+        if overtaken:
+            service.client.call("Service.divide", 1)
+        children.append(os.fork())
+
+    service.action = fork
+    frames = [
+        codec.encode_request(*name, 1, b"[]", timeout_ms=0, content_type=1)
+        for name in (("Service", "act"), ("Other", "mark"))
+    ]
+    while not children:
+        service.raw.send(b"".join(frames))
+        assert not any(service.raw.reply().error_code for _ in frames)
+    theirs.close()
+    try:
+        assert select.select([ours], [], [], WAIT_S)[0], "the child still runs"
+        assert ours.recv(99) == b""
+    finally:
+        ours.close()
+        os.kill(children[0], signal.SIGKILL)
+        os.waitpid(children[0], 0)

@@ -30,6 +30,8 @@ class Poller:
         """Return True within a worker's handler that `poll` has called."""
     def give_up(self) -> None:
         """Have the role moved now. For such a handler."""
+    def abandon(self) -> None:
+        """Take the role from a handler that has forked. In the child."""
     def close(self) -> None: ...
 
 class Reader:

@@ -40,6 +40,7 @@ typedef struct {
   /* Takeover. The standby thread reads the atomic fields without the GIL. */
   unsigned long lent_thread; /* that runs a worker's handler, also after it has lost the role */
   bool has_standby;
+  bool abandoned; /* in a forked child: the role has stayed with the parent */
   atomic_ulong started, running; /* number of the last such handler; 0 in `running`: none */
   atomic_bool parked, urgent, closed;
   pthread_mutex_t mutex;
@@ -178,7 +179,7 @@ static PyObject *run_call(Poller *self, PyObject *route, PyObject *scope) {
   Py_DECREF(payload);
   note_duration(self, entry, lent, began_s);
   PyObject *in_reply = returned ? Py_True : Py_False;
-  if (overtaken) return Py_BuildValue("NO", outcome, in_reply);
+  if (overtaken || self->abandoned) return Py_BuildValue("NO", outcome, in_reply);
   if (PyBytes_Check(outcome) && PyBytes_GET_SIZE(outcome) <= self->reply_bytes_max) {
     join_reply(self, outcome);
   } else {
@@ -351,6 +352,11 @@ static PyObject *poller_give_up(Poller *self, PyObject *Py_UNUSED(ignored)) {
   Py_RETURN_NONE;
 }
 
+static PyObject *poller_abandon(Poller *self, PyObject *Py_UNUSED(ignored)) {
+  self->abandoned = true;
+  Py_RETURN_NONE;
+}
+
 static PyObject *poller_close(Poller *self, PyObject *Py_UNUSED(ignored)) {
   self->closed = true;
   wake_standby(self);
@@ -413,6 +419,7 @@ static PyMethodDef poller_methods[] = {
     {"stand_by", (PyCFunction)poller_stand_by, METH_NOARGS, NULL},
     {"is_lent", (PyCFunction)poller_is_lent, METH_NOARGS, NULL},
     {"give_up", (PyCFunction)poller_give_up, METH_NOARGS, NULL},
+    {"abandon", (PyCFunction)poller_abandon, METH_NOARGS, NULL},
     {"close", (PyCFunction)poller_close, METH_NOARGS, NULL},
     {0},
 };
