@@ -15,6 +15,7 @@ import threading
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from libevrpc.errors import RpcError
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.prpc._plane import Poller
@@ -35,6 +36,19 @@ log.addFilter(escape_traceback)
 
 class _OvertakenError(Exception):
     """Leaves the turns of a thread that has lost the role; has the outcome of its call."""
+
+
+class _FailureJob(ServerCall):
+    """Has a worker log and answer the exception of a call's handler, since logging may block."""
+
+    __slots__ = ("_failure",)
+
+    def __init__(self, call: ServerCall, error: BaseException, in_reply: bool) -> None:
+        super().__init__(call.session, call.decoded, call.entry, call.deadline_s)
+        self._failure = call, error, in_reply
+
+    def run(self) -> None:
+        _reply(*self._failure)
 
 
 class PlaneLoop(EventLoop):
@@ -136,7 +150,18 @@ class PlaneLoop(EventLoop):
         self, session: Session, entry: MethodEntry, meta: bytes, outcome: Any, in_reply: bool
     ) -> None:
         """Send an error or a long reply."""
-        self._guarded(lambda: _reply(session.adopt(entry, meta), outcome, in_reply))
+
+        def answer() -> None:
+            call = session.adopt(entry, meta)
+            logged = isinstance(outcome, BaseException) and not isinstance(outcome, RpcError)
+            if logged and not entry.inline:
+                self.end_turn = self._pool_thread.end_turn  # it wakes a worker if the job stalls
+                refused = self._workers.submit([_FailureJob(call, outcome, in_reply)])
+                if not refused:
+                    return
+            _reply(call, outcome, in_reply)
+
+        self._guarded(answer)
 
     def _stand_by(self) -> bool:
         """Wait for the role, and go on where the other thread was; return False at the end."""

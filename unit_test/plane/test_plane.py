@@ -2,6 +2,7 @@
 
 import gc
 import itertools
+import logging
 import os
 import random
 import select
@@ -274,3 +275,16 @@ def test_a_forked_child_ends_with_its_handler_and_runs_no_other_call(start, over
         ours.close()
         os.kill(children[0], signal.SIGKILL)
         os.waitpid(children[0], 0)
+
+
+def test_a_slow_log_of_a_failed_handler_does_not_hold_the_loop(start, monkeypatch):
+    service, logs, release = start(), threading.Event(), threading.Event()
+    filters = [lambda _: logs.set() or not release.wait(WAIT_S)]
+    monkeypatch.setattr(logging.getLogger("libevrpc.server.calls"), "filters", filters)
+    future = act(service, lambda: 1 // 0)
+    try:
+        assert logs.wait(WAIT_S)
+        assert service.client.call("Service.divide", 2, timeout_s=WAIT_S / 2) == 3
+    finally:
+        release.set()
+    assert future.exception().errno == 2001
