@@ -54,8 +54,6 @@ class _FailureJob(ServerCall):
 class PlaneLoop(EventLoop):
     """See the module. The C code calls `_pass_on`, `_answer` and `_warn_slow`."""
 
-    _warn_slow = staticmethod(warn_slow)
-
     def __init__(self, name: str, thread: PoolThread, workers: WorkerPool) -> None:
         super().__init__(name)
         own = thread.settings
@@ -162,6 +160,9 @@ class PlaneLoop(EventLoop):
             _reply(call, outcome, in_reply)
 
         self._guarded(answer)
+
+    def _warn_slow(self, entry: MethodEntry, started_s: float) -> None:
+        self._guarded(lambda: warn_slow(entry, started_s))
 
     def _stand_by(self) -> bool:
         """Wait for the role, and go on where the other thread was; return False at the end."""

@@ -94,10 +94,10 @@ def start(monkeypatch):
         monkeypatch.setattr(f"libevrpc.server.{module}.FAST_HANDLER_S", 0.5)
     with ExitStack() as stack:
 
-        def started(inline=False, **settings):
+        def started(inline=False, inline_warn_s=9, **settings):
             service = Service()
             server = service.server = RpcServer(
-                "127.0.0.1:0", threads=1, drain_s=0, inline_warn_s=9, **settings
+                "127.0.0.1:0", threads=1, drain_s=0, inline_warn_s=inline_warn_s, **settings
             )
             server.add_service(service, ECHO, inline=inline)
             server.add_object(service, inline=inline)
@@ -288,3 +288,10 @@ def test_a_slow_log_of_a_failed_handler_does_not_hold_the_loop(start, monkeypatc
     finally:
         release.set()
     assert future.exception().errno == 2001
+
+
+def test_a_warning_that_fails_does_not_end_the_loop(start, monkeypatch):
+    service = start(inline=True, inline_warn_s=0.001)
+    service.client.call("Service.divide", 2)  # the first call takes the Python path
+    monkeypatch.setattr(logging.getLogger("libevrpc.server.calls"), "filters", [lambda _: 1 // 0])
+    assert act(service, lambda: threading.Event().wait(0.01)).result() is False
