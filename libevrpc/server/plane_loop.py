@@ -71,6 +71,7 @@ class PlaneLoop(EventLoop):
             ),
             (own.call_timeout_max_s, own.inline_warn_s, FAST_HANDLER_S),
         )
+        workers.lent_clocks.append(self._plane.lent_s)
         self._poll = self._serve
         self._other: threading.Thread | None = None  # stands by, or runs `_overtaken`
         self._overtaken: ServerCall | None = None

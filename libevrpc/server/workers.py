@@ -14,7 +14,7 @@ import logging
 import sys
 import threading
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from time import monotonic
 
 from libevrpc.observe.scope import CallScope
@@ -36,6 +36,7 @@ class WorkerPool:
 
     Attributes:
         lent: handlers that threads of the data plane run in place of a worker; it writes this.
+        lent_clocks: one for each loop; it returns the seconds spent in such handlers.
     """
 
     __slots__ = (
@@ -54,10 +55,12 @@ class WorkerPool:
         "_stopping",
         "_threads",
         "lent",
+        "lent_clocks",
     )
 
     def __init__(self, size: int, queue_max: int) -> None:
         self.lent = 0
+        self.lent_clocks: list[Callable[[], float]] = []
         self._size = size
         self._queue_max = queue_max
         self._lock = threading.Lock()
@@ -86,8 +89,9 @@ class WorkerPool:
     @property
     def busy_s(self) -> float:
         """Seconds that all workers together have spent on calls, up to now."""
+        lent_s = sum(clock() for clock in self.lent_clocks)
         with self._lock:
-            return self._busy_s + self._busy * monotonic()
+            return lent_s + self._busy_s + self._busy * monotonic()
 
     def submit(self, calls: Sequence[ServerCall]) -> Sequence[ServerCall]:
         """Queue `calls`; return those that the queue has no room for (all, once stopped)."""

@@ -295,3 +295,14 @@ def test_a_warning_that_fails_does_not_end_the_loop(start, monkeypatch):
     service.client.call("Service.divide", 2)  # the first call takes the Python path
     monkeypatch.setattr(logging.getLogger("libevrpc.server.calls"), "filters", [lambda _: 1 // 0])
     assert act(service, lambda: threading.Event().wait(0.01)).result() is False
+
+
+def test_a_handler_on_the_loop_counts_as_busy_time_of_the_workers(start):
+    service, release = start(), threading.Event()
+    future = act(service, lambda: release.wait(WAIT_S))
+    before_s = service.server.statistics().worker_busy_s
+    release.wait(0.1)
+    during_s = service.server.statistics().worker_busy_s
+    release.set()
+    future.result()
+    assert before_s + 0.09 < during_s <= service.server.statistics().worker_busy_s

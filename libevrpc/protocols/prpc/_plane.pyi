@@ -28,6 +28,8 @@ class Poller:
         """
     def is_lent(self) -> bool:
         """Return True within a worker's handler that `poll` has called."""
+    def lent_s(self) -> float:
+        """Return the seconds spent in such handlers, up to now."""
     def give_up(self) -> None:
         """Have the role moved now. For such a handler."""
     def abandon(self) -> None:

@@ -39,6 +39,7 @@ typedef struct {
 
   /* Takeover. The standby thread reads the atomic fields without the GIL. */
   unsigned long lent_thread; /* that runs a worker's handler, also after it has lost the role */
+  double lent_since_s, lent_s; /* when that handler began; the time of all earlier ones */
   bool has_standby;
   bool abandoned; /* in a forked child: the role has stayed with the parent */
   atomic_ulong started, running; /* number of the last such handler; 0 in `running`: none */
@@ -136,7 +137,8 @@ static bool may_lend(Poller *self, PyObject *entry) {
   return number_of(workers, N(_busy)) + number_of(workers, N(lent)) + 1 < number_of(workers, N(_size));
 }
 
-static unsigned long begin_lending(Poller *self) {
+static unsigned long begin_lending(Poller *self, double began_s) {
+  self->lent_since_s = began_s;
   self->lent_thread = PyThread_get_thread_ident();
   unsigned long number = self->running = ++self->started;
   if (self->parked) wake_standby(self);
@@ -145,6 +147,7 @@ static unsigned long begin_lending(Poller *self) {
 
 static void note_duration(Poller *self, PyObject *entry, bool lent, double began_s) {
   double took_s = monotonic_s() - began_s;
+  if (lent) self->lent_s += took_s;
   bool matters = lent ? took_s > self->fast_s || number_of(entry, N(mean_s)) > self->fast_s / 2
                       : took_s > self->inline_warn_s;
   PyObject *seconds = matters ? PyFloat_FromDouble(lent ? took_s : began_s) : NULL;
@@ -169,7 +172,7 @@ static PyObject *run_call(Poller *self, PyObject *route, PyObject *scope) {
     return NULL;
   }
   self->route = route;
-  unsigned long number = lent ? begin_lending(self) : 0;
+  unsigned long number = lent ? begin_lending(self, began_s) : 0;
   PyObject *outcome = invoke(route, payload, self->frame.content_type, sampled, &returned);
   bool overtaken = lent && atomic_exchange(&self->running, 0) != number;
   if (lent) {
@@ -346,6 +349,10 @@ static PyObject *poller_is_lent(Poller *self, PyObject *Py_UNUSED(ignored)) {
   return PyBool_FromLong(self->lent_thread == PyThread_get_thread_ident());
 }
 
+static PyObject *poller_lent_s(Poller *self, PyObject *Py_UNUSED(ignored)) {
+  return PyFloat_FromDouble(self->lent_s + (self->lent_thread ? monotonic_s() - self->lent_since_s : 0));
+}
+
 static PyObject *poller_give_up(Poller *self, PyObject *Py_UNUSED(ignored)) {
   self->urgent = self->running != 0;
   wake_standby(self);
@@ -418,6 +425,7 @@ static PyMethodDef poller_methods[] = {
     {"poll", (PyCFunction)poller_poll, METH_O, NULL},
     {"stand_by", (PyCFunction)poller_stand_by, METH_NOARGS, NULL},
     {"is_lent", (PyCFunction)poller_is_lent, METH_NOARGS, NULL},
+    {"lent_s", (PyCFunction)poller_lent_s, METH_NOARGS, NULL},
     {"give_up", (PyCFunction)poller_give_up, METH_NOARGS, NULL},
     {"abandon", (PyCFunction)poller_abandon, METH_NOARGS, NULL},
     {"close", (PyCFunction)poller_close, METH_NOARGS, NULL},
