@@ -1,5 +1,6 @@
 """The data plane in C: it gives what the Python path gives, and its loop is never held."""
 
+import _thread
 import gc
 import itertools
 import logging
@@ -16,9 +17,11 @@ from types import SimpleNamespace
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
+from libevrpc.protocols.client_connection import CallStage
 from libevrpc.protocols.events import MessageLimits, Reply
 from libevrpc.protocols.objects import encode_arguments
 from libevrpc.protocols.prpc import codec, plane
+from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.server.session import Session
 from unit_test.fix_rpc import ECHO, WAIT_S, Raw, body, echo_pb2, request, wait_until
 
@@ -306,3 +309,33 @@ def test_a_handler_on_the_loop_counts_as_busy_time_of_the_workers(start):
     release.set()
     future.result()
     assert before_s + 0.09 < during_s <= service.server.statistics().worker_busy_s
+
+
+@pytest.mark.parametrize("in_c", [False, True])
+def test_ctrl_c_that_comes_with_a_reply_spares_the_other_calls(start, monkeypatch, in_c):
+    monkeypatch.setattr(plane, "IN_USE", in_c)
+    service, release, calls, others, run = start(), threading.Event(), [], [], Connection.run
+    monkeypatch.setattr(Connection, "run", lambda *given: calls.append(given[1]) or run(*given))
+
+    def hold():
+        wait_until(lambda: calls[-1].stage is not CallStage.RUNNING)
+        if calls[-1].stage is CallStage.READING:  # else the loop reads, and the test calls again
+            others.append(service.client.future("Other.interrupt"))
+            release.wait(WAIT_S)
+
+    def call_until_interrupted():
+        while not others:
+            service.client.call("Service.divide", 1)
+            service.client.call("Other.hold")
+
+    # Like a signal that another thread receives, this does not end the reader's poll.
+    other = SimpleNamespace(hold=hold, interrupt=lambda: _thread.interrupt_main(signal.SIGUSR1))
+    service.server.add_object(other, "Other")
+    with ExitStack() as stack:
+        before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+        stack.callback(signal.signal, signal.SIGUSR1, before)
+        stack.callback(release.set)
+        with pytest.raises(KeyboardInterrupt):
+            call_until_interrupted()
+    wait_until(lambda: others and others[0].done())
+    assert others[0].exception() is None

@@ -72,16 +72,16 @@ static bool is_between_frames(PyObject *connection) {
 /* Wait for data once, and deliver them; return false to leave the further reading to Python. */
 static bool read_once(Reader *self, PyObject *connection, PyObject *transport, PyObject *call) {
   uint8_t buffer[READ_BYTES];
-  ssize_t size = 0;
+  int ready;
   double wait_s = fmin(WAKE_S, number_of(call, N(deadline_s)) - monotonic_s());
   if (wait_s <= 0 || !is_between_frames(connection)) return false;
   set(call, N(stage), self->reading);
   Py_BEGIN_ALLOW_THREADS
-  if (poll(&(struct pollfd){self->fd, POLLIN, 0}, 1, ceil(wait_s * 1000)) > 0)
-    size = recv(self->fd, buffer, sizeof buffer, 0);
+  ready = poll(&(struct pollfd){self->fd, POLLIN, 0}, 1, ceil(wait_s * 1000));
   Py_END_ALLOW_THREADS
-  if (size <= 0) PyErr_CheckSignals(); /* Ctrl-C in this stage leaves the connection usable */
+  if (PyErr_CheckSignals()) return false; /* Ctrl-C before the read leaves the connection usable */
   set(call, N(stage), self->running);
+  ssize_t size = ready > 0 ? recv(self->fd, buffer, sizeof buffer, 0) : 0;
   if (size <= 0) return false;
   Span data = {buffer, buffer + size};
   PyObject *now_s = PyFloat_FromDouble(monotonic_s());
