@@ -57,7 +57,7 @@ python:
 $(STAMP): setup.cfg setup.py pyproject.toml $(PLANE) | python
 	@echo 'installing libevrpc and what its tests need in $(VENV): about a minute' >&2
 	@test -x $(BIN)/python || '$(PYTHON)' -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --editable '.[dev,cli,crc,http,metrics,otel,snappy,sql,zk]'
+	@$(BIN)/python -m pip install --quiet --editable '.[dev,cli,crc,grpc,http,metrics,otel,snappy,sql,zk]'
 	@touch $@
 
 demo: $(STAMP)
@@ -124,7 +124,7 @@ services:
 # A venv of its own: no file of the system's Python is touched.
 install: python
 	'$(PYTHON)' -m venv '$(PREFIX)/lib/libevrpc'
-	'$(PREFIX)/lib/libevrpc/bin/python' -m pip install --quiet --upgrade '.[cli,crc,http,metrics,otel,snappy,sql,zk]'
+	'$(PREFIX)/lib/libevrpc/bin/python' -m pip install --quiet --upgrade '.[cli,crc,grpc,http,metrics,otel,snappy,sql,zk]'
 	mkdir -p '$(PREFIX)/bin'
 	ln -sf ../lib/libevrpc/bin/libevrpc '$(PREFIX)/bin/libevrpc'
 

@@ -256,7 +256,7 @@ class RpcClient(ClientBase):
         """Call a method whose handler accepts a raw stream, and return that."""
         options, request, encode = self._prepare(method, arguments, keywords)
         with contextlib.ExitStack() as unless_open:
-            stream = unless_open.enter_context(new_stream(options))
+            unless_open.enter_context(stream := new_stream(options))
             stream.response = await Outgoing(options, request, encode).run_async(
                 lambda *made: _awaited(StreamInvocation(stream, *made).start())
             )

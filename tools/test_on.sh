@@ -18,7 +18,7 @@ if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.cfg libevrpc/protocols/prpc
     .venv/bin/python tools/oldest_releases.py "$version" >"$venv/constraints.txt"
   fi
   "$venv/bin/python" -m pip install --quiet --constraint "$venv/constraints.txt" \
-    --editable '.[dev,cli,crc,http,metrics,otel,snappy,sql,zk]'
+    --editable '.[dev,cli,crc,grpc,http,metrics,otel,snappy,sql,zk]'
   touch "$venv/.installed"
 fi
 exec "$venv/bin/python" -m pytest -q -n "$(nproc)" --dist loadgroup --no-loadscope-reorder \

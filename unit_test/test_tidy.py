@@ -64,6 +64,7 @@ FOREIGN = {
     "psutil": "psutil",
     "uhashring": "uhashring",
     "rich": "extra cli",
+    "h2": "extra grpc",
     "h11": "extra http",
     "prometheus_client": "extra metrics",
     "opentelemetry": "extra otel",

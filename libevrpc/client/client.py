@@ -270,7 +270,7 @@ class ClientBase:
         if metadata is not None:
             check_metadata(metadata)
             if metadata and options.spec.make_frame is not None:
-                raise UsageError("metadata: only wire = prpc carries it")
+                raise UsageError("metadata: only wire = prpc or grpc carries it")
         if scope is not None and (served := scope.served()) is not None:
             deadline_s, fields = scope.inherited(served)
             passed = {name: fields[name] for name in self.settings.pass_metadata if name in fields}
@@ -376,7 +376,7 @@ class RpcClient(ClientBase):
             ``center://c1:8899,c2:8899[/pkg.Service]``, or another registry: ``zk://``,
             ``etcd://``, ``http://``, ``dns://``, ``file://`` (docs/registries.md), or
             ``lars://agent:8888/MODID.CMDID`` (docs/lars.md).
-        wire: protocol that the servers speak: prpc, mprpc, mprpc-be, tinyrpc, tinyrpc-http,
+        wire: protocol that the servers speak: prpc, grpc, mprpc, mprpc-be, tinyrpc, tinyrpc-http,
             geerpc, geerpc-http; ``prpc``. See docs/guide.md for what the others cannot carry.
         balancer: name (p2c, round_robin, random, weighted, vnode, lars) or a subclass of
             `Balancer`, of which each service gets an object; ``p2c``.
@@ -538,7 +538,7 @@ class RpcClient(ClientBase):
         """
         options, request, encode = self._prepare(method, arguments, keywords)
         with contextlib.ExitStack() as unless_open:
-            stream = unless_open.enter_context(new_stream(options))
+            unless_open.enter_context(stream := new_stream(options))
             stream.response = Outgoing(options, request, encode).run(
                 lambda *made: waited(StreamInvocation(stream, *made).start())
             )

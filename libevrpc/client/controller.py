@@ -123,15 +123,16 @@ def check_controller(controller: Any) -> None:
         _check_log_id(controller.log_id)
 
 
-def check_without_prpc(controller: ClientController) -> None:
-    """Check that nothing is set that only PRPC can carry.
+def check_without_prpc(controller: ClientController, grpc: bool) -> None:
+    """Check that nothing is set that gRPC, or a simpler protocol, cannot carry.
 
     Raises:
         UsageError: names what is set.
     """
     for name in ("attachment", "metadata", "log_id", "compress_type"):
-        if getattr(controller, name):
-            raise UsageError(f"controller.{name}: only wire = prpc carries it")
+        shared = name in ("metadata", "compress_type")
+        if getattr(controller, name) and not (grpc and shared):
+            raise UsageError(f"controller.{name}: only wire = prpc{' or grpc' * shared} carries it")
 
 
 def key_bytes(key: Any) -> bytes:

@@ -277,6 +277,8 @@ class Invocation:
             self._observer.on_request(self._endpoint.address, request_bytes, log_id, timeout_ms)
         if spec.make_frame is not None:
             return spec.make_frame(call_id, self._payload)
+        if spec.make_grpc is not None:
+            return spec.make_grpc(call_id, self._payload, timeout_ms, fields or {}, compress_type)
         if not (attachment or compress_type or fields or log_id or settings.checksum):
             return spec.encoder.encode(call_id, self._payload, timeout_ms)
         frame = encode_request(

@@ -1,21 +1,20 @@
 """How a client calls methods in each protocol: names, codecs, and whether calls may be repeated.
 
-PRPC is the native protocol, and the only one that carries metadata, attachments, compression,
-cancels and heartbeats.
+PRPC is the native protocol, and the only one that carries attachments and heartbeats.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError
 
 from libevrpc.config.settings import ClientSettings
-from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
+from libevrpc.errors import ConfigError, Errno, ProtocolError, RpcError, UsageError, with_article
 from libevrpc.protocols.client_connection import ConnectionFactory
 from libevrpc.protocols.protobufs import ContentType, message_class, parse_text, parser_of
 from libevrpc.protocols.prpc.codec import RequestEncoder
@@ -54,8 +53,9 @@ class MethodSpec:
         lookup: the name that the registry is asked for.
         convert_reply: turns a reply of another content type, which brpc's handlers may choose, into
             bytes for `parse`; raises RpcError. None: replies always have `content_type`.
-        make_frame: for other protocols than PRPC: makes a request of its number and its body;
+        make_frame: for mprpc and TinyRPC: makes a request of its number and its body;
             raises RpcError.
+        make_grpc: for gRPC; also takes time-out, metadata and compression.
         streams: which sides send a stream.
         parse_message: decodes one response of a stream.
     """
@@ -69,6 +69,7 @@ class MethodSpec:
     lookup: str
     convert_reply: Callable[[bytes, int], bytes] | None = None
     make_frame: Callable[[int, Any], Any] | None = None
+    make_grpc: Callable[[int, bytes, int, dict[str, str], int], Any] | None = None
     streams: Streams = UNARY
     parse_message: Callable[[bytes], Any] = bytes
 
@@ -214,6 +215,8 @@ def open_protocol(settings: ClientSettings, target: Target) -> ClientProtocol:
     per_method = target.scheme == "zk" and target.query.get("layout") == "mprpc"
     if name == "prpc":
         return _Prpc(per_method)
+    if name == "grpc":
+        return _Grpc(per_method)
     if name.startswith("mprpc"):
         return _Mprpc(name, per_method)
     return _TinyRpc(settings)
@@ -232,12 +235,12 @@ class _Prpc:
         self._per_method = per_method
 
     def protobuf_spec(self, descriptor: MethodDescriptor) -> MethodSpec:
-        return self._with_lookup(protobuf_method(descriptor))
+        return self._completed(protobuf_method(descriptor))
 
     def object_spec(self, name: str, content_type: int, result: Any) -> MethodSpec:
-        return self._with_lookup(object_method(name, content_type, result))
+        return self._completed(object_method(name, content_type, result))
 
-    def _with_lookup(self, spec: MethodSpec) -> MethodSpec:
+    def _completed(self, spec: MethodSpec) -> MethodSpec:
         if not self._per_method or spec.service == INTERNAL_SERVICE:  # every server offers that
             return spec
         return replace(spec, lookup=f"{spec.service}/{spec.method}")
@@ -248,6 +251,22 @@ class _Prpc:
         from libevrpc.protocols.objects import encode_arguments
 
         return encode_arguments
+
+
+class _Grpc(_Prpc):
+    """gRPC: the same bodies, over HTTP/2."""
+
+    def __init__(self, per_method: bool) -> None:
+        super().__init__(per_method)
+        try:
+            from libevrpc.protocols.grpc.connection import GrpcConnection, GrpcRequest
+        except ImportError:
+            raise ConfigError("wire = grpc needs h2: pip install 'libevrpc[grpc]'") from None
+        self.connections, self._request = GrpcConnection, GrpcRequest
+
+    def _completed(self, spec: MethodSpec) -> MethodSpec:
+        make = partial(self._request, f"{spec.service}/{spec.method}", spec.content_type)
+        return replace(super()._completed(spec), make_grpc=make)
 
 
 class _Mprpc:

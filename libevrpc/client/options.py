@@ -151,8 +151,8 @@ class CallOptions:
             raise wrong_timeout(timeout_s)
         if controller is not None:
             check_controller(controller)
-            if spec.make_frame is not None:
-                check_without_prpc(controller)
+            if spec.make_frame is not None or spec.make_grpc is not None:
+                check_without_prpc(controller, spec.make_grpc is not None)
         self.spec = spec
         self.router = router
         self.settings = settings

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Iterable
 from functools import partial
 from time import monotonic
-from typing import Any, Generic, Self
+from typing import TYPE_CHECKING, Any, Generic, Self
 
 from libevrpc.client.future import CallFuture, Request, Response
 from libevrpc.client.invocation import Outcome
@@ -23,24 +23,35 @@ from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.protocols.prpc.streams import ClientStream
 from libevrpc.protocols.stream import UNARY
 
+if TYPE_CHECKING:
+    from libevrpc.protocols.grpc.connection import GrpcClientStream
+
 __all__ = ["Exchange", "StreamCall", "StreamHandle", "StreamInvocation", "new_stream"]
 
 
-def new_stream(options: CallOptions) -> ClientStream:
+def new_stream(options: CallOptions) -> ClientStream | GrpcClientStream:
     """Return the stream for a call.
 
     Raises:
         UsageError: the protocol has none.
     """
     if options.spec.make_frame is not None:
-        raise UsageError(f"{options.spec.label}: only wire = prpc carries streams")
+        raise UsageError(f"{options.spec.label}: only wire = prpc or grpc carries streams")
+    if options.spec.make_grpc is not None:
+        from libevrpc.protocols.grpc.connection import GrpcClientStream
+
+        if options.spec.streams == UNARY:
+            raise UsageError(f"{options.spec.label}: only wire = prpc carries raw streams")
+        return GrpcClientStream(options.spec.streams, options.settings.frame_bytes_max)
     return ClientStream(options.spec.streams, options.settings.frame_bytes_max)
 
 
 class StreamInvocation(CallFuture[Any]):
     """A call that offers a stream. It is tried again only until a server has accepted that."""
 
-    def __init__(self, stream: ClientStream, options: CallOptions, payload: bytes) -> None:
+    def __init__(
+        self, stream: ClientStream | GrpcClientStream, options: CallOptions, payload: bytes
+    ) -> None:
         super().__init__(options, payload)
         self._stream = stream
         self.add_done_callback(self._end_stream)
@@ -49,7 +60,7 @@ class StreamInvocation(CallFuture[Any]):
         self, connection: ClientConnection, call_id: int, fields: dict[str, str] | None = None
     ) -> Any:
         assert isinstance(connection, Connection)
-        if self._stream.streams == UNARY:
+        if isinstance(self._stream, ClientStream) and self._stream.streams == UNARY:
             self._stream.on_connect = partial(connection.keep_open_for, self._stream)
         return self._stream.offer(connection.streams, call_id, super()._frame(connection, call_id))
 

@@ -38,7 +38,16 @@ WORKERS_MAX = 4096
 VOTE_RETRY_MIN_S = 0.1
 """Shortest time until a center sends its vote again."""
 
-WIRE_NAMES = ("prpc", "mprpc", "mprpc-be", "tinyrpc", "tinyrpc-http", "geerpc", "geerpc-http")
+WIRE_NAMES = (
+    "prpc",
+    "mprpc",
+    "mprpc-be",
+    "tinyrpc",
+    "tinyrpc-http",
+    "geerpc",
+    "geerpc-http",
+    "grpc",
+)
 """The protocols of the client."""
 
 CODEC_NAMES = ("gob", "json", "msgpack")
@@ -353,6 +362,9 @@ class ClientSettings(Settings):
             require(bool(tag) and tag == right, text, "prefer_tags")
         plain = self.compress == "none" and not self.checksum
         text = f"wire = {self.wire}: only prpc has room for compress and checksum"
+        if self.wire == "grpc":
+            plain = self.compress != "snappy" and not self.checksum
+            text = "wire = grpc: has neither snappy nor a checksum"
         require(plain or self.wire == "prpc", text, "wire", "compress", "checksum")
 
 

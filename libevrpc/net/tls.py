@@ -312,6 +312,10 @@ def _contexts(
 def _load(settings: ClientSettings | ServerSettings, protocol: Any) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)  # TLS 1.2 or later
     context.options |= ssl.OP_NO_RENEGOTIATION
+    if protocol == ssl.PROTOCOL_TLS_SERVER:
+        context.set_alpn_protocols(["http/1.1", "h2"])  # browsers offer both, gRPC only the second
+    elif getattr(settings, "wire", "") == "grpc":
+        context.set_alpn_protocols(["h2"])
     cert, key, issuers = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
     place = f"tls_ca_file = {issuers}"
     try:

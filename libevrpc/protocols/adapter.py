@@ -108,6 +108,10 @@ class Callee(Protocol):
         """Signature of a plain object's method; None for protobuf services."""
 
     @property
+    def streams(self) -> tuple[bool, bool]:
+        """Whether it streams its requests, and its responses."""
+
+    @property
     def decode(self) -> Callable[[bytes, int], Any]:
         """Request bytes and content type to the handler's arguments; raises RpcError."""
 

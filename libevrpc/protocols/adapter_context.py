@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from libevrpc.protocols.adapter import Callee, MissingMethod
@@ -24,7 +24,9 @@ class AdapterContext:
         token_fits: returns whether pages may be shown to a client with this token (b"": none).
             The server itself checks the token of each call, see `AdapterRequest.token`.
         pages: what HTTP answers beside calls, and the protocols that CONNECT leads to.
-        json_names: the setting of that name.
+        json_names, unsent_bytes_max: the settings of these names.
+        calls_max: in flight on one connection.
+        services: returns them by name; the protobuf ones with their descriptors.
     """
 
     limits: MessageLimits
@@ -34,3 +36,6 @@ class AdapterContext:
     token_fits: Callable[[bytes], bool]
     pages: Pages = field(default_factory=Pages)
     json_names: str = "auto"
+    unsent_bytes_max: int = 2**26
+    calls_max: int = 1024
+    services: Callable[[], Mapping[str, object]] = dict

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -17,6 +18,8 @@ __all__ = [
     "EndPlainly",
     "Event",
     "MessageLimits",
+    "Multiplexed",
+    "PageRequest",
     "PauseReading",
     "Reply",
     "Request",
@@ -241,6 +244,30 @@ class EndPlainly:
     """Undo `EndByReset`: the peer does not read the end of the stream as a reply. At most once."""
 
 
+@dataclass(frozen=True, slots=True)
+class Multiplexed:
+    """The protocol sends by itself from now on, from any thread. At most once.
+
+    Attributes:
+        link: has `attach(transport)`, and `unsent_bytes` that wait for the peer's window.
+    """
+
+    link: Any
+
+
+@dataclass(frozen=True, slots=True)
+class PageRequest:
+    """A request for a page that takes long to make; no call.
+
+    Attributes:
+        start: takes a function, and calls it with the page, on any thread.
+        write: returns what to send of the page. Loop thread.
+    """
+
+    start: Callable[[Callable[[Any], object]], object]
+    write: Callable[[Any], SendNow]
+
+
 Event = (
     Request
     | UsualRequest
@@ -253,4 +280,6 @@ Event = (
     | PauseReading
     | EndByReset
     | EndPlainly
+    | Multiplexed
+    | PageRequest
 )

@@ -6,12 +6,13 @@ import logging
 import socket
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from importlib.util import find_spec
 from typing import Literal
 
 from libevrpc.config.inifile import nearest
 from libevrpc.errors import ConfigError
 from libevrpc.net.transport import reset_at_end
-from libevrpc.protocols.adapter import ProtocolAdapter
+from libevrpc.protocols.adapter import Probe, ProtocolAdapter, RequestReader
 from libevrpc.protocols.adapter_context import AdapterContext
 
 __all__ = ["ADAPTERS", "ALL", "AdapterEntry", "open_adapters", "prepare_listener"]
@@ -40,6 +41,21 @@ class AdapterEntry:
 # A protocol is imported once a server uses it.
 
 
+def _grpc(context: AdapterContext) -> ProtocolAdapter:
+    if find_spec("h2") is None:
+        raise ModuleNotFoundError(name="h2")
+
+    def probe(head: bytes) -> Probe:
+        return Probe.YES if head.startswith(b"PRI ") else Probe.NO  # RFC 9113, 3.4
+
+    def open_link() -> RequestReader:
+        from libevrpc.protocols.grpc.server import ServerLink
+
+        return ServerLink(context)
+
+    return ProtocolAdapter("grpc", True, probe, open_link)
+
+
 def _http(context: AdapterContext) -> ProtocolAdapter:
     from libevrpc.protocols.http.server import http_adapter
 
@@ -65,6 +81,7 @@ def _tinyrpc(name: Literal["tinyrpc", "geerpc"]) -> Callable[[AdapterContext], P
 
 
 ADAPTERS: dict[str, AdapterEntry] = {
+    "grpc": AdapterEntry(_grpc, needs="grpc"),  # its preface looks like a request of HTTP/1
     "http": AdapterEntry(_http, needs="http"),
     "geerpc": AdapterEntry(_tinyrpc("geerpc"), opt_in=True),  # before TinyRPC, which begins alike
     "tinyrpc": AdapterEntry(_tinyrpc("tinyrpc")),

@@ -28,8 +28,8 @@ MISSING = (
     " clients, in [server] for a server that reports, --token-file for the libevrpc program"
 )
 MISSING_FROM_ADAPTER = (
-    "no token was sent, and this server takes calls only with one: HTTP sends it as Authorization:"
-    " Bearer; mprpc and TinyRPC have no place for one"
+    "no token was sent, and this server takes calls only with one: HTTP and gRPC send it as"
+    " Authorization: Bearer; mprpc and TinyRPC have no place for one"
 )
 WRONG = "the token that was sent is not one of this server's: token_file names another one"
 _WARN_EVERY_S = 10.0

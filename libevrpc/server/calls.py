@@ -249,14 +249,13 @@ class ServerCall:
         """Answer with an error. Thread-safe; return False if the call has ended."""
         status = status_of(errno) if code is None else code
         fields = dict(details or {})
-        if isinstance(self.request, AdapterRequest):
-            error = _sendable_error(errno, text, status, fields)
-            return self.session.reply_adapter(self, error)
-        controller = self.controller
-        if controller is not None:
+        controller, adapted = self.controller, isinstance(self.request, AdapterRequest)
+        if controller is not None and (self.request.stream or not adapted):  # gRPC or PRPC
             with contextlib.suppress(TypeError, ValueError):  # the handler may have set anything
                 fields.update(controller.response_fields)
         error = _sendable_error(errno, text, status, fields)
+        if adapted:
+            return self.session.reply_adapter(self, error)
         return self.session.reply(self, _error_frame(self.request, error), error)
 
     def cancel(self) -> None:

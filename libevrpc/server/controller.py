@@ -193,7 +193,7 @@ class ServerController:
             RpcError: the caller has offered none.
         """
         stream: Stream | None = self._call.request.stream
-        if stream is None or any(stream.streams):
+        if stream is None or self._call.request.offer is None or any(stream.streams):
             raise RpcError.from_errno(Errno.BAD_REQUEST, "no stream is offered; use open_stream()")
         stream.accept()
         if response and self.defer().reply(*response):
@@ -218,7 +218,9 @@ class Deferred:
 
     def fail(self, error: RpcError) -> bool:
         """Send an error; return False if the call was answered or has ended before."""
-        if sent := self._call.fail(error.errno or Errno.INTERNAL, error.text, error.code):
+        if sent := self._call.fail(
+            error.errno or Errno.INTERNAL, error.text, error.code, error.details
+        ):
             self._call.settled(None, error)
         return sent
 

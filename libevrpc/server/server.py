@@ -192,6 +192,9 @@ class RpcServer:
             token_fits=lambda token: authenticator is None or authenticator.accepts(token),
             json_names=self.settings.json_names,
             pages=self._pages,
+            unsent_bytes_max=self.settings.unsent_bytes_max,
+            calls_max=self.settings.calls_per_connection_max,
+            services=lambda: self._offers,
         )
 
     # -- services -----------------------------------------------------------------------

@@ -10,7 +10,7 @@ import logging
 import random
 from collections.abc import Callable, Sequence
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, status_of
 from libevrpc.net.pieces import Frame
@@ -33,6 +33,7 @@ from libevrpc.protocols.events import (
     Broken,
     Dropped,
     Event,
+    Multiplexed,
     Request,
     StreamFrame,
     UsualRequest,
@@ -128,6 +129,7 @@ class Session:
         "_handshake_s",
         "_hello_received",
         "_joined",
+        "_link",
         "_next_deadline_s",
         "_next_drop_warning_s",
         "_paused",
@@ -157,6 +159,7 @@ class Session:
         self.in_flight: dict[ServerCall, bool] = {}
         self.names: tuple[str, ...] = ()
         self._streams: StreamTable | None = None
+        self._link: Any = None  # see `Multiplexed`
         self._by_id: dict[int, list[ServerCall]] | None = None  # see `cancel`
         self.last_queued = self._by_id_calls = 0
         self.last_started = 0
@@ -305,7 +308,7 @@ class Session:
         entry.calls += 1
         queued = not ((entry.inline and short) or entry.is_async)
         call = self._new_call(request, entry, request.timeout_ms, queued)
-        if request.stream and any(entry.streams):
+        if request.stream and (self._link or any(entry.streams)):
             request.stream.on_end.append(lambda _: self.cancel_call(call))
         if entry.is_async:
             thread.add_coroutine(call)
@@ -426,6 +429,9 @@ class Session:
             case EndByReset():
                 self._adapter_used = True
                 self._transport.reset_at_end()
+            case Multiplexed(link):
+                self._link = link
+                link.attach(self._transport)
             case EndPlainly():
                 self._transport.end_plainly()
             case _:
@@ -750,7 +756,7 @@ class Session:
         # Our clients open a new connection at once, and close this one after its last call.
         if (
             loop.now_s >= timers.old_at_s
-            and not (self._timers.heartbeats and self.send_goaway(IDLE))
+            and not ((timers.heartbeats or self._link) and self.send_goaway(IDLE))
             and self.is_idle()
         ):
             self._send_output(Out(b"", close=True))
@@ -801,7 +807,8 @@ class Session:
         A request may be arriving if part of a message is there, and shortly after a connect or a
         handshake.
         """
-        if self.unanswered() > (except_call in self.in_flight) or self._transport.unsent_bytes:
+        unsent = self._transport.unsent_bytes or (self._link and self._link.unsent_bytes)
+        if self.unanswered() > (except_call in self.in_flight) or unsent:
             return False
         timers, now_s = self._timers, self._thread.loop.now_s
         begun = timers.message_received and now_s - self._handshake_s >= _NEXT_BYTES_S

@@ -44,18 +44,19 @@ _CHECK_DRAINED_S = 0.005
 class _InlineScope(CallScope):
     """Also takes the head of a request or its deadline, for calls without a `ServerCall`."""
 
-    __slots__ = ("_loop",)
+    __slots__ = ("_limit_s", "_loop")
 
-    def __init__(self, loop: EventLoop) -> None:
+    def __init__(self, loop: EventLoop, limit_s: float) -> None:
         super().__init__()
-        self._loop = loop
+        self._loop, self._limit_s = loop, limit_s
 
     def inherited(self, call: Any) -> tuple[float, Mapping[str, str]]:
         if isinstance(call, float):
             return call, {}
         if not isinstance(call, RequestHead):
             return super().inherited(call)
-        return self._loop.now_s + call.timeout_ms / 1000.0 if call.timeout_ms > 0 else inf, {}
+        timeout_s = call.timeout_ms / 1000.0 if call.timeout_ms > 0 else inf
+        return self._loop.now_s + min(timeout_s, self._limit_s), {}
 
 
 class PoolThread:
@@ -163,7 +164,7 @@ class PoolThread:
 
     def enter_scope(self) -> None:
         """Make the scope of the thread that runs the loop from now on."""
-        self.scope = _InlineScope(self.loop)
+        self.scope = _InlineScope(self.loop, self.settings.call_timeout_max_s)
         self.scope.enter(this_thread_only=True)
 
     def add_connection(self, sock: socket.socket, peer: str) -> bool:

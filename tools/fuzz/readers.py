@@ -25,6 +25,7 @@ from libevrpc.protocols.events import (
     Broken,
     Dropped,
     MessageLimits,
+    Multiplexed,
     Request,
     StreamFrame,
 )
@@ -35,7 +36,16 @@ from libevrpc.server.methods import Handling, MethodEntry
 __all__ = ["Readers"]
 
 LIMITS = MessageLimits(1 << 20, 64 * 1024, 1 << 20)
-_HARMLESS = (Request, BadRequest, Dropped, PauseReading, EndByReset, EndPlainly, StreamFrame)
+_HARMLESS = (
+    Request,
+    BadRequest,
+    Dropped,
+    PauseReading,
+    EndByReset,
+    EndPlainly,
+    StreamFrame,
+    Multiplexed,
+)
 SLACK_BYTES = 4096
 """What a decoder may count beyond what it was given: copies of a name, a length."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -63,6 +64,39 @@ def _mprpc_be() -> list[bytes]:
     return [encode_mprpc("EchoService", "Echo", BODY, "big")]
 
 
+def _grpc() -> list[bytes]:
+    from h2.connection import H2Connection
+
+    def calls(path: str, body: bytes, *more: tuple[str, str], reset: bool = False) -> bytes:
+        client = H2Connection()
+        client.initiate_connection()
+        head = {":method": "POST", ":scheme": "http", ":authority": "a", ":path": path}
+        head |= {"content-type": "application/grpc", "grpc-timeout": "1S", **dict(more)}
+        data = bytes(["grpc-encoding" in head]) + len(body).to_bytes(4) + body
+        for number in (1, 3):
+            client.send_headers(number, head.items(), priority_weight=number)
+            client.send_data(number, data[:3], pad_length=2)
+            client.increment_flow_control_window(100, number)
+            client.send_data(number, data[3:], end_stream=True)
+        client.ping(bytes(8))
+        if reset:
+            client.reset_stream(1)
+            client.close_connection()
+        return client.data_to_send()
+
+    echo = "/echo.EchoService/Echo"
+    return [
+        calls(echo, BODY, ("key-bin", "AAE")),
+        calls(echo, BODY, reset=True),
+        calls(echo, zlib.compress(BODY), ("grpc-encoding", "deflate")),
+        calls("/Foo/add", b"[1,2]", ("content-type", "application/grpc+json")),
+        calls("/grpc.health.v1.Health/Watch", b"\x0a\x03Foo"),
+        calls(
+            "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", b'"\x10echo.EchoService'
+        ),
+    ]
+
+
 def _http() -> list[bytes]:
     post = b"POST /echo.EchoService/Echo HTTP/1.1\r\nHost: a\r\nContent-Type: application/json\r\n"
     chunks = b"5\r\n" + _JSON[:5] + b"\r\n%x;x=y\r\n" % (len(_JSON) - 5) + _JSON[5:] + b"\r\n0\r\n"
@@ -112,6 +146,7 @@ SEEDS: dict[str, Callable[[], list[bytes]]] = {
     "mprpc": _mprpc,
     "mprpc-be": _mprpc_be,
     "http": _http,
+    "grpc": _grpc,
     "tinyrpc": _tinyrpc,
 }
 """Protocol -> streams of its clients, each as the beginning of a connection."""

@@ -1,0 +1,106 @@
+"""How metadata and the status of a call are written as gRPC's headers. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from urllib.parse import quote, unquote
+
+from libevrpc.errors import (
+    ERROR_TEXT_BYTES_MAX,
+    STATUS_ERRNO_BASE,
+    RpcError,
+    StatusCode,
+    errno_of,
+)
+from libevrpc.protocols.protobufs import ContentType
+from libevrpc.protocols.prpc.extensions import OWN_PREFIX
+
+Headers = list[tuple[str, str]]
+
+MEDIA_TYPES: Mapping[int, str] = {
+    ContentType.PROTOBUF: "application/grpc",
+    ContentType.JSON: "application/grpc+json",
+    ContentType.MSGPACK: "application/grpc+msgpack",
+}
+CONTENT_TYPES = {name: kind for kind, name in MEDIA_TYPES.items()} | {"application/grpc+proto": 0}
+ACCEPT_ENCODING = ("grpc-accept-encoding", "identity,deflate,gzip")
+ERRNO_HEADER = f"{OWN_PREFIX}errno"
+"""A status alone does not show whether the method was executed; the number does."""
+
+_KEY = re.compile(
+    rf"(?!{OWN_PREFIX}|grpc-(?!.*-bin$)|(te|host|user-agent|content-(type|length)"
+    r"|(proxy-)?connection|keep-alive|upgrade|transfer-encoding)$)[0-9a-z_.-]+"
+)
+"""Not the headers of gRPC itself, nor those that RFC 9113, 8.2.2 forbids."""
+_BASE64 = re.compile(r"([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}(==)?|[A-Za-z0-9+/]{3}=?)?")
+_PRINTABLE = bytes(range(0x20, 0x7F)).decode()
+_CODES = {str(int(code)): code for code in StatusCode}
+_CODE_OF_HTTP = {
+    "400": StatusCode.INTERNAL,
+    "401": StatusCode.UNAUTHENTICATED,
+    "403": StatusCode.PERMISSION_DENIED,
+    "404": StatusCode.UNIMPLEMENTED,
+    **dict.fromkeys(("429", "502", "503", "504"), StatusCode.UNAVAILABLE),
+}
+"""For the answers of proxies (doc/http-grpc-status-mapping.md)."""
+
+
+def joined(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Return headers by name: repeated ones joined by commas, base64 with its padding."""
+    found: dict[str, str] = {}
+    for name, value in headers:
+        padded = value + "=" * (-len(value) % 4) if name.endswith("-bin") else value
+        found[name] = f"{found[name]},{padded}" if name in found else padded
+    return found
+
+
+def read_metadata(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the headers that are the application's."""
+    return {name: value for name, value in headers.items() if _KEY.fullmatch(name)}
+
+
+def write_metadata(fields: Mapping[str, str]) -> Headers:
+    """Return metadata as headers, without the entries that gRPC cannot carry."""
+    headers = []
+    for key, value in fields.items():
+        name = key.lower()
+        if not _KEY.fullmatch(name):
+            continue
+        if name.endswith("-bin"):
+            headers += [(name, each) for each in value.split(",") if _BASE64.fullmatch(each)]
+        else:
+            headers.append((name, quote(value.strip(" "), _PRINTABLE, errors="replace")))
+    return headers
+
+
+def write_status(error: RpcError) -> Headers:
+    """Return the trailers of a failed call."""
+    shown = error.text[:ERROR_TEXT_BYTES_MAX]  # grpcio takes 8 KiB of trailers
+    while (
+        len(text := quote(shown, _PRINTABLE.replace("%", ""), errors="replace"))
+        > ERROR_TEXT_BYTES_MAX
+    ):
+        shown = shown[: len(shown) * 3 // 4]
+    return [
+        ("grpc-status", str(int(error.code))),
+        ("grpc-message", re.sub("^ | $", "%20", text)),
+        (ERRNO_HEADER, str(error.errno)),
+        *write_metadata(error.details),
+    ]
+
+
+def read_status(headers: Mapping[str, str]) -> RpcError | None:
+    """Return the error in the headers and trailers of a response; None: the call succeeded."""
+    if "grpc-status" not in headers:
+        status = headers.get(":status", "")
+        text = f"the response has no grpc-status; its HTTP status is {status}"
+        return RpcError(_CODE_OF_HTTP.get(status, StatusCode.UNKNOWN), text)
+    code = _CODES.get(headers["grpc-status"], StatusCode.UNKNOWN)
+    if code is StatusCode.OK:
+        return None
+    # The usual number of RESOURCE_EXHAUSTED would let the call be repeated.
+    errno = STATUS_ERRNO_BASE + code if code is StatusCode.RESOURCE_EXHAUSTED else errno_of(code)
+    if re.fullmatch("[1-9][0-9]{0,9}", headers.get(ERRNO_HEADER, "")):
+        errno = int(headers[ERRNO_HEADER])
+    return RpcError(code, unquote(headers.get("grpc-message", "")), errno=errno)

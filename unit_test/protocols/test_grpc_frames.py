@@ -1,0 +1,141 @@
+"""Peers that send what gRPC's own would not."""
+
+import socket
+from contextlib import closing
+
+import pytest
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+
+from libevrpc import RpcClient, RpcError, StatusCode
+from libevrpc.protocols.grpc import headers
+from libevrpc.protocols.grpc.link import LONG_MESSAGES_MAX, PREFIX, WINDOW_BYTES
+from unit_test.fix_rpc import WAIT_S, Raw, wait_until
+from unit_test.fix_streams import BLOCK, KINDS, Kinds, message
+
+pytestmark = pytest.mark.live
+EMPTY = bytes(5)
+HEAD = {
+    ":method": "POST",
+    ":scheme": "http",
+    ":authority": "a",
+    ":path": "/kinds.Kinds/One",
+    "content-type": "application/grpc",
+}
+
+
+class Peer(H2Connection):
+    def __init__(self, sock, client=True):
+        super().__init__(H2Configuration(client, "ascii"))
+        self.sock, self.close = sock, sock.close
+        self.initiate_connection()
+
+    def call(self, data, more=None, end=True):
+        number = self.get_next_available_stream_id()
+        self.send_headers(number, (HEAD | (more or {})).items())
+        self.send_data(number, data, end)
+
+    def until(self, kind):
+        found = []
+        while not any(isinstance(each, kind) for each in found):
+            self.sock.sendall(self.data_to_send())
+            assert (data := self.sock.recv(65536))
+            found += self.receive_data(data)
+        return found
+
+    def status(self):
+        found = self.until(events.StreamEnded)
+        return headers.read_status(dict(h for each in found for h in getattr(each, "headers", ())))
+
+
+@pytest.mark.parametrize(
+    ("data", "more", "text"),
+    [
+        (b"", {}, "no message"),
+        (EMPTY * 2, {}, "second message"),
+        (EMPTY[:3], {}, "cut short"),
+        (PREFIX.pack(1, 0), {}, "flag 1"),
+        (PREFIX.pack(0, 2**32 - 1), {}, "limit"),
+        (PREFIX.pack(1, 3) + b"abc", {"grpc-encoding": "gzip"}, "not gzip"),
+        (PREFIX.pack(0, 1) + b"\xff", {":path": "/grpc.health.v1.Health/Check"}, "decoded"),
+        (EMPTY, {"grpc-encoding": "br"}, "gzip or deflate"),
+        (EMPTY, {"grpc-timeout": "soon"}, "like 1500m"),
+        (EMPTY, {"content-type": "text/html"}, "HTTP/1.1"),
+        (EMPTY, {":path": "/evrpc.Internal/Ping"}, "PRPC alone"),
+        (EMPTY, {":path": "/"}, "no service"),
+    ],
+)
+def test_a_bad_request_fails_alone(rpc_serve, data, more, text):
+    with closing(Peer(Raw(rpc_serve(Kinds()).address).sock)) as peer:
+        peer.call(data, more)
+        assert text in peer.status().text
+        peer.call(EMPTY)
+        assert peer.status() is None
+
+
+def test_a_bad_frame_gets_a_goaway(rpc_serve):
+    with closing(Peer(Raw(rpc_serve(Kinds()).address).sock)) as peer:
+        peer.sock.sendall(peer.data_to_send() + bytes(9))
+        assert peer.until(events.ConnectionTerminated)[-1].error_code == 1
+
+
+@pytest.mark.parametrize("window", [1, 2**30])
+def test_a_peer_that_does_not_read_stops_only_its_handler(rpc_serve, window):
+    served = rpc_serve(service := Kinds(), threads=1)
+    with closing(Peer(Raw(served.address).sock)) as peer:
+        peer.call(EMPTY, {":path": "/kinds.Kinds/Down", "grpc-timeout": "1S"})
+        peer.increment_flow_control_window(window)
+        peer.increment_flow_control_window(window, 1)
+        peer.sock.sendall(peer.data_to_send())
+        wait_until(lambda: service.sent >= WINDOW_BYTES)
+        assert served.client.stub(KINDS).One(message(BLOCK)).value == BLOCK
+        assert service.ended.get(timeout=WAIT_S) == "down"
+        assert service.sent < (2**20 if window == 1 else 2**24)
+
+
+def test_windows_and_streams_are_limited(rpc_serve):
+    served = rpc_serve(Kinds(), calls_per_connection_max=10)
+    with closing(Peer(Raw(served.address).sock)) as peer:
+        for _ in range(11):
+            peer.call(PREFIX.pack(0, 2**25), end=False)
+        found = peer.until(events.StreamReset)
+        assert (found[-1].stream_id, found[-1].error_code) == (21, 7)
+        opened = [
+            each for each in found if isinstance(each, events.WindowUpdated) and each.stream_id
+        ]
+        assert len(opened) == LONG_MESSAGES_MAX
+
+
+@pytest.mark.parametrize(
+    ("answer", "code"),
+    [
+        (lambda peer: peer.send_headers(1, [(":status", "503")]), "UNAVAILABLE"),
+        (lambda peer: peer.send_headers(1, [(":status", "200")], True), "UNKNOWN"),
+        (
+            lambda peer: peer.send_headers(1, [(":status", "200"), ("grpc-status", "0")], True),
+            "INTERNAL",
+        ),
+        (lambda peer: peer.reset_stream(1, 11), "RESOURCE_EXHAUSTED"),
+        (lambda peer: peer.close_connection(last_stream_id=0), "UNAVAILABLE"),
+    ],
+)
+def test_a_bad_response_fails_its_call(answer, code):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = f"127.0.0.1:{listener.getsockname()[1]}"
+        with RpcClient(address, wire="grpc", retries_max=0) as client:
+            future = client.stub(KINDS).One.future(message())
+            with closing(Peer(listener.accept()[0], client=False)) as peer:
+                peer.until(events.StreamEnded)
+                answer(peer)
+                peer.sock.sendall(peer.data_to_send())
+                assert future.exception().code.name == code
+
+
+def test_headers():
+    assert headers.joined([("a-bin", "AA"), ("a-bin", "AAA")]) == {"a-bin": "AA==,AAA="}
+    assert headers.read_status({"grpc-status": "8"}).errno == 4008  # it may have been executed
+    details = {"A": "\n", "te": "x", "b-bin": "!,AA"}
+    written = dict(headers.write_status(RpcError(StatusCode.ABORTED, "%" * 9999, details=details)))
+    assert len(written["grpc-message"]) <= 4096
+    assert headers.read_metadata(written) == {"a": "%0A", "b-bin": "AA"}
