@@ -21,7 +21,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, assert_never
+from typing import TYPE_CHECKING, Any, assert_never
+from urllib.parse import parse_qsl
 
 from center.bus import Bus, public_key
 from center.centers_list import CentersList
@@ -55,9 +56,10 @@ from center.core.node import Node
 from center.core.planning import SlotPlanner, WeightPolicy
 from center.core.record import MapRecord, Record, Voters
 from center.dials import Dials
+from center.history import History
 from center.keys import open_key_ring
 from center.served_snapshot import ServedSnapshot
-from center.service import CenterService, Figures, LongPolls, status_message
+from center.service import WAIT_MAX_S, CenterService, Figures, LongPolls, status_message
 from center.store import Store
 from libevrpc import Deferred, RpcServer
 from libevrpc.balancing.endpoints import format_address
@@ -68,6 +70,10 @@ from libevrpc.errors import ConfigError, EvrpcError
 from libevrpc.gen import center_pb2
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
+from libevrpc.protocols.http.pages import MonitorPage
+
+if TYPE_CHECKING:
+    from center.monitor import ClusterView
 
 __all__ = ["JobThread", "Mailbox", "ReadMap", "Runner", "StatusRequest", "timing_of"]
 
@@ -372,6 +378,7 @@ class Runner:
         self._status_until_s = 0.0
         self._sent_status: tuple[NodeStatus, bool, center_pb2.StatusResponse] | None = None
         self._figures = Figures(settings.expiry_s)
+        self._history = History()
         self._stopping = False
         self._stopped = False
         self._failure: BaseException | None = None
@@ -447,18 +454,38 @@ class Runner:
             concurrency_max=(),
             connection_age_max_s=0.0,
             registry="",
-            wires=("http",) if has_http else (),  # for health checks; it takes 2 MB of memory
+            wires=("http",) if has_http else (),  # for the pages; it takes 2 MB of memory
             drain_s=0.0,
             body_bytes_max=BODY_BYTES_MAX,
             inflated_bytes_max=REQUEST_BYTES_MAX,
             inline_warn_s=HELD_WARN_S,
+            slow_call_s=2 * WAIT_MAX_S,
         )
         service = CenterService(self.snapshot, self._polls, self, self._figures)
         server.add_service(service, inline=True)
         if has_http:
             server.pages.remove(["/health"])
             server.pages.add("/health", self._health, public=True)
+            server.pages.probes["/health/ready"] = self._health
+        if server.settings.monitor_pages:
+            server.pages.monitors |= dict.fromkeys(("/", "/cluster"), MonitorPage(self._page))
+            server.pages.menu.insert(0, "cluster")
+            server.pages.metrics.append(lambda: self._view().metrics())
         return server
+
+    def _view(self) -> ClusterView:
+        """Wait for the node's status. On the thread that makes pages; an exception is a 500."""
+        from center.monitor import ClusterView  # pages take memory only where they are read
+
+        answers: queue.SimpleQueue[NodeStatus] = queue.SimpleQueue()
+        self.request_status(lambda status, _: answers.put(status))
+        return ClusterView(answers.get(timeout=JOIN_S), self._snapshot, self._polls.waiting())
+
+    def _page(self, request: HttpRequest) -> HttpReply:
+        from libevrpc.protocols.http.report import render
+
+        key = dict(parse_qsl(request.head.query)).get("key", "")
+        return render(request, self._view().report(self._history, key), self._server.pages.menu)
 
     def _health(self, request: HttpRequest) -> HttpReply:
         """Answer a health check: 200 while this center leads or follows, else 503."""
@@ -678,11 +705,13 @@ class Runner:
                 case MapCommitted(record):
                     self._publish(record)
                 case RoleChanged(state, leader, _):
+                    self._history.add_role(action)
                     self._snapshot = replace(self._snapshot, state=state, leader=leader)
                     self._status = None  # it may claim to lead in an epoch that has ended
                     self._polls.snapshot_changed()
                 case Log(level, text):
                     log.log(_LEVELS[level], "%s", text)
+                    self._history.add_message(level.name, text)
                 case _:
                     assert_never(action)
 
@@ -713,6 +742,7 @@ class Runner:
                 self._addresses, old.state, old.leader, read.map, read.record
             )
             self._polls.snapshot_changed()
+            self._polls.post(partial(self._history.add_map, read.map))  # after the clients
 
 
 def _require_same_list(record: Record, voters: Voters, folder: Path) -> None:

@@ -101,6 +101,7 @@ class LongPoll:
     service: str
     stamp: Stamp
     until_s: float
+    peer: str = ""
 
 
 class WaitingClients:
@@ -118,6 +119,10 @@ class WaitingClients:
         self._waiting: dict[LongPoll, Timer] = {}
         self._timers = TimerHeap()
         self._leaderless: Timer | None = None
+
+    def polls(self) -> list[LongPoll]:
+        """Return the clients that wait. Any thread."""
+        return list(self._waiting)
 
     def next_deadline_s(self) -> float | None:
         """Return when to run the callbacks of `pop_due` next; None: not before another call."""
@@ -184,6 +189,7 @@ class LongPolls:
 
     def __init__(self, snapshot: Callable[[], ServedSnapshot]) -> None:
         self._clients = WaitingClients(snapshot)
+        self.waiting = self._clients.polls
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="center-polls", daemon=True)
 
@@ -457,7 +463,7 @@ class CenterService:
                 response.places.extend(snapshot.places(request.client_id))
             return response
         until_s = self._clock() + min(WAIT_MAX_S, request.wait_ms / 1000.0)
-        poll = LongPoll(controller.defer(), request.service, held, until_s)
+        poll = LongPoll(controller.defer(), request.service, held, until_s, controller.peer)
         self._polls.add(poll)
         controller.on_cancel(lambda: self._polls.remove(poll))
         return None

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from libevrpc.errors import ConfigError, RpcError, StatusCode
 from libevrpc.observe.interception import Call
+from libevrpc.observe.metrics import BUCKETS_S
 from libevrpc.observe.oneline import one_line
 
 if TYPE_CHECKING:
@@ -21,25 +22,6 @@ __all__ = ["Metrics", "Tracing", "log_call", "status_of"]
 
 log = logging.getLogger("libevrpc.calls")
 
-BUCKETS_S = (
-    0.0001,
-    0.00025,
-    0.0005,
-    0.001,
-    0.0025,
-    0.005,
-    0.01,
-    0.025,
-    0.05,
-    0.1,
-    0.25,
-    0.5,
-    1,
-    2.5,
-    5,
-    10,
-    60,
-)
 _SERVER_FAULTS = (
     StatusCode.UNKNOWN,
     StatusCode.DEADLINE_EXCEEDED,

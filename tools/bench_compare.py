@@ -120,6 +120,7 @@ PEERS = {
     ),
     "thriftpy2": Peer(python("thriftpy2"), "thriftpy2", only="acdefg"),
     "grpcio": Peer(python("grpcio"), "grpcio", only="abcdefg"),
+    "grpcio at our port": Peer(python("libevrpc-workers"), "grpcio", only="abcde"),
     "grpc.aio": Peer(python("grpc.aio"), "grpc.aio", only="abcdefg"),
 }
 

@@ -7,7 +7,6 @@ import logging
 import os
 import threading
 import typing
-from collections import deque
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
 from time import monotonic
@@ -18,6 +17,7 @@ from libevrpc.client.invocation import Invocation, Outcome, WaitForRegistry, pla
 from libevrpc.client.options import CallOptions
 from libevrpc.errors import EvrpcError, RpcError, StatusCode, UsageError
 from libevrpc.net.eventloop import on_any_loop
+from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.client_connection import ClientCall, ClientConnection, OnewayCall
 from libevrpc.protocols.events import Reply
@@ -483,47 +483,14 @@ class OnewayInvocation(CallFuture):
             )
 
 
-class _DecodingThread:
-    """Runs jobs one after the other, on a thread that ends with the last of them. Any thread.
-
-    Calls in flight bound the number of jobs. A second thread would only compete with the callers
-    for the interpreter.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._jobs: deque[Callable[[], object]] = deque()
-        self._running = False
-
-    def run(self, job: Callable[[], object]) -> None:
-        """Run `job` soon. It must not raise."""
-        with self._lock:
-            self._jobs.append(job)
-            if self._running:
-                return
-            self._running = True
-        try:
-            threading.Thread(target=self._work, name="libevrpc-inflate", daemon=True).start()
-        except RuntimeError:  # the system has no more threads: run the jobs here
-            self._work()
-
-    def _work(self) -> None:
-        while True:
-            with self._lock:
-                if not self._jobs:
-                    self._running = False
-                    return
-                job = self._jobs.popleft()
-            job()
-
-
-_decoding = _DecodingThread()
+# Calls in flight bound its jobs. A second thread would only compete for the interpreter.
+_decoding = SerialThread("libevrpc-inflate")
 
 
 def _renew_in_child() -> None:
     """Replace the decoding thread in a forked child, which has none of its parent's threads."""
     global _decoding
-    _decoding = _DecodingThread()
+    _decoding = SerialThread("libevrpc-inflate")
 
 
 os.register_at_fork(after_in_child=_renew_in_child)

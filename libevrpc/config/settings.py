@@ -193,6 +193,8 @@ class ServerSettings(Settings):
     )
     drain_s: float = rules.span(10.0, "how long a stopping server waits for running calls", 0.0)
     inline_warn_s: float = rules.span(0.005, "an inline handler that runs longer is logged")
+    slow_call_s: float = rules.span(0.1, "a call that takes longer is shown at /rpcz")
+    monitor_pages: bool = rules.setting(True, "serve /status, /connections, /rpcz and /metrics")
     log_calls: bool = rules.setting(
         False, "log a line for each request and each reply (logger libevrpc.calls.server)"
     )

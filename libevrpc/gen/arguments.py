@@ -48,6 +48,10 @@ class ServerArguments(TypedDict, total=False):
     """how long a stopping server waits for running calls"""
     inline_warn_s: float | None
     """an inline handler that runs longer is logged"""
+    slow_call_s: float | None
+    """a call that takes longer is shown at /rpcz"""
+    monitor_pages: bool | None
+    """serve /status, /connections, /rpcz and /metrics"""
     log_calls: bool | None
     """log a line for each request and each reply (logger libevrpc.calls.server)"""
     switch_interval_s: float | None

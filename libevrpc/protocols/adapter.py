@@ -376,6 +376,11 @@ class ProtocolSwitch(PrpcDecoder):
         return 0 if self._in_order is None else self._in_order.held_bytes
 
     @property
+    def protocols(self) -> tuple[str, ...]:
+        """Names of the adapters that were used, else PRPC's. Thread-safe."""
+        return tuple(self._readers) or (() if self._is_first else ("prpc",))
+
+    @property
     def end_may_be_answer(self) -> bool:
         """True while the peer may be one that takes the end of the connection for an answer."""
         return self._is_first and any(adapter.resets for adapter in self._adapters)

@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ServerCall",
+    "note_slow_inline",
     "observe_no_reply",
     "observe_reply",
     "running_call",
@@ -84,6 +85,7 @@ class ServerCall:
         decoded: its request; a usual one is replaced when `request` is first read.
         entry: the method that it calls.
         deadline_s: monotonic instant at which the caller stops waiting.
+        arrived_s, started_s, returned_s: when its stages began; 0: not yet, or not measured.
         number: its position among its session's calls for the workers, from 1; 0: inline.
         started: a thread has begun to run it.
         cancelled: the caller no longer waits for the reply.
@@ -91,14 +93,17 @@ class ServerCall:
     """
 
     __slots__ = (
+        "arrived_s",
         "cancelled",
         "controller",
         "deadline_s",
         "decoded",
         "entry",
         "number",
+        "returned_s",
         "session",
         "started",
+        "started_s",
     )
 
     def __init__(
@@ -107,11 +112,14 @@ class ServerCall:
         decoded: Request | UsualRequest,
         entry: MethodEntry,
         deadline_s: float,
+        arrived_s: float = 0.0,
     ) -> None:
         self.session = session
         self.decoded = decoded
         self.entry = entry
         self.deadline_s = deadline_s
+        self.arrived_s = arrived_s
+        self.started_s = self.returned_s = 0.0
         self.number = 0
         self.started = self.cancelled = False
         self.controller: ServerController | None = None
@@ -134,7 +142,7 @@ class ServerCall:
         if self not in session.in_flight:  # its deadline passed before a worker took it
             return
         try:
-            started_s = monotonic()
+            self.started_s = started_s = monotonic()
             handler = entry.handler if started_s < entry.times.due_s else entry.times.run
             controller: ServerController | None = None
             if isinstance(decoded, tuple):
@@ -148,7 +156,8 @@ class ServerCall:
             else:
                 controller = self.controller = ServerController(self)
                 result = handler(arguments, controller)
-            entry.measured(monotonic() - started_s)
+            self.returned_s = monotonic()
+            entry.measured(self.returned_s - started_s)
             if controller is not None:
                 if controller.failure is not None:
                     raise controller.failure
@@ -206,7 +215,25 @@ class ServerCall:
             return self.fail_with(exc, in_reply=True)
         if answered:
             self.controller = None  # breaks a reference cycle, which only the collector would free
+            took_s = (self.returned_s if controller is None else monotonic()) - self.arrived_s
+            if took_s > session.settings.slow_call_s:
+                self.note_end(None)
+            else:
+                self.entry.durations.append(took_s)
         return answered
+
+    def note_end(self, error: RpcError | None) -> None:
+        """Count its duration, and keep it for /rpcz if it has failed or was slow. Once."""
+        entry, session, now_s = self.entry, self.session, monotonic()
+        entry.durations.append(took_s := now_s - self.arrived_s)
+        entry.times.latency.fold()
+        if error is not None or (took_s > session.settings.slow_call_s and not any(entry.streams)):
+            started_s = self.started_s or (
+                self.arrived_s if self.started or entry.inline else now_s
+            )
+            returned_s = self.returned_s or now_s
+            stages_s = started_s - self.arrived_s, returned_s - started_s, now_s - returned_s
+            session.history.add(entry, session.peer, error, stages_s)
 
     def _reply_in_full(
         self, request: Request, result: Any, controller: ServerController | None
@@ -255,8 +282,12 @@ class ServerCall:
                 fields.update(controller.response_fields)
         error = _sendable_error(errno, text, status, fields)
         if adapted:
-            return self.session.reply_adapter(self, error)
-        return self.session.reply(self, _error_frame(self.request, error), error)
+            answered = self.session.reply_adapter(self, error)
+        else:
+            answered = self.session.reply(self, _error_frame(self.request, error), error)
+        if answered:
+            self.note_end(error)
+        return answered
 
     def cancel(self) -> None:
         """Mark the call as cancelled and run the handler's hooks for that.
@@ -264,6 +295,7 @@ class ServerCall:
         For the thread that took the call out of `Session.in_flight`.
         """
         self.cancelled = True
+        self.note_end(self.cancel_error())
         controller = self.controller
         if controller is not None:
             controller.run_cancel_hooks()
@@ -356,6 +388,15 @@ def observe_no_reply(calls: list[ServerCall], reason: str) -> None:
         observer, call.request.observer = call.request.observer, None
         if observer is not None:
             observer.on_no_reply(reason)
+
+
+def note_slow_inline(session: Session, entry: MethodEntry, started_s: float) -> None:
+    """Keep and log a slow call that has succeeded without a `ServerCall`."""
+    took_s = monotonic() - started_s
+    if took_s > session.settings.slow_call_s:
+        session.history.add(entry, session.peer, None, (0.0, took_s, 0.0))
+    if took_s > session.settings.inline_warn_s and entry.inline:
+        warn_slow(entry, started_s)
 
 
 def warn_slow(entry: MethodEntry, started_s: float) -> None:

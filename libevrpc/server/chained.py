@@ -41,9 +41,10 @@ class ChainedCall(ServerCall):
         request: Request | UsualRequest,
         entry: MethodEntry,
         deadline_s: float,
+        arrived_s: float,
         policy: CallPolicy,
     ) -> None:
-        super().__init__(session, request, entry, deadline_s)
+        super().__init__(session, request, entry, deadline_s, arrived_s)
         self.context = policy.context.copy()
         self._policy = policy
         self._admitted_s = monotonic()
@@ -170,7 +171,8 @@ class ChainedCall(ServerCall):
         self.started = True  # before `in_flight` is read: `Session.abort` pops first, then reads
         if self not in self.session.in_flight:
             raise self.cancel_error()
-        self._scope.call = self
+        self._scope.call, self.started_s = self, monotonic()
+        self.entry.times.latency.fold()
         self._scope.enter(this_thread_only=False)
         entry = self.entry
         controller = self.controller = ServerController(self)
@@ -211,7 +213,7 @@ class ChainedCall(ServerCall):
 
     def _end(self, call: Call | None, error: BaseException | None) -> None:
         """Answer, after the release: the caller's next request must find the place free."""
-        controller = self.controller
+        controller, self.returned_s = self.controller, monotonic()
         self.release(measured=error is None)
         self.controller = controller
         if error is not None:

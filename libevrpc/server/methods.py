@@ -48,6 +48,7 @@ class MethodEntry:
             without a lock, which can lose a value and does no other harm.
         fast: a run takes less time than waking another worker.
         times: processor and waiting time of some of its runs.
+        durations: each call appends its own; see `Histogram`.
         calls: how often it was called; written without a lock, as `mean_s`.
         warn_again_s: when the next warning may name this inline method as slow.
         is_async, streams: the kind of its handler.
@@ -64,6 +65,7 @@ class MethodEntry:
         "callers",
         "calls",
         "decode",
+        "durations",
         "encode",
         "fast",
         "handler",
@@ -116,6 +118,7 @@ class MethodEntry:
             self.encode = lambda each, kind: b"" if each is END_OF_STREAM else encode(each, kind)
         self.shape = shape
         self.times = HandlerTimes(handler)
+        self.durations = self.times.latency.pending
         self.fast = False
         self.calls = 0
         self.warn_again_s = 0.0
@@ -233,7 +236,14 @@ class MethodTable:
             name = service.rpartition(".")[2]
             short[name] = None if name in short else service  # None: ambiguous
         routes = {
-            encode_names(*name): (each, each.handler, each.times, each.inline, *each.messages)
+            encode_names(*name): (
+                each,
+                each.handler,
+                each.times,
+                each.durations,
+                each.inline,
+                *each.messages,
+            )
             for name, each in by_name.items()
             if each.direct
         }

@@ -29,7 +29,7 @@ from libevrpc.net.listener import bind_endpoints, is_loopback, unbind
 from libevrpc.observe.interception import Interceptor
 from libevrpc.protocols.adapter_context import AdapterContext
 from libevrpc.protocols.events import MessageLimits
-from libevrpc.protocols.http.pages import Pages
+from libevrpc.protocols.http.pages import MonitorPage, Pages
 from libevrpc.protocols.protobufs import JsonRules
 from libevrpc.server.adapters import open_adapters, prepare_listener
 from libevrpc.server.authentication import Authenticator
@@ -51,6 +51,7 @@ if TYPE_CHECKING:
 
     from libevrpc.gen.arguments import ServerArguments
     from libevrpc.net.tls import ServerTls
+    from libevrpc.protocols.http.messages import HttpReply, HttpRequest
     from libevrpc.server.processes import ProcessGroup
 
 __all__ = ["RpcServer"]
@@ -168,9 +169,20 @@ class RpcServer:
         self._stop_now = threading.Event()
         self._drain_s: float | None = None  # of the first `stop`
         self._stopped = threading.Event()
-        self._pages = Pages()
+        self._pages = self._make_pages()
         with self.settings.located():
             self._adapters = open_adapters(self.settings.wires, self._adapter_context())
+
+    def _make_pages(self) -> Pages:
+        def make(request: HttpRequest) -> HttpReply:
+            from libevrpc.server.monitor import Monitor
+
+            return Monitor(self.address, self._pool, self.statistics()).page(request, pages)
+
+        pages = Pages()
+        if self.settings.monitor_pages:
+            pages.monitors = {f"/{name}": MonitorPage(make) for name in pages.menu}
+        return pages
 
     def _open_tls(self, context: ssl.SSLContext | None) -> ServerTls | None:
         if context is not None and self.settings.tls == "auto":

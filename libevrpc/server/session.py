@@ -34,6 +34,7 @@ from libevrpc.protocols.events import (
     Dropped,
     Event,
     Multiplexed,
+    PageRequest,
     Request,
     StreamFrame,
     UsualRequest,
@@ -48,7 +49,6 @@ from libevrpc.protocols.prpc.codec import (
 from libevrpc.protocols.prpc.extensions import (
     GOAWAY_FIELD,
     IDLE,
-    INTERNAL_SERVICE,
     NOTICE_ID,
     ONEWAY_FIELD,
     answer_fields,
@@ -57,17 +57,23 @@ from libevrpc.protocols.prpc.extensions import (
 )
 from libevrpc.protocols.prpc.streams import ServerStream, StreamTable
 from libevrpc.server.authentication import Authenticator
-from libevrpc.server.calls import ServerCall, observe_no_reply, observe_reply, too_long, warn_slow
+from libevrpc.server.calls import (
+    ServerCall,
+    note_slow_inline,
+    observe_no_reply,
+    observe_reply,
+    too_long,
+    warn_slow,
+)
 from libevrpc.server.chained import ChainedCall
 from libevrpc.server.connection_timers import TIMEOUT_NOTICE_S, ConnectionTimers
 from libevrpc.server.controller import EndHooks
-from libevrpc.server.internal import internal_refusal
 from libevrpc.server.methods import Handling, MethodEntry
 
 if TYPE_CHECKING:
     from libevrpc.server.thread_pool import PoolThread
 
-__all__ = ["Session"]
+__all__ = ["STOPPING", "Session"]
 
 log = logging.getLogger(__name__)
 log.addFilter(escape_traceback)
@@ -93,7 +99,7 @@ _NEXT_BYTES_S = 0.1
 connection counts as idle."""
 STOP_NOTICE_S = 0.5
 """How long a peer may take to close its connection after the notice that the server stops."""
-_STOPPING = "server is stopping"
+STOPPING = "server is stopping"
 _CROWDED = "too many replies wait for the peer to read"
 
 
@@ -142,6 +148,7 @@ class Session:
         "_transport",
         "end_hooks",
         "flush_scheduled",
+        "history",
         "in_flight",
         "last_queued",
         "last_started",
@@ -153,7 +160,7 @@ class Session:
     )
 
     def __init__(self, thread: PoolThread, transport: Transport) -> None:
-        self.settings = thread.settings
+        self.settings, self.history = thread.settings, thread.history
         self.peer = transport.peer
         self.reply_bytes_max = thread.reply_bytes_max
         self.in_flight: dict[ServerCall, bool] = {}
@@ -272,13 +279,18 @@ class Session:
                         joined.append(frame)  # type: ignore[arg-type]  # a short frame is bytes
                         if len(joined) >= _JOINED_FRAMES_MAX:
                             self._send_joined()
+                    clock_s = monotonic()
+                    entry.durations.append(took_s := clock_s - started_s)
+                    if took_s > thread.notable_s:
+                        note_slow_inline(self, entry, started_s)
+                    continue
             clock_s = monotonic()
             if clock_s - started_s > settings.inline_warn_s:
                 warn_slow(entry, started_s)
 
     def _on_request(self, request: Request) -> None:
         """Run a request of any protocol inline, queue it for the workers, or refuse it."""
-        self._observe(request)
+        self._thread.observe_request(request, self.peer)
         short = not request.compress_type  # a few bytes may inflate to as much as the limit allows
         if isinstance(request, AdapterRequest):
             self._adapter_used = True
@@ -291,13 +303,15 @@ class Session:
         elif request.user_fields is not None and not self.supports_goaway:
             self._read_hello(request)
         self._timers.message_received = True
+        thread, in_flight = self._thread, len(self.in_flight)
         if request.offer is not None:
+            in_flight = max(in_flight, len(self._table().open))
             limit = self.settings.body_bytes_max
             request.stream = ServerStream(
                 self._table(), request.offer, request.correlation_id, limit
             )
-        thread, entry = self._thread, self._find_method(request)
-        if entry is None:
+        if isinstance(entry := thread.find_method(request, in_flight), tuple):
+            self._refuse(request, *entry)
             return
         if (request.stream or not entry.usual) and (
             error := thread.policy.admit(self, request, entry)
@@ -330,39 +344,11 @@ class Session:
         own = request.token_name if isinstance(request, AdapterRequest) else ""
         return (own, *self.names) if own else self.names
 
-    def _observe(self, request: Request) -> None:
-        """Give a request that has just arrived its observer, if calls are observed."""
-        observe = self._thread.observe
-        if observe is not None and request.service != INTERNAL_SERVICE:
-            request.observer = observe(request.service, request.method)
-            request_bytes = len(request.payload) + len(request.attachment)
-            request.observer.on_request(
-                self.peer, request_bytes, request.log_id, request.timeout_ms
-            )
-
-    def _find_method(self, request: Request) -> MethodEntry | None:
-        """Return the method that a request calls; refuse the request if it cannot run now."""
-        thread = self._thread
-        calls_max = self.settings.calls_per_connection_max
-        entry = thread.methods.find(request.service, request.method)
-        if not isinstance(entry, MethodEntry):
-            self._refuse(request, entry.errno, entry.text)
-        elif entry.internal and (refusal := internal_refusal(request)):
-            self._refuse(request, *refusal)
-        elif entry.internal:
-            return entry
-        elif thread.stopping and not (isinstance(request, AdapterRequest) or is_oneway(request)):
-            # Other protocols are still served: their clients do not retry a refused call.
-            # A refused one-way call would be lost, since its client gets no answer.
-            self._refuse(request, Errno.STOPPING, _STOPPING)
-        elif len(self.in_flight) >= calls_max or (
-            request.offer and len(self._table().open) >= calls_max
-        ):
-            text = f"{calls_max} calls are in flight on this connection already"
-            self._refuse(request, Errno.LIMIT, text)
-        else:
-            return entry
-        return None
+    def describe(self) -> tuple[object, ...]:
+        """Return its row of the page /connections. Thread-safe."""
+        silent_s = monotonic() - self._timers.last_read_s
+        sizes = self._transport.bytes_out, self._transport.unsent_bytes
+        return self.peer, self._decoder.protocols, self.names, len(self.in_flight), silent_s, *sizes
 
     def _new_call(
         self, request: Request | UsualRequest, entry: MethodEntry, timeout_ms: int, queued: bool
@@ -376,9 +362,9 @@ class Session:
         if deadline_s < self._next_deadline_s:
             self._set_deadline_timer(deadline_s)
         if entry.usual or entry.internal:
-            call = ServerCall(self, request, entry, deadline_s)
+            call = ServerCall(self, request, entry, deadline_s, thread.loop.now_s)
         else:
-            call = ChainedCall(self, request, entry, deadline_s, thread.policy)
+            call = ChainedCall(self, request, entry, deadline_s, thread.loop.now_s, thread.policy)
         self.in_flight[call] = True
         if queued:
             call.number = self.last_queued = self.last_queued + 1
@@ -429,6 +415,8 @@ class Session:
             case EndByReset():
                 self._adapter_used = True
                 self._transport.reset_at_end()
+            case PageRequest():
+                self._start_page(event)
             case Multiplexed(link):
                 self._link = link
                 link.attach(self._transport)
@@ -448,7 +436,7 @@ class Session:
         checked = authenticator.check(events, self.peer, now_s)
         for request, text in checked.refused:
             if isinstance(request, Request):
-                self._observe(request)
+                self._thread.observe_request(request, self.peer)
                 self._refuse(request, Errno.UNAUTHENTICATED, text)
             else:
                 self._send_error(request.correlation_id, Errno.UNAUTHENTICATED, text)
@@ -604,7 +592,7 @@ class Session:
 
     def _refuse(self, request: Request, errno: int, text: str) -> None:
         """Answer a request whose method is not called."""
-        self._thread.refused += 1
+        self._thread.count_refusal(request, self.peer, errno, text)
         self._reply_error(request, errno, text)
 
     def _reply_error(self, request: Request, errno: int, text: str) -> None:
@@ -670,6 +658,18 @@ class Session:
             self.close("reply cannot be written")
             return
         self._send_output(out)
+        self._after_answer()
+
+    def _start_page(self, page: PageRequest) -> None:
+        def write(made: object) -> None:
+            self._replying.pop()
+            self._on_event(page.write(made), self._thread.loop.now_s)
+            self._after_answer()
+
+        self._replying.append(None)
+        page.start(lambda made: self._thread.loop.post(lambda: write(made)))
+
+    def _after_answer(self) -> None:
         self._adapter_answers += 1
         if self._resuming:
             return  # an inline handler answered within the loop below
@@ -844,13 +844,13 @@ class Session:
         self._cancel(calls)
         for call in calls:
             if call in waiting:
-                self._reply_error(call.request, Errno.STOPPING, _STOPPING)
+                self._reply_error(call.request, Errno.STOPPING, STOPPING)
             elif not self.supports_goaway or (self._hello_received and not self._timers.heartbeats):
                 errno = STATUS_ERRNO_BASE + StatusCode.UNAVAILABLE
                 text = "the server stopped while the method was executed"
                 self._reply_error(call.request, errno, text)
-        observe_no_reply(calls, _STOPPING)
-        self.close(_STOPPING)
+        observe_no_reply(calls, STOPPING)
+        self.close(STOPPING)
 
     def close(self, reason: str) -> None:
         """Close the connection. Thread-safe."""

@@ -10,22 +10,26 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.config.settings import ServerSettings
+from libevrpc.errors import Errno, RpcError
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.observer import Observe
 from libevrpc.observe.scope import CallScope
-from libevrpc.protocols.adapter import ProtocolAdapter
-from libevrpc.protocols.events import MessageLimits, RequestHead
+from libevrpc.protocols.adapter import AdapterRequest, MissingMethod, ProtocolAdapter
+from libevrpc.protocols.events import MessageLimits, Request, RequestHead
 from libevrpc.protocols.prpc import plane
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
+from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE, is_oneway
 from libevrpc.server.authentication import Authenticator, TlsCheck
 from libevrpc.server.calls import ServerCall
 from libevrpc.server.chained import ChainedCall
 from libevrpc.server.connection_timers import TimerLimits
-from libevrpc.server.methods import MethodTable
+from libevrpc.server.history import CallHistory
+from libevrpc.server.internal import internal_refusal
+from libevrpc.server.methods import MethodEntry, MethodTable
 from libevrpc.server.policy import CallPolicy
-from libevrpc.server.session import Session
+from libevrpc.server.session import STOPPING, Session
 from libevrpc.server.workers import WorkerPool
 
 if TYPE_CHECKING:
@@ -95,10 +99,12 @@ class PoolThread:
         "closed",
         "expired",
         "failed",
+        "history",
         "holding",
         "loop",
         "message_limits",
         "methods",
+        "notable_s",
         "observe",
         "plain_connections",
         "policy",
@@ -125,6 +131,7 @@ class PoolThread:
         tls: ServerTls | None,
     ) -> None:
         self.settings = settings
+        self.notable_s = min(settings.inline_warn_s, settings.slow_call_s)  # of inline handlers
         self.plain_connections: dict[int, tuple[object, ...]] = {}
         if plane.IN_USE:
             from libevrpc.server.plane_loop import PlaneLoop
@@ -150,6 +157,7 @@ class PoolThread:
         self.reply_bytes_max = settings.body_bytes_max - META_ROOM_BYTES
         self.observe: Observe | None = ServerCallLog if settings.log_calls else None
         self.stopping = False
+        self.history = CallHistory()
         self.sessions: dict[Session, int] = {}
         self.batch: list[ServerCall] = []
         self.accepted = self.closed = self.timed_out = 0
@@ -189,6 +197,35 @@ class PoolThread:
             transport.start(TlsCheck(self._tls, secured, transport, session))
         else:
             self.plain_connections[sock.fileno()] = parts
+
+    def observe_request(self, request: Request, peer: str) -> None:
+        """Give a request that has just arrived its observer, if calls are observed."""
+        if self.observe is not None and request.service != INTERNAL_SERVICE:
+            request.observer = self.observe(request.service, request.method)
+            request_bytes = len(request.payload) + len(request.attachment)
+            request.observer.on_request(peer, request_bytes, request.log_id, request.timeout_ms)
+
+    def find_method(self, request: Request, in_flight: int) -> MethodEntry | tuple[int, str]:
+        """Return the method that a request calls, or number and text of its refusal."""
+        calls_max = self.settings.calls_per_connection_max
+        entry = self.methods.find(request.service, request.method)
+        if isinstance(entry, MissingMethod):
+            return entry.errno, entry.text
+        if entry.internal:
+            return internal_refusal(request) or entry
+        # Other protocols are still served: their clients do not retry a refused call.
+        # A refused one-way call would be lost, since its client gets no answer.
+        if self.stopping and not (isinstance(request, AdapterRequest) or is_oneway(request)):
+            return Errno.STOPPING, STOPPING
+        if in_flight >= calls_max:
+            return Errno.LIMIT, f"{calls_max} calls are in flight on this connection already"
+        return entry
+
+    def count_refusal(self, request: Request, peer: str, errno: int, text: str) -> None:
+        """Count a request whose method is not called."""
+        self.refused += 1
+        entry = self.methods.by_name.get((request.service, request.method))
+        self.history.add(entry, peer, RpcError.from_errno(errno, text))
 
     def add_coroutine(self, call: ServerCall) -> None:
         """Start a call of an async handler, together with the others of this turn."""

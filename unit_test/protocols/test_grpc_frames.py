@@ -40,7 +40,8 @@ class Peer(H2Connection):
         found = []
         while not any(isinstance(each, kind) for each in found):
             self.sock.sendall(self.data_to_send())
-            assert (data := self.sock.recv(65536))
+            data = self.sock.recv(65536)
+            assert data
             found += self.receive_data(data)
         return found
 

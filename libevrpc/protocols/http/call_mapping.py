@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+from binascii import a2b_base64
 from collections.abc import Mapping
 from typing import Any, Final
 
@@ -25,6 +26,7 @@ __all__ = [
     "log_id_of",
     "media_type_of",
     "metadata_of",
+    "password_of",
     "status_of_error",
     "timeout_ms_of",
     "utf8_json",
@@ -37,6 +39,8 @@ ERROR_HEADER: Final = "X-Bd-Error-Code"
 META_PREFIX: Final = "x-meta-"
 """A header with this prefix is metadata: the rest of its name, in lower case, is the key."""
 
+_W3C_HEADERS = ("traceparent", "tracestate", "baggage")
+"""The context of a trace is metadata too."""
 _CONTENT_TYPES: Mapping[str, int] = {
     "application/json": ContentType.JSON,
     "application/proto": ContentType.PROTOBUF,
@@ -187,7 +191,7 @@ def metadata_of(headers: Mapping[str, str]) -> dict[str, str] | None:
     found = {
         name.removeprefix(META_PREFIX): value
         for name, value in headers.items()
-        if name.startswith(META_PREFIX) and len(name) > len(META_PREFIX)
+        if (name.startswith(META_PREFIX) and len(name) > len(META_PREFIX)) or name in _W3C_HEADERS
     }
     return {key: value for key, value in found.items() if not key.startswith(OWN_PREFIX)} or None
 
@@ -196,6 +200,15 @@ def bearer_of(headers: Mapping[str, str]) -> bytes | None:
     """Return the token of a request, None if it has none."""
     scheme, _, token = headers.get("authorization", "").partition(" ")
     return token.strip().encode() if scheme.lower() == "bearer" else None
+
+
+def password_of(headers: Mapping[str, str]) -> bytes | None:
+    """Return the password that a browser has asked for (RFC 7617), None if there is none."""
+    scheme, _, encoded = headers.get("authorization", "").partition(" ")
+    try:
+        return a2b_base64(encoded).partition(b":")[2] if scheme.lower() == "basic" else None
+    except ValueError:
+        return None
 
 
 def status_of_error(errno: int, code: StatusCode) -> int:

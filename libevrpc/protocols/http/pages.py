@@ -17,7 +17,7 @@ from libevrpc.protocols.adapter import RequestReader
 if TYPE_CHECKING:  # not needed by a server without HTTP
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 
-__all__ = ["MethodPage", "Page", "Pages", "Route", "Upgrade"]
+__all__ = ["MethodPage", "MonitorPage", "Page", "Pages", "Route", "Upgrade"]
 
 PAGES_MAX: Final = 1000
 """Most paths of one server."""
@@ -40,6 +40,13 @@ class MethodPage:
     method: str
     arguments: Callable[[HttpRequest], list[Any]]
     reply: Callable[[HttpRequest, Any], HttpReply]
+
+
+@dataclass(frozen=True, slots=True)
+class MonitorPage:
+    """A page for GET that is the same for all readers; `PageMaker` makes it beside the loops."""
+
+    make: Page
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,15 +82,22 @@ class Pages:
     Attributes:
         routes: by path.
         upgrades: by path.
+        probes, monitors: built-in pages for GET, the former public. Routes take precedence.
+        menu: the monitors that each of them links to.
+        metrics: functions that return further `Metric`s for /metrics.
         stopping: returns whether new calls are refused; None if the server has no HTTP.
     """
 
-    __slots__ = ("routes", "stopping", "upgrades")
+    __slots__ = ("menu", "metrics", "monitors", "probes", "routes", "stopping", "upgrades")
 
     def __init__(self) -> None:
         self.stopping: Callable[[], bool] | None = None
         self.routes: Mapping[str, Route] = {}
         self.upgrades: Mapping[str, Upgrade] = {}
+        self.probes: dict[str, Page] = {}
+        self.monitors: dict[str, MonitorPage] = {}
+        self.menu = ["status", "connections", "rpcz", "metrics"]
+        self.metrics: list[Callable[[], Iterable[Any]]] = []
 
     def add(
         self,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from libevrpc.errors import Errno, RpcError
@@ -27,7 +28,7 @@ from libevrpc.protocols.adapter import (
 )
 from libevrpc.protocols.adapter_context import AdapterContext
 from libevrpc.protocols.compress import CompressType, compress, decompress
-from libevrpc.protocols.events import Event
+from libevrpc.protocols.events import Event, PageRequest
 from libevrpc.protocols.http.call_mapping import (
     ERROR_HEADER,
     META_PREFIX,
@@ -40,13 +41,15 @@ from libevrpc.protocols.http.call_mapping import (
     log_id_of,
     media_type_of,
     metadata_of,
+    password_of,
     status_of_error,
     timeout_ms_of,
     utf8_json,
 )
 from libevrpc.protocols.http.http1 import HttpConnection, probe_http
 from libevrpc.protocols.http.messages import HttpFault, HttpHead, HttpLimits, HttpReply, HttpRequest
-from libevrpc.protocols.http.pages import MethodPage, Page, Upgrade
+from libevrpc.protocols.http.page_maker import PageMaker
+from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
 from libevrpc.protocols.protobufs import ContentType
 
 __all__ = ["HttpSession", "http_adapter"]
@@ -89,16 +92,22 @@ class HttpCall:
     page: MethodPage | None = None
 
 
+_Target = HttpReply | Page | MonitorPage | HttpCall | Upgrade
+
+
 class HttpRoutes:
     """Finds what a request asks for. One per server; thread-safe, because it never changes."""
 
-    __slots__ = ("_context",)
+    __slots__ = ("_context", "maker")
 
     def __init__(self, context: AdapterContext) -> None:
         self._context = context
         pages = context.pages
         pages.stopping = context.stopping
         pages.add("/health", self._health, public=True)
+        pages.probes["/health/live"] = lambda _: HttpReply.text(200, "ok")
+        pages.probes["/health/ready"] = self._health
+        self.maker = PageMaker()
         for path in DEBUG_PATHS:
             pages.add(path, self._services)
 
@@ -110,7 +119,7 @@ class HttpRoutes:
     def _services(self, request: HttpRequest) -> HttpReply:
         return HttpReply.text(200, self._context.services_text())
 
-    def find(self, head: HttpHead) -> HttpReply | Page | HttpCall | Upgrade:
+    def find(self, head: HttpHead) -> _Target:
         """Return what a request asks for, or the reply that refuses it."""
         pages = self._context.pages
         upgrade = pages.upgrades.get(head.path)
@@ -121,7 +130,7 @@ class HttpRoutes:
             return upgrade or HttpReply.text(404, text)
         route = pages.routes.get(head.path)
         if route is None:
-            return self._call(head)
+            return self._built_in(head) or self._call(head)
         if head.method == "OPTIONS":
             return _options(route.answers)
         found = route.answers.get("GET" if head.method == "HEAD" else head.method)
@@ -132,6 +141,18 @@ class HttpRoutes:
         if isinstance(found, MethodPage):
             return HttpCall(found.service, found.method, page=found)
         return found
+
+    def _built_in(self, head: HttpHead) -> _Target | None:
+        pages = self._context.pages
+        if head.method not in ("GET", "HEAD"):
+            return None
+        if head.path not in pages.monitors:
+            return pages.probes.get(head.path)
+        # Only here does a password count: a browser also adds it to the requests of other sites.
+        refused = self.token_error(head)
+        if refused is None or self._context.token_fits(password_of(head.headers) or b""):
+            return pages.monitors[head.path]
+        return _with(refused, "WWW-Authenticate", 'Basic realm="the password is the token"')
 
     def token_error(self, head: HttpHead) -> HttpReply | None:
         """Return the refusal of a request without a token of this server; None: it has one."""
@@ -251,7 +272,7 @@ class HttpSession:
         self._connection = HttpConnection(
             HttpLimits(limits.header_bytes_max, limits.body_bytes_max)
         )
-        self._target: HttpReply | Page | HttpCall | Upgrade | None = None  # of the request read now
+        self._target: _Target | None = None  # of the request read now
         self._is_call_running = False
         self._held: list[bytes] = []  # arrived while a call ran
         self._upgraded: RequestReader | None = None
@@ -354,6 +375,11 @@ class HttpSession:
             self._is_call_running = True
             events.append(self._adapter_request(request, target))
             return False
+        if isinstance(target, MonitorPage):
+            self._is_call_running = True
+            start = partial(self._routes.maker.start, partial(_reply_of_page, target.make), request)
+            events.append(PageRequest(start, partial(self._answer_page, request.head)))
+            return False
         if isinstance(target, Upgrade):
             self._upgraded = target.open(bearer_of(request.head.headers) or b"")
             events.append(SendNow(target.greeting))
@@ -386,6 +412,10 @@ class HttpSession:
         close = close or self._is_last(self._connection.head)
         data = self._connection.respond(reply, close=close)
         return SendNow(data, self._connection.closing)
+
+    def _answer_page(self, head: HttpHead, reply: HttpReply) -> SendNow:
+        token = bearer_of(head.headers) or password_of(head.headers) or b""
+        return replace(self._answer(reply), token=token)
 
     def _is_last(self, head: HttpHead | None) -> bool:
         """Return True if the connection ends with the answer to this request.

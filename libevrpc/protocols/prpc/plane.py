@@ -21,7 +21,7 @@ def _describe() -> str:
     try:
         import_module("libevrpc.protocols.prpc._plane")
     except ImportError:
-        return "Python; install with a C compiler and Python's headers for C"
+        return "Python; for C, install again with a C compiler and Python's headers"
     return "C"
 
 

@@ -1,0 +1,118 @@
+"""The elections and the changes of the map that a center has seen since its start."""
+
+from __future__ import annotations
+
+from array import array
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from operator import ne
+from sys import byteorder
+from typing import Any
+
+from center.core.events import RoleChanged
+from libevrpc.clock import monotonic_s
+from libevrpc.cluster.clustermap import ClusterMap, ServerState, ServiceTable
+from libevrpc.net.serial_thread import SerialThread
+
+__all__ = ["History"]
+
+KEPT = 100
+NAMED_MAX = 5
+"""Reasons, and services, in one entry."""
+_LEFT = {
+    ServerState.UP: "left: it stopped, crashed or no longer reports",
+    ServerState.DRAINING: "left after draining",
+    ServerState.SUSPECT: "left: it no longer reports",
+}
+
+
+class History:
+    """Lists whose newest entry is the first; each begins with its time. Any thread may copy them.
+
+    Attributes:
+        elections: epoch, leader, own state.
+        maps: epoch, version, servers, what moved, why.
+        messages: level and text of the node's log.
+    """
+
+    def __init__(self) -> None:
+        self.elections: deque[tuple[Any, ...]] = deque(maxlen=KEPT)
+        self.maps: deque[tuple[Any, ...]] = deque(maxlen=KEPT)
+        self.messages: deque[tuple[Any, ...]] = deque(maxlen=KEPT)
+        self._compared = self._newest = ClusterMap("", 0, 0)
+        self._thread = SerialThread("center-history")
+
+    def add_role(self, role: RoleChanged) -> None:
+        """Note a new role. The node's thread."""
+        self.elections.appendleft((monotonic_s(), role.epoch, role.leader, role.state.name))
+
+    def add_message(self, level: str, text: str) -> None:
+        """Note a line of the log. The node's thread."""
+        self.messages.appendleft((monotonic_s(), level, text))
+
+    def add_map(self, served: ClusterMap) -> None:
+        """Compare a map with the last one, on another thread; a burst may become one entry."""
+        self._newest = served
+        if not self._thread.waiting:
+            self._thread.run(self._compare)
+
+    def _compare(self) -> None:
+        old, new = self._compared, self._newest
+        self._compared = new
+        moved = _first(_moves(old, new))
+        why = _first(_reasons(old, new)) if old.cluster_id else ("first map at this center",)
+        if moved or why:
+            why = why or ("balancing by load, or slow start",)
+            self.maps.appendleft((monotonic_s(), *new.stamp, len(new.servers), moved, why))
+
+
+def _first(texts: Iterator[str]) -> tuple[str, ...]:
+    return (*islice(texts, NAMED_MAX), *("and more" for _ in islice(texts, 1)))
+
+
+def _reasons(old: ClusterMap, new: ClusterMap) -> Iterator[str]:
+    if old.epoch != new.epoch:
+        yield "election"
+    before = {each.address: each for each in old.servers}
+    for each in new.servers:
+        was = before.pop(each.address, None)
+        if was is None:
+            yield f"{each.address} joined"
+        elif was.state is not each.state:
+            yield f"{each.address} is {each.state.name.lower()}"
+        elif was.weight != each.weight:
+            yield f"{each.address} has weight {each.weight:g}"
+        elif (was.services, was.tags) != (each.services, each.tags):
+            yield f"{each.address} has other services or tags"
+    yield from (f"{each.address} {_LEFT[each.state]}" for each in before.values())
+
+
+def _moves(old: ClusterMap, new: ClusterMap) -> Iterator[str]:
+    before = {service: table for table in old.tables for service in table.services}
+    for table in new.tables:
+        shares: dict[int, float] = {}  # services share their tables
+        for service in table.services:
+            if (was := before.get(service)) is None:
+                continue
+            if id(was) not in shares:
+                shares[id(was)] = _moved_share(old, was, new, table)
+            if shares[id(was)]:
+                yield f"{service} {shares[id(was)]:.1%}"
+
+
+def _moved_share(old: ClusterMap, was: ServiceTable, new: ClusterMap, now: ServiceTable) -> float:
+    sides = [
+        ([whole.servers[each].address for each in table.members], table.owners)
+        for whole, table in ((old, was), (new, now))
+    ]
+    if sides[0] == sides[1] or not (was.owners and now.owners):
+        return 0.0
+    size, owners = max(len(was.owners), len(now.owners)), []
+    for addresses, packed in sides:
+        slots = array("H", packed * (size // len(packed)))  # a slot is the low bits of a hash
+        if byteorder == "big":
+            slots.byteswap()
+        owners.append(map(addresses.__getitem__, slots))
+    moved: int = sum(map(ne, *owners))
+    return moved * 2 / size

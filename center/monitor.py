@@ -1,0 +1,111 @@
+"""What a center shows at /cluster and /metrics."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from center.core.events import NodeStatus
+from center.core.messages import State
+from center.history import History
+from center.served_snapshot import ServedSnapshot
+from center.service import LongPoll
+from libevrpc.clock import monotonic_s
+from libevrpc.cluster.clustermap import ServerState
+from libevrpc.observe.metrics import Metric, single
+from libevrpc.protocols.http.report import Report, Table, time_text
+
+__all__ = ["ClusterView"]
+
+
+class ClusterView:
+    """The cluster as one center sees it at one moment."""
+
+    def __init__(
+        self, status: NodeStatus, snapshot: ServedSnapshot, clients: Sequence[LongPoll]
+    ) -> None:
+        self._status, self._map, self._clients = status, snapshot.map, clients
+        # Followers hear little of each other, so the leader's list counts.
+        self._live = snapshot.map.centers if snapshot.map and status.leader else ()
+
+    def metrics(self) -> Iterator[Metric]:
+        """Yield the metrics. Servers are counted, since a series for each would be too many."""
+        status = self._status
+        states = {(each.name,): each is status.state for each in State}
+        counts = Counter(each.state for each in status.servers)
+        servers = {(each.name,): counts[each] for each in ServerState}
+        oldest_s = max((each.age_s for each in status.servers), default=0.0)
+        yield Metric("gauge", "center_state", "1 for the present state", ("state",), states)
+        yield Metric("gauge", "center_servers", "Servers in the map", ("state",), servers)
+        yield single("center_leader", "Id of the leader; 0: none", status.leader or 0)
+        yield single("center_epoch", "Grows with each election", status.epoch)
+        yield single("center_map_version", "Of the served map", status.version)
+        yield single("center_members", "Centers in the list", len(status.centers))
+        yield single("center_members_live", "Centers that answer the leader", len(self._live))
+        yield single("center_report_age_max_seconds", "Oldest last report of a server", oldest_s)
+        yield single("center_clients", "Clients that wait for maps here", len(self._clients))
+
+    def report(self, history: History, key: str) -> Report:
+        """Return the page, with the owners of `key` unless it is empty."""
+        status = self._status
+        facts = {
+            "state": status.state.name,
+            "leader": status.leader,
+            "epoch": status.epoch,
+            "map_version": status.version,
+            "uptime_s": round(status.uptime_s),
+        }
+        servers = [
+            (e.address, e.state.name, e.load, e.weight, e.age_s, e.services, e.tags)
+            for e in status.servers
+        ]
+        links = {e[0]: f"//{e[0]}/status" for e in servers if "/" not in e[0]}
+        clients = sorted((each.peer, each.service, *each.stamp) for each in self._clients)
+        here = "Those that get their maps from this center."
+        tables = (
+            self._centers(),
+            Table(
+                "servers",
+                "address state load weight report_age_s services tags",
+                servers,
+                links=links,
+            ),
+            Table(
+                "key_owners",
+                "service slot owner",
+                self._owners(key),
+                "Which server owns this key?",
+                links,
+                "key",
+            ),
+            Table("map_history", "time epoch version servers keys_moved why", _dated(history.maps)),
+            Table("elections", "time epoch leader this_center", _dated(history.elections)),
+            Table("clients", "address service epoch map_version", clients, here),
+            Table("log", "time level text", _dated(history.messages)),
+        )
+        return Report(f"Cluster, seen by center {status.id}", facts, tables)
+
+    def _centers(self) -> Table:
+        status, rows = self._status, []
+        for each in status.centers:
+            state = "UNREACHABLE" if each.state is None else each.state.name
+            if status.state is State.FOLLOWING and each.id not in (status.id, status.leader):
+                state = "FOLLOWING" if each.id in self._live else "UNREACHABLE"
+            rows.append((each.address, each.id, state, each.trouble))
+        links = {each.address: f"//{each.address}/cluster" for each in status.centers}
+        return Table("centers", "address id state trouble", rows, status.waiting, links)
+
+    def _owners(self, key: str) -> list[tuple[Any, ...]]:
+        if not key or self._map is None:
+            return []
+        rows: list[tuple[Any, ...]] = []
+        for table in self._map.tables:
+            if slots := self._map.endpoints_of(table.services[0]).slots:
+                slot = slots.slot_of(key)
+                rows += [(service, slot, slots.owner(slot).address) for service in table.services]
+        return sorted(rows)
+
+
+def _dated(entries: deque[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+    return [(time_text(monotonic_s() - at_s), *rest) for at_s, *rest in entries.copy()]

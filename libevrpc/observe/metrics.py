@@ -1,0 +1,99 @@
+"""Metrics that are read from existing counters when Prometheus asks for them."""
+
+from __future__ import annotations
+
+import threading
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Literal, NamedTuple
+
+__all__ = ["BUCKETS_S", "Histogram", "Metric", "exposition", "single"]
+
+BUCKETS_S = (*(step / 10**power for power in (4, 3, 2, 1, 0) for step in (1, 2.5, 5)), 10.0, 60.0)
+_BATCH = 256
+
+
+class Histogram:
+    """Counts durations in batches, which costs a third of counting each. Thread-safe.
+
+    Attributes:
+        pending: append seconds here, and call `fold` now and then.
+    """
+
+    __slots__ = ("_counts", "_lock", "_sum_s", "pending")
+
+    def __init__(self) -> None:
+        self.pending: list[float] = []
+        self._counts = [0] * (len(BUCKETS_S) + 1)
+        self._sum_s = 0.0
+        self._lock = threading.Lock()
+
+    def fold(self) -> None:
+        """Count the pending durations if there are many. Never waits."""
+        if len(self.pending) >= _BATCH and self._lock.acquire(False):
+            try:
+                self._count()
+            finally:
+                self._lock.release()
+
+    def _count(self) -> None:
+        batch = self.pending.copy()
+        del self.pending[: len(batch)]
+        self._sum_s += sum(batch)
+        if max(batch, default=0.0) > BUCKETS_S[0]:  # otherwise each bound is above all of them
+            batch.sort()
+        for index, bound in enumerate(BUCKETS_S):
+            self._counts[index] += bisect_right(batch, bound)
+        self._counts[-1] += len(batch)
+
+    def read(self) -> tuple[list[int], float]:
+        """Return how many are within each of `BUCKETS_S`, then of any length; and their sum."""
+        with self._lock:
+            self._count()
+            return self._counts.copy(), self._sum_s
+
+
+class Metric(NamedTuple):
+    """One family; `values` are numbers or `Histogram`s, by the values of `labels`."""
+
+    kind: Literal["counter", "gauge", "histogram"]
+    name: str
+    help: str
+    labels: tuple[str, ...]
+    values: Mapping[Any, Any]
+
+
+def single(name: str, text: str, value: float) -> Metric:
+    """Return a metric without labels; by Prometheus's convention, counters end with _total."""
+    return Metric("counter" if name.endswith("_total") else "gauge", name, text, (), {(): value})
+
+
+def exposition(metrics: Iterable[Metric]) -> bytes:
+    """Return these metrics and those of prometheus_client's default registry as its text.
+
+    Raises:
+        ImportError: the extra `metrics` is missing.
+    """
+    from prometheus_client import REGISTRY, core, generate_latest
+
+    classes: dict[str, Any] = {
+        "counter": core.CounterMetricFamily,
+        "gauge": core.GaugeMetricFamily,
+        "histogram": core.HistogramMetricFamily,
+    }
+    bounds = [*map(str, BUCKETS_S), "+Inf"]
+
+    class Collector:
+        def collect(self) -> Iterator[Any]:
+            for each in metrics:
+                family = classes[each.kind](f"libevrpc_{each.name}", each.help, labels=each.labels)
+                for labels, value in each.values.items():
+                    if isinstance(value, Histogram):
+                        counts, sum_s = value.read()
+                        family.add_metric(labels, list(zip(bounds, counts, strict=True)), sum_s)
+                    else:
+                        family.add_metric(labels, value)
+                yield family
+            yield from REGISTRY.collect()
+
+    return generate_latest(Collector())

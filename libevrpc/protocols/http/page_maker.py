@@ -1,0 +1,50 @@
+"""Makes the monitoring pages of a server beside its loops, within a share of its processor time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from time import monotonic, thread_time
+
+from libevrpc.net.serial_thread import SerialThread
+from libevrpc.protocols.http.messages import HttpReply, HttpRequest
+from libevrpc.protocols.http.pages import Page
+
+__all__ = ["PageMaker"]
+
+SHARE = 0.002
+"""A page that has taken more of the last `SPAN_S` is sent again as it is, for up to `AGE_MAX_S`."""
+SPAN_S = 30.0
+AGE_MAX_S = 2.0
+KEPT_MAX = 16
+WAITING_MAX = 64
+
+
+class PageMaker:
+    """See the module. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._thread = SerialThread("libevrpc-pages")
+        self._kept: dict[tuple[str, ...], tuple[float, HttpReply]] = {}
+
+    def start(self, page: Page, request: HttpRequest, send: Callable[[HttpReply], object]) -> None:
+        """Call `send` with the reply, now or on another thread. `page` must not raise."""
+        key = request.head.path, request.head.query, request.head.headers.get("accept", "")
+        request = HttpRequest(request.head, b"")
+
+        def make() -> None:
+            until_s, reply = self._kept.get(key, (0.0, None))
+            if reply is None or until_s <= monotonic():
+                began_s, reply = thread_time(), page(request)
+                until_s = max(until_s, monotonic() - SPAN_S) + (thread_time() - began_s) / SHARE
+                if len(self._kept) >= KEPT_MAX:
+                    self._kept.clear()
+                self._kept[key] = min(until_s, monotonic() + AGE_MAX_S), reply
+            send(reply)
+
+        kept = self._kept.get(key)
+        if kept is not None and kept[0] > monotonic():
+            send(kept[1])
+        elif self._thread.waiting >= WAITING_MAX:
+            send(HttpReply.text(503, "too many pages wait\n", ("Retry-After", "1")))
+        else:
+            self._thread.run(make)

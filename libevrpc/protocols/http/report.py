@@ -1,0 +1,176 @@
+"""Pages of facts and tables: HTML for browsers, JSON by `Accept`, otherwise text."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from functools import cache
+from hashlib import sha256
+from html import escape
+from pathlib import Path
+from typing import Any
+from urllib.parse import parse_qsl
+
+from libevrpc.observe.oneline import one_line
+from libevrpc.protocols.http.messages import HttpReply, HttpRequest
+
+__all__ = ["Report", "Table", "render", "time_text"]
+
+ROWS_MAX = 300
+"""Of each table in HTML; the filter finds the others."""
+_MARKS = {
+    **dict.fromkeys(("LEADING", "UP", "SERVING", "OK"), "good"),
+    **dict.fromkeys(("LOOKING", "SUSPECT", "DRAINING", "STOPPING", "UNREACHABLE"), "bad"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """One table of a report.
+
+    Attributes:
+        name, columns: keys of the JSON, the columns separated by blanks. People see blanks for
+            their underscores.
+        note: a sentence under the heading.
+        links: the URLs of cells, by their text.
+        parameter: of the query; a form above the table sets it.
+    """
+
+    name: str
+    columns: str
+    rows: Sequence[Sequence[Any]]
+    note: str = ""
+    links: Mapping[str, str] = field(default_factory=dict)
+    parameter: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """What a page shows."""
+
+    title: str
+    facts: Mapping[str, Any]
+    tables: Sequence[Table]
+
+
+def time_text(age_s: float) -> str:
+    """Return the time of day `age_s` ago, by RFC 3339."""
+    then = datetime.fromtimestamp(datetime.now(UTC).timestamp() - age_s, UTC)
+    return then.strftime("%Y-%m-%d %H:%M:%SZ")
+
+
+def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpReply:
+    """Return the report as the request accepts it, with only the rows that have its `filter`."""
+    query, accepted = dict(parse_qsl(request.head.query)), request.head.headers.get("accept", "")
+    wanted = query.get("filter", "").strip().lower()
+    tables = [
+        (
+            table,
+            [
+                row
+                for row in table.rows
+                if not wanted or wanted in " ".join(map(_cell, row)).lower()
+            ],
+        )
+        for table in report.tables
+    ]
+    headers = ("Cache-Control", "no-store"), ("X-Content-Type-Options", "nosniff")
+    if "text/html" in accepted.lower():
+        body = "".join(_section(table, rows, query) for table, rows in tables)
+        page, policy = _page(report, request.head.path, menu, _form("filter", query) + body)
+        kind = ("Content-Type", "text/html; charset=utf-8"), ("Content-Security-Policy", policy)
+        return HttpReply(200, page.encode(errors="replace"), (*kind, *headers))
+    if "application/json" in accepted.lower():
+        lists = {
+            table.name: [dict(zip(table.columns.split(), row, strict=True)) for row in rows]
+            for table, rows in tables
+        }
+        return HttpReply.json(200, {**report.facts, **lists}, *headers)
+    lines = [report.title, *(f"{name}: {_cell(value)}" for name, value in report.facts.items())]
+    for table, rows in tables:
+        cells = [table.columns.split(), *(list(map(_cell, row)) for row in rows)]
+        widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+        lines += ["", f"[{table.name}]"]
+        lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
+    return HttpReply.text(200, "\n".join([*lines, ""]), *headers)
+
+
+def _cell(value: Any) -> str:
+    if isinstance(value, float):
+        return f"{value:.3f}".rstrip("0").rstrip(".") if value < 10 else f"{value:.0f}"
+    text = ", ".join(value) if isinstance(value, tuple) else "" if value is None else str(value)
+    return one_line(text) or "-"
+
+
+def _label(name: str) -> str:
+    words, _, last = name.rpartition("_")
+    return escape(
+        (f"{words} ({last})" if last in ("s", "ms") else name).replace("_", " ").capitalize()
+    )
+
+
+def _value(value: Any, links: Mapping[str, str]) -> str:
+    text = _cell(value)
+    if text in links:
+        return f'<a href="{escape(links[text])}">{escape(text)}</a>'
+    if text in _MARKS:
+        return f'<b class="{_MARKS[text]}">{text}</b>'
+    return f'<div class="long">{escape(text)}</div>' if len(text) > 40 else escape(text)
+
+
+def _form(name: str, query: Mapping[str, str]) -> str:
+    value = escape(query.get(name, ""))
+    box = f'<input id="{name}" name="{name}" value="{value}" autocapitalize="off">'
+    return f'<form action="#{name}"><label>{_label(name)} {box}</label><button>Show</button></form>'
+
+
+def _section(table: Table, rows: Sequence[Sequence[Any]], query: Mapping[str, str]) -> str:
+    names, shown, title = table.columns.split(), rows[:ROWS_MAX], _label(table.name)
+    kinds = [
+        ' class="number"' * any(isinstance(row[index], int | float) for row in shown)
+        for index in range(len(names))
+    ]
+    head = "".join(f"<th{kind}>{_label(name)}" for name, kind in zip(names, kinds, strict=True))
+    body = "".join(
+        "<tr>"
+        + "".join(f"<td{k}>{_value(v, table.links)}" for v, k in zip(row, kinds, strict=True))
+        for row in shown
+    )
+    count = f"{len(shown)} of {len(table.rows)}" if len(shown) < len(table.rows) else len(shown)
+    return (
+        f'<section id="{table.name}"><h2>{title} <small>{count}</small></h2>'
+        f"<p>{escape(table.note)}</p>{table.parameter and _form(table.parameter, query)}"
+        f'<div class="table" role="region" aria-label="{title}" tabindex="0"'
+        f"{'' if rows else ' hidden'}><table><thead><tr>{head}<tbody>{body}</table></div></section>"
+    )
+
+
+@cache
+def _asset(suffix: str) -> tuple[str, str]:
+    text = Path(__file__).with_suffix(suffix).read_text("utf-8")
+    return text, f"'sha256-{b64encode(sha256(text.encode()).digest()).decode()}'"
+
+
+def _page(report: Report, path: str, menu: Sequence[str], body: str) -> tuple[str, str]:
+    """Return the HTML, and the policy that allows only its own style and script."""
+    (style, style_hash), (script, script_hash) = _asset(".css"), _asset(".js")
+    current, title = path[1:] or menu[0], escape(report.title)
+    links = "".join(
+        f'<a href="{each}"{" aria-current=page" * (each == current)}>{each}</a>' for each in menu
+    )
+    facts = "".join(
+        f'<div><dt>{_label(name)}<dd id="{name}">{_value(value, {})}</div>'
+        for name, value in report.facts.items()
+    )
+    return (
+        f'<!doctype html><html lang="en"><meta name="viewport" content="width=device-width">'
+        f'<title>{title}</title><link rel="icon" href="data:,"><style>{style}</style>'
+        f"<header><b>libevrpc</b><nav>{links}</nav>"
+        '<label><input type="checkbox" id="live" checked> Live</label></header>'
+        f'<p id="notice" role="status"></p><main><h1>{title}</h1><dl>{facts}</dl>{body}</main>'
+        f"<script>{script}</script></html>",
+        f"default-src 'none'; style-src {style_hash}; script-src {script_hash}; img-src data:;"
+        " connect-src 'self'; form-action 'self'; base-uri 'none'",
+    )

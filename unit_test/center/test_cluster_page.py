@@ -1,0 +1,135 @@
+"""The page and the metrics of a center, for programs and in a browser."""
+
+import os
+import shutil
+from contextlib import ExitStack
+
+import pytest
+from launch.centers import CenterCluster
+from launch.process import free_ports
+
+from center.embed import CenterNode
+from libevrpc import RpcClient
+from unit_test.fix_pages import get, report, samples
+from unit_test.fix_rpc import wait_until
+from unit_test.fix_services import require
+
+pytestmark = pytest.mark.live
+
+
+class Stock:
+    def owner(self):
+        return self.address
+
+
+def serve_two(rpc_serve, target):
+    for stock in (Stock(), Stock()):
+        served = rpc_serve(stock, registry=target)
+        stock.address = served.address
+        yield served
+
+
+def test_the_page_agrees_with_the_cluster(rpc_serve, tmp_path):
+    peer_port, port = free_ports(2)
+    (tmp_path / "list").write_text(f"1 127.0.0.1 {peer_port} {port}\n")
+    address = f"127.0.0.1:{port}"
+    with (
+        CenterNode(1, tmp_path / "list", data_dir=tmp_path / "data"),
+        RpcClient(f"center://{address}") as client,
+    ):
+        first, second = serve_two(rpc_serve, f"center://{address}")
+        wait_until(lambda: len({client.call("Stock.owner", key=str(n)) for n in range(200)}) == 2)
+        for key in {client.call("Stock.owner", key=str(n)): str(n) for n in range(200)}.values():
+            wait_until(
+                lambda key=key: (
+                    report(address, f"/cluster?key={key}")["key_owners"][0]["owner"]
+                    == client.call("Stock.owner", key=key)
+                )
+            )
+        wait_until(lambda: samples(address)["center_servers", "UP"] == 2)
+        found = samples(address)
+        assert found["center_state", "LEADING"] == found[("center_members_live",)] == 1
+        assert get(address, "/health/ready") == (200, "leading")
+        first.server.announce(weight=2)
+        wait_until(lambda: f"{first.address} has weight 2" in get(address, "/")[1])
+        second.server.stop()
+        wait_until(lambda: f"{second.address} left" in get(address, "/", Accept="text/html")[1])
+        wait_until(lambda: [e["service"] for e in report(address, "/")["clients"]] == ["Stock"])
+        page = report(address, "/cluster")
+        assert any(each["keys_moved"] for each in page["map_history"])
+        assert page["elections"][0]["this_center"] == "LEADING"
+        first.server.stop()
+
+
+@pytest.fixture
+def browser(monkeypatch):
+    from selenium import webdriver
+
+    require("" if shutil.which("chromedriver") else "chromium-driver")
+    monkeypatch.setenv("no_proxy", "*")
+    options = webdriver.ChromeOptions()
+    flags = "headless disable-gpu disable-quic disable-dev-shm-usage no-first-run no-proxy-server"
+    flags += " disable-background-networking disable-component-update disable-sync"
+    for flag in flags.split() + ["no-sandbox"] * (os.getuid() == 0):  # it has none for root
+        options.add_argument(f"--{flag}")
+    options.add_argument("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*")
+    with webdriver.Chrome(options, webdriver.ChromeService(shutil.which("chromedriver"))) as driver:
+        yield driver
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+def test_in_a_browser(browser, rpc_serve, tmp_path):
+    """Leaves screenshots in its folder."""
+
+    def text(name):
+        return browser.execute_script(f"return document.getElementById('{name}')?.innerText") or ""
+
+    def click(link):
+        browser.find_element("link text", link).send_keys("\n")
+
+    def look(name):
+        colours = set()
+        for scheme, width in (("dark", 375), ("light", 1200)):
+            size = {"width": width, "height": 1500, "deviceScaleFactor": 1, "mobile": False}
+            browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+            features = [{"name": "prefers-color-scheme", "value": scheme}]
+            browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
+            assert browser.execute_script("return document.documentElement.scrollWidth") <= width
+            colours.add(browser.find_element("tag name", "body").value_of_css_property("color"))
+            browser.save_screenshot(tmp_path / f"{name}-{scheme}.png")
+        assert len(colours) == 2
+
+    with CenterCluster(tmp_path) as cluster, ExitStack() as stack:
+        servers = list(serve_two(rpc_serve, cluster.target()))
+        for each in servers:
+            stack.callback(each.server.stop)
+        cluster.await_servers(*(each.address for each in servers))
+        stack.enter_context(RpcClient(cluster.target())).call("Stock.owner")
+        browser.get(f"http://{cluster.address(1)}/")
+        wait_until(lambda: text("leader").isdecimal())
+        leader = int(text("leader"))
+        follower = leader % 3 + 1
+        click(cluster.address(follower))
+        wait_until(lambda: browser.current_url.endswith("/cluster"))
+        browser.find_element("id", "key").send_keys("user 42\n")
+        wait_until(lambda: "Stock" in text("key_owners"))
+        browser.find_element("id", "filter").send_keys("typing")
+        cluster.kill(leader)
+        wait_until(
+            lambda: text("leader") not in ("-", str(leader)) and "UNREACH" in text("centers")
+        )
+        assert browser.switch_to.active_element.get_property("value") == "typing"
+        look("cluster")
+        assert browser.get_log("browser") == []
+        servers.pop().server.stop()
+        click(servers[0].address)
+        wait_until(lambda: "Stock/owner" in text("methods"))
+        servers[0].client.future("<img src=x>.y").exception()
+        click("connections")
+        wait_until(lambda: "prpc" in text("connections"))
+        click("rpcz")
+        wait_until(lambda: "<img src=x>" in text("failed_calls"))
+        servers[0].server.stop()
+        wait_until(lambda: "does not answer" in text("notice"))
+        look("rpcz")
