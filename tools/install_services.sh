@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Install the Debian packages that some tests and comparisons use; starts no daemon.
-# Usage: tools/install_services.sh [--missing]   (--missing: only name what is not installed)
+# Install the programs that some tests and comparisons use; starts no daemon.
+# Usage: tools/install_services.sh [--missing]   (--missing: only name the missing Debian packages)
 set -euo pipefail
 
 # One line each: package, and what needs it. ZooKeeper is run from its library's jar, which
@@ -35,12 +35,23 @@ disable_units_of() {
   done
 }
 
+# Debian has no Consul. Its tests are skipped without it, so a failure here ends nothing.
+install_consul() {
+  local prefix
+  prefix=$(cd "$(dirname "$0")/.." && pwd)/.services/consul  # tools/launch/consul.py looks here
+  if [ -x "$prefix/bin/consul" ]; then return; fi
+  command -v micromamba >/dev/null &&
+    micromamba create -q -y -p "$prefix" --override-channels -c conda-forge consul=1.7 ||
+    echo "make services: Consul needs micromamba and conda-forge; its tests will be skipped" >&2
+}
+
 missing=()
 for package in "${packages[@]}"; do
   if command -v dpkg-query >/dev/null && installed "$package"; then continue; fi
   missing+=("$package")
 done
 if [ "${1-}" = --missing ]; then echo "${missing[@]}"; exit; fi
+install_consul
 if [ ${#missing[@]} = 0 ]; then echo "installed already: ${packages[*]}"; exit; fi
 command -v apt-get >/dev/null || fail "no apt-get here: install these yourself: ${missing[*]}"
 [ "$(id -u)" = 0 ] || fail "only root can install ${missing[*]}: run sudo make services"

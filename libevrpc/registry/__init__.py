@@ -6,7 +6,7 @@ center.py            both ends of the centers; center_link.py has their connecti
 announcer.py         the server's end of all other registries
 watcher.py           the client's end of all other registries
 session.py           what their adapters implement
-zookeeper.py, etcd.py, http.py, dns.py, file.py
+zookeeper.py, etcd.py, consul.py, http.py, dns.py, file.py
                      these adapters; zookeeper_session.py and etcd_gateway.py have the requests
 http_table.py        what an HTTP registry stores and sends
 record.py            a server as JSON, as these registries store it

@@ -44,6 +44,7 @@ _ADAPTERS: Mapping[str, str] = MappingProxyType(
         "center": "center",
         "zk": "zookeeper",
         "etcd": "etcd",
+        "consul": "consul",
         "http": "http",
         "dns": "dns",
         "file": "file",
@@ -53,7 +54,7 @@ _ADAPTERS: Mapping[str, str] = MappingProxyType(
 """Scheme -> module of this package."""
 _LISTS = ("direct", "list")
 """Schemes that need no registry."""
-ANNOUNCING = ("center", "zk", "etcd", "http")
+ANNOUNCING = ("center", "zk", "etcd", "consul", "http")
 """Schemes of registries that servers can announce themselves at."""
 _SERVICES_NAMED_MAX = 20
 """Most services that one error text names."""
@@ -194,7 +195,7 @@ def open_registrar(target: Target, settings: ServerSettings) -> Registrar:
     if target.scheme not in ANNOUNCING:
         raise ConfigError(
             f"registry = {target.text}: servers cannot be announced there; write"
-            " center://host:port,host:port (or zk://, etcd://, http://)"
+            " center://host:port,host:port (or zk://, etcd://, consul://, http://)"
         )
     registrar: Registrar = _adapter(target).registrar(target, settings)
     return registrar
@@ -239,9 +240,10 @@ def _adapter(target: Target) -> ModuleType:
         missing = (exc.name or "").partition(".")[0]
         if missing == "libevrpc":  # a broken installation, which no extra repairs
             raise
+        extra = "http" if target.scheme == "consul" else target.scheme
         raise ConfigError(
             f"target {target.text}: {target.scheme}:// needs {missing}, which is not installed:"
-            f" pip install 'libevrpc[{target.scheme}]'"
+            f" pip install 'libevrpc[{extra}]'"
         ) from None
 
 

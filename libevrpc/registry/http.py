@@ -17,7 +17,7 @@ from dataclasses import replace
 
 from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.clock import monotonic_s
-from libevrpc.config.credentials import ShownToken
+from libevrpc.config.credentials import Reloading, ShownToken
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, ProtocolError
 from libevrpc.observe.oneline import one_line
@@ -74,7 +74,9 @@ class HttpLink:
         may_have_arrived: the last request was sent and not answered, so it may have taken effect.
     """
 
-    def __init__(self, endpoint: Endpoint, path: str, token: ShownToken | None = None) -> None:
+    def __init__(
+        self, endpoint: Endpoint, path: str, token: Reloading[bytes] | None = None
+    ) -> None:
         """Ask for `path` at `endpoint`, with the token in every request."""
         self._token = token
         self.address = endpoint.address
@@ -91,10 +93,11 @@ class HttpLink:
         headers: Mapping[str, str],
         body: bytes = b"",
         *,
+        below: str = "",
         timeout_s: float = ASK_S,
         interruptible: bool = False,
     ) -> HttpAnswer:
-        """Send a request and return the answer, whatever its status.
+        """Send a request for the path plus `below`; return the answer, whatever its status.
 
         Raises:
             RegistryError: no connection, no answer in time, or no HTTP; or, if `interruptible`,
@@ -109,7 +112,7 @@ class HttpLink:
                 if interruptible and self._interrupted:
                     raise self._error("interrupted")
                 self.may_have_arrived = True
-                sock.sendall(self._request(method, headers, body))
+                sock.sendall(self._request(method, below, headers, body))
                 reader = HttpAnswerReader(method, LIMITS)
                 answer = None
                 while answer is None:
@@ -149,7 +152,7 @@ class HttpLink:
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
 
-    def _request(self, method: str, headers: Mapping[str, str], body: bytes) -> bytes:
+    def _request(self, method: str, below: str, headers: Mapping[str, str], body: bytes) -> bytes:
         sent = {
             "Host": self._host,
             "User-Agent": "libevrpc",
@@ -160,7 +163,7 @@ class HttpLink:
         if token:
             sent["Authorization"] = f"Bearer {token.decode('ascii')}"
         sent["Connection"] = "close"
-        lines = [f"{method} {self._path} HTTP/1.1", *(f"{k}: {v}" for k, v in sent.items())]
+        lines = [f"{method} {self._path}{below} HTTP/1.1", *(f"{k}: {v}" for k, v in sent.items())]
         return ("\r\n".join(lines) + "\r\n\r\n").encode() + body
 
     def _error(self, text: str) -> RegistryError:

@@ -1,8 +1,8 @@
 """Targets: the string with which a client names its servers, and a server its registry. Pure.
 
 ``host:port`` and ``unix:///path`` are one server, ``list://`` is a fixed list, ``center://``
-a cluster of centers; ``zk://``, ``etcd://`` and ``http://`` are other registries, ``dns://`` is a
-name, ``file://`` a file, ``lars://`` a module at an agent. Options of a scheme follow a ``?``.
+a cluster of centers; ``zk://``, ``etcd://``, ``consul://`` and ``http://`` are other registries,
+``dns://`` is a name, ``file://`` a file, ``lars://`` a module at an agent. Options follow a ``?``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ TARGETS_MAX = 8
 _TRANSPORTS = ("tcp", "http", "grpc", "rpc", "brpc", "prpc")
 """Schemes that users put before an address by mistake: it needs none."""
 
-_SERVICE_SCHEMES = ("center", "zk", "etcd")
+_SERVICE_SCHEMES = ("center", "zk", "etcd", "consul")
 """Schemes with a service's name after the addresses."""
 SPAN_MIN_S = 0.1
 SPAN_MAX_S = 86400.0
@@ -52,8 +52,9 @@ class Target:
         scheme: ``direct``, or a key of TARGET_PARSERS.
         endpoints: the servers (direct, list), the name and port (dns), none (file), else the
             addresses of the registry.
-        path: the part after the addresses: a service's full name or nothing for ``center``, ``zk``
-            and ``etcd``, a path with its slash for ``http`` and ``file``, the module for ``lars``.
+        path: the part after the addresses: a service's full name or nothing for ``center``, ``zk``,
+            ``etcd`` and ``consul``, a path with its slash for ``http`` and ``file``, the module
+            for ``lars``.
         query: the valid options in ``?key=value&...``.
         text: the target as written, for messages.
     """
@@ -256,6 +257,10 @@ def _is_absolute(value: str) -> str:
     return "" if right else "must be a file's absolute path"
 
 
+def _is_name(value: str) -> str:
+    return "" if re.fullmatch(r"\w[\w.:-]*", value) else "must be a name such as east-1"
+
+
 _OPTIONS: Mapping[str, Mapping[str, _OptionCheck]] = MappingProxyType(
     {
         "zk": {
@@ -271,6 +276,7 @@ _OPTIONS: Mapping[str, Mapping[str, _OptionCheck]] = MappingProxyType(
             "auth_file": _is_absolute,
             "transport": _one_of("tcp", "http"),
         },
+        "consul": {"name": _is_name, "dc": _is_name, "expiry": _is_time, "auth_file": _is_absolute},
         "http": {
             "dialect": _one_of("tinyrpc", "geerpc"),
             "transport": _one_of("tcp", "http"),
@@ -326,6 +332,17 @@ def _parse_service_registry(text: str, rest: str) -> Target:
             f" {scheme}://host:port,host:port/package.Service, and a folder as ?root=/folder"
         )
     return Target(scheme, _unweighted(text, listed), service, query, text)
+
+
+def _parse_consul(text: str, rest: str) -> Target:
+    before, query = _split_query(text, rest)
+    agent, slash, service = before.partition("/")
+    if "," in agent or (slash and not _SERVICE_NAME.fullmatch(service)):
+        raise ConfigError(
+            f"target {text!r}: write one agent, consul://host:port/package.Service, and another"
+            " name in Consul as ?name=my-service"
+        )
+    return Target("consul", _unweighted(text, agent), service, query, text)
 
 
 def _unweighted(text: str, listed: str) -> tuple[Endpoint, ...]:
@@ -390,6 +407,7 @@ TARGET_PARSERS: Mapping[str, TargetParser] = MappingProxyType(
         "center": _parse_center,
         "zk": _parse_service_registry,
         "etcd": _parse_service_registry,
+        "consul": _parse_consul,
         "http": _parse_http,
         "dns": _parse_dns,
         "file": _parse_file,

@@ -15,7 +15,7 @@ from unit_test.fix_rpc import wait_until
 
 pytestmark = pytest.mark.live
 
-TARGETS = ["zk://{}", "etcd://{}", "http://{}/_tinyrpc_/registry", "center://{}"]
+TARGETS = ["zk://{}", "etcd://{}", "consul://{}", "http://{}/_tinyrpc_/registry", "center://{}"]
 
 
 def error_text(client: RpcClient) -> str:

@@ -80,6 +80,7 @@ def test_only_some_schemes_have_a_service() -> None:
         ("center://c:1/x.Y", "center://c:1/x.Y"),
         ("zk://z:1?layout=mprpc&root=/r", "zk://z:1/a.B?layout=mprpc&root=/r"),
         ("etcd://z:1", "etcd://z:1/a.B"),
+        ("consul://z:1?dc=b", "consul://z:1/a.B?dc=b"),
         ("http://h:1/_tinyrpc_/registry", "http://h:1/_tinyrpc_/registry"),
         ("file:///x", "file:///x"),
         ("h:1", "h:1"),
@@ -103,6 +104,9 @@ def test_a_time_option_has_a_default() -> None:
         ("zk://z:1?layuot=mprpc", r"'layuot' is not an option \(did you mean layout\?\)"),
         ("zk://z:1?", "'' is not an option; options: layout, root, expiry"),
         ("zk://z:1?layout=tinyrpc", "must be one of: libevrpc, mprpc"),
+        ("consul://a:1,b:1", "write one agent"),
+        ("consul://a:1/my-echo", "another name in Consul as"),
+        ("consul://a:1?dc=", "must be a name"),
         ("etcd://z:1?layout=mprpc", "must be one of: libevrpc, tinyrpc"),
         ("zk://z:1?layout=mprpc&layout=mprpc", "gives layout twice"),
         ("zk://z:1?root=a", "root = a: must be a path such as /services"),
@@ -170,7 +174,7 @@ def test_listed_address_may_carry_a_weight() -> None:
         ("zookeeper://c:1", r"unknown scheme 'zookeeper' \(did you mean zk://\?\)"),
         ("zk://c:1,etcd://d:1", r"two targets\? write a blank before etcd://$"),
         ("center://c:1;zk://d:1", r"two targets\? write a blank before zk://$"),
-        ("gopher://c:1", "unknown scheme 'gopher'; write host:port, center://, dns://, etcd://"),
+        ("gopher://c:1", "unknown scheme 'gopher'; write host:port, center://, consul://, dns://"),
     ],
 )
 def test_an_invalid_target_is_reported_in_one_line(text: str, error: str) -> None:

@@ -1,0 +1,278 @@
+"""Register servers at a Consul agent, and find them there: `consul://`.
+
+Quoted titles in comments are pages and sections of Consul's HTTP API documentation.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from libevrpc.balancing.endpoints import UNIX_PREFIX, Endpoint, format_address
+from libevrpc.clock import monotonic_s
+from libevrpc.config.credentials import Reloading, read_secrets
+from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.errors import ConfigError
+from libevrpc.protocols.http.messages import HttpAnswer
+from libevrpc.registry.announcer import SessionRegistrar
+from libevrpc.registry.base import Announcement
+from libevrpc.registry.http import ASK_S, HEARTBEATS_PER_EXPIRY, WAIT_MAX_S, WARNED_MAX, HttpLink
+from libevrpc.registry.record import announcement_of, endpoint_of
+from libevrpc.registry.session import RegistryError, RetryDelay
+from libevrpc.registry.state_file import state_folder
+from libevrpc.registry.targets import Target
+from libevrpc.registry.watcher import SessionResolver
+
+__all__ = ["ConsulAnnounceSession", "ConsulWatchSession", "registrar", "resolver"]
+
+log = logging.getLogger(__name__)
+
+EXPIRY_S = 10.0
+"""The TTL of a check; a target sets it with `expiry`."""
+DEREGISTER_AFTER = "1m"
+"""The minimum ("Register Check"). It is enough, since a server that still runs registers again."""
+WEIGHT_MAX = 65535
+"""The agent refuses a larger weight, and one below 1."""
+
+
+class ConsulAnnounceSession:
+    """Keeps each service of a server registered, with a TTL check. See `AnnounceSession`."""
+
+    def __init__(self, target: Target, token: Reloading[bytes]) -> None:
+        self._link = HttpLink(target.endpoints[0], "/v1/agent/", token)
+        self._name = target.query.get("name")
+        self._expiry_s = target.seconds("expiry", EXPIRY_S)
+        self._wanted: dict[str, bytes] = {}
+        """Id -> definition of the service."""
+        self._registered: set[str] = set()
+        """Ids that the agent may have."""
+        self._due_s = 0.0
+        self._delay = RetryDelay()
+
+    def open(self) -> None:
+        """See `AnnounceSession.open`."""
+
+    def put(self, announcement: Announcement) -> None:
+        """See `AnnounceSession.put`."""
+        names = (self._name or each for each in announcement.services)
+        self._wanted = dict(self._define(name, announcement) for name in names)
+        for service_id in self._wanted:
+            self._register(service_id)
+        self._deregister(self._registered - self._wanted.keys())
+
+    def heartbeat(self, wait_s: float) -> None:
+        """See `AnnounceSession.heartbeat`."""
+        now_s = monotonic_s()
+        if now_s < self._due_s:
+            self._delay.wait(min(wait_s, self._due_s - now_s))
+            return
+        for service_id in self._wanted:
+            # "TTL Check Pass" names no status for an unknown check, so any refusal may mean that.
+            if self._pass(service_id).status != 200:
+                self._register(service_id)
+                log.info("announced again after the agent lost the entry: %s", service_id)
+        self._due_s = now_s + self._expiry_s / HEARTBEATS_PER_EXPIRY
+
+    def standby_for(self) -> str:
+        """See `AnnounceSession.standby_for`: any number of servers can offer a service."""
+        return ""
+
+    def remove(self) -> None:
+        """See `AnnounceSession.remove`."""
+        self._deregister(self._registered)
+
+    def close(self) -> None:
+        """See `AnnounceSession.close`."""
+
+    def wake(self) -> None:
+        """See `AnnounceSession.wake`."""
+        self._delay.wake()
+
+    def _define(self, name: str, announcement: Announcement) -> tuple[str, bytes]:
+        """Return the id of a service and its definition ("Register Service")."""
+        server = endpoint_of(announcement)
+        # Ids are unique per agent, so a restarted server replaces its predecessor. They become
+        # part of a URL's path, where repeated slashes do not survive.
+        service_id = f"{name}@{server.address}".replace("/", "~")
+        definition = {
+            "ID": service_id,
+            "Name": name,
+            "Address": server.address if server.path else server.host,
+            "Port": server.port,
+            "Tags": server.tags,
+            "Weights": {"Passing": min(max(1, round(server.weight)), WEIGHT_MAX), "Warning": 1},
+            "Meta": {"libevrpc_weight": str(server.weight), "libevrpc_limit": str(server.limit)},
+            "Check": {
+                "CheckID": service_id,
+                "Status": "passing",
+                "TTL": f"{self._expiry_s:g}s",
+                "DeregisterCriticalServiceAfter": DEREGISTER_AFTER,
+            },
+        }
+        return service_id, json.dumps(definition).encode()
+
+    def _register(self, service_id: str) -> None:
+        link = self._link
+        try:
+            answer = link.ask("PUT", {}, self._wanted[service_id], below="service/register")
+        finally:
+            if link.may_have_arrived:
+                self._registered.add(service_id)
+        link.require_success(answer)
+        self._registered.add(service_id)
+        # `Status` is only the initial one ("Register Check"): an expired check may stay critical.
+        link.require_success(self._pass(service_id))
+
+    def _pass(self, service_id: str) -> HttpAnswer:
+        return self._link.ask("PUT", {}, below=f"check/pass/{quote(service_id)}")
+
+    def _deregister(self, service_ids: set[str]) -> None:
+        """Remove services, and with them their checks ("Deregister Service")."""
+        for service_id in sorted(service_ids):
+            answer = self._link.ask("PUT", {}, below=f"service/deregister/{quote(service_id)}")
+            # With ACLs, Consul 1.7 answers 500 for a service that is gone already.
+            if answer.status != 404 and b"Unknown service" not in answer.body:
+                self._link.require_success(answer)
+            self._registered.remove(service_id)
+
+
+class ConsulWatchSession:
+    """Follows the healthy instances of one service by blocking queries. See `WatchSession`."""
+
+    polled = False
+
+    def __init__(self, target: Target, service: str, token: Reloading[bytes]) -> None:
+        self._link = HttpLink(target.endpoints[0], "/v1/", token)
+        self._name = target.query.get("name", service)
+        self._datacenter = {"dc": target.query["dc"]} if "dc" in target.query else {}
+        self._index = 0
+        self._awaited: list[Any] | None = None
+        """The entries that `wait` received, which save `fetch` its request."""
+        self._warned: set[str] = set()
+        self._delay = RetryDelay()
+
+    def open(self) -> None:
+        """See `WatchSession.open`."""
+
+    def fetch(self) -> tuple[Endpoint, ...]:
+        """See `WatchSession.fetch`."""
+        entries = self._instances(0, 0.0) if self._awaited is None else self._awaited
+        self._awaited = None
+        return tuple(filter(None, map(self._endpoint, entries)))
+
+    def others(self) -> set[str]:
+        """See `WatchSession.others`: the catalog, without Consul's own servers."""
+        services, _ = self._get("catalog/services", {}, dict)
+        return set(services) - {self._name, "consul"}
+
+    def pending_error(self) -> str:
+        """See `WatchSession.pending_error`: `fetch` itself reports errors at once."""
+        return ""
+
+    def wait(self, timeout_s: float) -> bool:
+        """See `WatchSession.wait`."""
+        try:
+            self._awaited = self._instances(self._index, min(timeout_s, WAIT_MAX_S))
+        except RegistryError:
+            if not self._delay.wait(0.0):
+                raise
+            self._link.clear_interrupt()
+            return False
+        # Also without a change: "Blocking Queries" asks for a rate limit, and fetches have one.
+        return True
+
+    def close(self) -> None:
+        """See `WatchSession.close`."""
+
+    def wake(self) -> None:
+        """See `WatchSession.wake`. It also ends a fetch."""
+        self._delay.wake()
+        self._link.interrupt()
+
+    def _instances(self, index: int, wait_s: float) -> list[Any]:
+        """Return the instances whose checks all pass, after a change since `index`; 0: at once."""
+        # Never a wait of 0: without one the agent waits for five minutes ("Blocking Queries").
+        query = {"passing": "true", "index": str(index), "wait": f"{int(wait_s * 1000) + 1}ms"}
+        path = f"health/service/{quote(self._name, safe='')}"
+        entries, newest = self._get(path, query, list, wait_s)
+        # "Blocking Queries": start over if the index goes backwards, else use at least 1.
+        self._index = 0 if 0 < newest < index else max(1, newest)
+        return list(entries)
+
+    def _get(
+        self, path: str, query: dict[str, str], kind: type, wait_s: float = 0.0
+    ) -> tuple[Any, int]:
+        """Return the JSON value of an answer, which must be of `kind`, and its index."""
+        link, below = self._link, f"{path}?{urlencode(query | self._datacenter)}"
+        timeout_s = wait_s + wait_s / 16 + ASK_S  # "Blocking Queries": the agent adds up to 1/16
+        answer = link.ask("GET", {}, below=below, timeout_s=timeout_s, interruptible=True)
+        link.require_success(answer)
+        try:
+            found, index = json.loads(answer.body), int(answer.headers["x-consul-index"])
+        except (KeyError, ValueError, RecursionError):
+            found, index = None, 0
+        if not isinstance(found, kind):
+            raise RegistryError(f"{link.address}: its answer to {path} is not one of Consul")
+        return found, index
+
+    def _endpoint(self, entry: Any) -> Endpoint | None:
+        """Return the server of an entry; None, with one warning, if it is unreadable."""
+        service_id = None
+        try:
+            service = entry["Service"]
+            service_id, meta = service.get("ID"), service.get("Meta") or {}
+            # "Register Service": the address defaults to the agent's, the weight to 1.
+            address = service.get("Address") or entry["Node"]["Address"]
+            weight = (service.get("Weights") or {}).get("Passing", 1)
+            if not address.startswith(UNIX_PREFIX):
+                address = format_address(address, service["Port"])
+            record = {
+                "address": address,
+                "tags": service.get("Tags") or [],
+                "weight": float(meta.get("libevrpc_weight", weight)),
+                "limit": int(meta.get("libevrpc_limit", 0)),
+            }
+            return endpoint_of(announcement_of(record))
+        except (AttributeError, KeyError, OverflowError, RegistryError, TypeError, ValueError) as e:
+            text = f"{service_id!r:.200}: {e!r:.200}"
+            if text not in self._warned and len(self._warned) < WARNED_MAX:
+                self._warned.add(text)
+                log.warning("ignored an instance of %r: %s", self._name, text)
+            return None
+
+
+def _token_of(target: Target) -> Reloading[bytes]:
+    """Return the ACL token in the target's `auth_file`; an empty one without that option."""
+    path = target.query.get("auth_file", "")
+
+    def read() -> bytes:
+        token = read_secrets(path, "auth_file")[0] if path else ""
+        if not token.isascii() or not token.isprintable():
+            raise ConfigError(f"auth_file = {path}: write one line, the SecretID of an ACL token")
+        return token.encode()
+
+    return Reloading("ACL token", [path], read)
+
+
+def registrar(target: Target, settings: ServerSettings) -> SessionRegistrar:
+    """Return the server's end of Consul. See `open_registrar`.
+
+    Raises:
+        ConfigError: the token's file is invalid.
+    """
+    token = _token_of(target)
+    return SessionRegistrar(target.text, lambda: ConsulAnnounceSession(target, token))
+
+
+def resolver(target: Target, service: str, settings: ClientSettings) -> SessionResolver:
+    """Return the client's end of Consul. See `open_resolver`.
+
+    Raises:
+        ConfigError: the token's file is invalid.
+    """
+    token, folder = _token_of(target), state_folder(settings.state_dir)
+    return SessionResolver(
+        target.text, service, lambda: ConsulWatchSession(target, service, token), folder
+    )

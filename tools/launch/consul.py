@@ -1,0 +1,76 @@
+"""Start a Consul agent that is its own server."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import os
+import shutil
+import uuid
+from contextlib import closing, suppress
+from ipaddress import IPv4Address
+from pathlib import Path
+from typing import Any, Self
+
+from launch.process import ROOT, WAIT_S, Process, ServiceError, free_ports, wait_until
+
+__all__ = ["CONSUL", "HOST", "ConsulAgent"]
+
+CONSUL = shutil.which(str(ROOT / ".services/consul/bin/consul"))
+"""Only the release of `make services`: another one may open ports that are not turned off here."""
+HOST = str(IPv4Address("127.128.0.0") + os.getpid())
+"""A loopback address of this process alone."""
+
+
+class ConsulAgent(Process):
+    """Runs an agent that keeps its data in memory and denies everything without a token.
+
+    Attributes:
+        address: of its HTTP API.
+        token: allows everything.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        ports = dict(zip(("http", "server", "serf_lan"), free_ports(3, HOST), strict=True))
+        self.address = f"{HOST}:{ports['http']}"
+        self.token = str(uuid.uuid4())
+        tokens = {"master": self.token, "agent": self.token}
+        settings = {
+            "node_name": "test",
+            "bind_addr": HOST,
+            "client_addr": HOST,
+            "ports": {**ports, "dns": -1, "grpc": -1, "serf_wan": -1},
+            "disable_update_check": True,
+            "connect": {"enabled": False},
+            "primary_datacenter": "dc1",
+            "acl": {"enabled": True, "default_policy": "deny", "tokens": tokens},
+        }
+        path = folder / "consul.json"
+        path.write_text(json.dumps(settings))
+        words = [str(CONSUL), "agent", "-dev", f"-config-file={path}"]
+        super().__init__(words, folder / "consul.log", piped=False)
+
+    def start(self) -> Self:
+        """Start it, and wait until its catalog answers."""
+        super().start()
+        wait_until(self._ready, what=self.log_tail)
+        return self
+
+    def ask(self, method: str, path: str, body: object = None) -> Any:
+        """Send a request for `path` below /v1/; return the JSON value of the answer.
+
+        Raises:
+            ServiceError: the agent refuses it.
+        """
+        with closing(http.client.HTTPConnection(self.address, timeout=WAIT_S)) as connection:
+            sent = None if body is None else json.dumps(body)
+            connection.request(method, f"/v1/{path}", sent, {"X-Consul-Token": self.token})
+            answer = connection.getresponse()
+            if answer.status != http.client.OK:
+                raise ServiceError(f"{path}: {answer.status} {answer.read()!r}")
+            return json.loads(answer.read() or "null")
+
+    def _ready(self) -> bool:
+        with suppress(OSError, ServiceError):
+            return bool(self.ask("GET", "catalog/nodes") and self.ask("GET", "acl/tokens"))
+        return False

@@ -1,0 +1,229 @@
+"""Test `consul://` against a real agent, and against a mock for what no agent sends."""
+
+from __future__ import annotations
+
+import json
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from urllib.parse import parse_qs
+
+import pytest
+from launch.consul import CONSUL, HOST, ConsulAgent
+from launch.process import closed_address, closed_port, wait_until
+
+from libevrpc.config.credentials import ShownToken, write_secret
+from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.errors import ConfigError
+from libevrpc.lars.service import Counters
+from libevrpc.lars.tagged import TaggedServers
+from libevrpc.registry.base import Announcement, open_registrar
+from libevrpc.registry.consul import ConsulAnnounceSession, ConsulWatchSession
+from libevrpc.registry.session import RegistryError
+from libevrpc.registry.targets import Target, parse_target
+from unit_test.fix_peers import Peers, read_to_end
+from unit_test.registry.contract.harness import Harness, announced, new_service, watched
+from unit_test.registry.contract.suite import AnnounceContract, foo, server_of, serving
+
+pytestmark = pytest.mark.live
+
+NO_TOKEN = ShownToken("")
+
+
+class ConsulHarness(Harness):
+    """Gives targets of one agent, which loses its data when it is killed."""
+
+    name = "consul"
+
+    def __init__(self, agent: ConsulAgent, folder: Path) -> None:
+        self.agent = agent
+        self.options = ""
+        self.auth_file = folder / "token"
+        write_secret(self.auth_file, "Consul", agent.token)
+
+    def target(self, service: str = "") -> str:
+        where = f"{self.agent.address}/{service}".rstrip("/")
+        return f"consul://{where}?expiry={self.expiry_s}&auth_file={self.auth_file}{self.options}"
+
+    def new_address(self) -> str:
+        return super().new_address().replace("127.0.0.1", HOST)
+
+    def down(self) -> None:
+        self.agent.kill()
+
+    def up(self) -> None:
+        self.agent.start()
+
+    def lose_sessions(self) -> None:
+        for each in self.agent.ask("GET", "agent/services"):
+            self.agent.ask("PUT", f"agent/service/deregister/{each}")
+
+    def close(self) -> None:
+        """Leave the agent to the next test."""
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsulAgent]:
+    if not CONSUL:  # also where other services are required: Debian has no package
+        pytest.skip("not installed: consul; `make services` brings it where micromamba exists")
+    made = ConsulAgent(tmp_path_factory.mktemp("consul"))
+    yield made.start()
+    made.kill()
+
+
+@pytest.fixture
+def harness(agent: ConsulAgent, tmp_path: Path) -> ConsulHarness:
+    return ConsulHarness(agent, tmp_path)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [
+        "the_last_server_leaves",
+        "services_of_a_running_server_come_and_go",
+        "the_error_for_an_unknown_service_names_the_known_ones",
+        "weight_tags_and_limit_of_a_running_server_reach_watchers",
+        "a_client_calls_servers_with_the_tags_it_prefers",
+        "a_server_that_restarts_before_it_expires_stays",  # SIGKILL of two; the other one expires
+        "an_outage_removes_no_server",  # SIGKILL of the agent
+        "a_lost_session_is_made_anew",
+    ],
+)
+def test_contract(case: str, harness: ConsulHarness, tmp_path: Path) -> None:
+    getattr(AnnounceContract(), f"test_{case}")(harness, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("address", "weight", "rounded"), [("unix://{}/s", 0.25, 1), ("[::1]:{1}", 1e6, 65535)]
+)
+def test_a_named_server_has_one_entry(
+    harness: ConsulHarness, tmp_path: Path, address: str, weight: float, rounded: int
+) -> None:
+    harness.options = "&name=my-shop&dc=dc1"
+    server = Announcement(address.format(tmp_path, closed_port()), ("a.A", "a.B"), weight)
+    with announced(harness, server, tmp_path), watched(harness, "a.B", tmp_path) as view:
+        view.until_addresses(server.address)
+        (entry,) = harness.agent.ask("GET", "health/service/my-shop")
+        assert (view.now[0].weight, entry["Service"]["Weights"]["Passing"]) == (weight, rounded)
+    wait_until(lambda: not harness.agent.ask("GET", "health/service/my-shop"))
+
+
+def test_a_foreign_service_has_its_nodes_address(harness: ConsulHarness, tmp_path: Path) -> None:
+    harness.options = "&name=billing-api"
+    entry = {"Name": "billing-api", "Port": closed_port(), "Tags": ["a"], "Weights": {"Passing": 7}}
+    harness.agent.ask("PUT", "agent/service/register", entry)
+    with watched(harness, "a.Billing", tmp_path) as view:
+        view.until_addresses(f"{HOST}:{closed_port()}")
+        assert (view.now[0].weight, view.now[0].tags) == (7, ("a",))
+
+
+def test_an_unknown_datacenter_is_reported(harness: ConsulHarness, tmp_path: Path) -> None:
+    harness.options = "&dc=nowhere"
+    with watched(harness, "a.B", tmp_path) as view:
+        view.until(lambda: "No path to datacenter" in str(view.resolver.error_state()), "refused")
+
+
+def test_a_refused_token_is_reported_and_can_be_replaced(
+    harness: ConsulHarness, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    service = new_service()
+    server = server_of(harness, service)
+    rules = f'service "{service}" {{ policy = "write" }} node_prefix "" {{ policy = "read" }}'
+    harness.agent.ask("PUT", "acl/policy", {"Name": "least", "Rules": rules})
+    token = harness.agent.ask("PUT", "acl/token", {"Policies": [{"Name": "least"}]})["SecretID"]
+    harness.auth_file.write_text("outdated-secret")
+    with announced(harness, server, tmp_path), watched(harness, service, tmp_path) as view:
+        wait_until(lambda: caplog.text.count("403 ACL not found") == 2)
+        harness.auth_file.write_text(token)
+        view.until_addresses(server.address)
+        assert ConsulWatchSession(harness.parsed(), service, NO_TOKEN).fetch() == ()
+        with pytest.raises(RegistryError, match="403 Permission denied"):
+            ConsulAnnounceSession(harness.parsed(), NO_TOKEN).put(server)
+    assert "outdated-secret" not in caplog.text
+
+
+def test_a_forgotten_server_can_leave(harness: ConsulHarness) -> None:
+    session = ConsulAnnounceSession(harness.parsed(), ShownToken(str(harness.auth_file)))
+    session.put(server_of(harness, new_service()))
+    harness.lose_sessions()
+    session.remove()
+
+
+def test_the_program_and_lars_find_a_server(harness: ConsulHarness, tmp_path: Path) -> None:
+    tagged = TaggedServers(harness.parsed(), ClientSettings(), 0.1, Counters())
+    with serving(harness, tmp_path, *foo("a.Foo"), tags="lars=1.2"), closing(tagged):
+        tagged.start()
+        wait_until(lambda: tagged.routes(False))
+        program = [sys.executable, "-m", "libevrpc.cli"]
+        call = ["call", harness.target(), "a.Foo.sum", "-d", "[1, 2]"]
+        assert subprocess.check_output([*program, *call]).strip() == b"3"
+        assert b"a.Foo" in subprocess.check_output([*program, "list", harness.target("a.Foo")])
+
+
+def test_a_token_that_fits_no_header_is_refused(tmp_path: Path) -> None:
+    write_secret(tmp_path / "token", "Consul", "two\twords")
+    target = parse_target(f"consul://{closed_address(0)}?auth_file={tmp_path}/token")
+    with pytest.raises(ConfigError, match="SecretID"):
+        open_registrar(target, ServerSettings())
+
+
+def answer(body: str, index: object = 1, status: int = 200) -> str:
+    return f"HTTP/1.0 {status} X\r\nX-Consul-Index: {index}\r\n\r\n{body}"
+
+
+@contextmanager
+def mock(*answers: str) -> Iterator[tuple[Target, list[str]]]:
+    """Give the target of an agent that sends `answers`, and the paths that it was asked for."""
+    paths: list[str] = []
+
+    def script(sock: socket.socket) -> None:
+        paths.append(sock.recv(4096).decode().split()[1])
+        sock.sendall(answers[len(paths) - 1].encode())
+        sock.shutdown(socket.SHUT_WR)
+        read_to_end(sock)
+
+    with Peers(script, socket.create_server((HOST, 0))) as peers:
+        yield parse_target(f"consul://{peers.address}"), paths
+
+
+def test_the_index_starts_over_and_is_at_least_one() -> None:
+    with mock(*(answer("[]", each) for each in (7, 9, 3, 0, 0, 4))) as (target, paths):
+        session = ConsulWatchSession(target, "a.B", NO_TOKEN)
+        for _ in range(5):
+            assert session.fetch() == ()
+            assert session.wait(1.0)
+    assert [int(parse_qs(each)["index"][0]) for each in paths] == [0, 7, 9, 0, 1, 1]
+
+
+def test_a_malformed_answer_is_an_error() -> None:
+    answers = [*map(answer, ("", "null", "{}", "[" * 100_000)), answer("[]", "x")]
+    answers += [answer("[]", status=500), "HTTP/1.0 200 OK\r\n\r\n[]", "no HTTP"]
+    with mock(*answers) as (target, _):
+        for _ in answers:
+            with pytest.raises(RegistryError, match=HOST):
+                ConsulWatchSession(target, "a.B", NO_TOKEN).wait(1.0)
+
+
+def test_malformed_entries_are_skipped_and_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    good = {"Address": HOST, "Port": closed_port()}
+    faults = [{"Port": 0}, {"Address": 5}, {"Address": ""}, {"Tags": [1]}, {"Meta": [1]}]
+    faults += [{"Weights": {"Passing": 10**400}}, {"Meta": {"libevrpc_weight": "nan"}}]
+    bad = [None, {}, *({"Service": good | each} for each in faults)]
+    sent = answer(json.dumps([*bad, {"Service": good}]))
+    with mock(sent, sent) as (target, _):
+        session = ConsulWatchSession(target, "a.B", NO_TOKEN)
+        assert len(session.fetch()) == len(session.fetch()) == 1
+    assert caplog.text.count("ignored an instance") == len(bad)
+
+
+@pytest.mark.parametrize(("first", "requests"), [("", 2), (answer("", status=403), 1)])
+def test_only_what_may_be_registered_is_removed(first: str, requests: int) -> None:
+    with mock(first, answer("", status=404)) as (target, paths):
+        session = ConsulAnnounceSession(target, NO_TOKEN)
+        with pytest.raises(RegistryError):
+            session.put(Announcement(closed_address(0), ("a.B",)))
+        session.remove()
+    assert len(paths) == requests
