@@ -1,6 +1,7 @@
 """`libevrpc bench`: repeat one call and print its rate and latencies.
 
-Each caller starts its next call when the previous one has ended (a closed loop).
+Each caller starts its next call when the previous one has ended (a closed loop). With --rate,
+calls start by a plan, whether or not earlier ones have ended (an open loop).
 """
 
 from __future__ import annotations
@@ -11,13 +12,17 @@ import sys
 import threading
 from collections import Counter
 from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 from libevrpc import CallFuture
 from libevrpc.cli.arguments import add_method_arguments, open_client, positive_count, seconds
 from libevrpc.cli.call import BoundCall, prepare
+from libevrpc.cli.charts import duration, histogram_lines, histogram_svg
 from libevrpc.cli.lookup import find_service
 from libevrpc.cli.output import ExitStatus, print_json, print_line
+from libevrpc.cli.progress import progress
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import EvrpcError, RpcError, UsageError
 
@@ -26,6 +31,13 @@ __all__ = ["Latencies", "add_arguments", "run"]
 SPAN_S = 5.0
 """Duration of the measurement if neither -n nor -z is given."""
 CALLERS_MAX = 10_000
+IN_FLIGHT_MAX = 1000
+"""Bounds the memory of an open loop; below the 1024 calls that a connection takes by default."""
+GRACE_S = 1.0
+"""Time after -z in which an open loop still starts calls that are late."""
+REACHED = 0.95
+"""Share of --rate that counts as reaching it."""
+BINS_MAX = 12
 QUANTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99, "p999": 0.999}
 
 
@@ -46,6 +58,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="connections, which the callers share (default: one for each caller)",
     )
+    parser.add_argument(
+        "-r",
+        "--rate",
+        type=positive_count,
+        metavar="N",
+        help="start N calls a second without waiting for replies, and count each latency from the"
+        " planned start; -c then only sets the connections",
+    )
+    parser.add_argument("--svg", type=Path, metavar="FILE", help="plot the latencies in this file")
     span = parser.add_mutually_exclusive_group()
     span.add_argument(
         "-n", "--calls", type=positive_count, metavar="N", help="total number of calls"
@@ -66,7 +87,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
         EvrpcError: the first call, which is not measured, failed.
     """
     connections = given.callers if given.connections is None else given.connections
-    if given.callers > CALLERS_MAX or connections > given.callers:
+    most = CALLERS_MAX if given.rate else given.callers
+    if given.callers > CALLERS_MAX or connections > most:
         raise UsageError(
             f"-c {given.callers} --connections {connections}: at most {CALLERS_MAX} callers, and"
             " no more connections than callers"
@@ -78,15 +100,26 @@ def run(given: argparse.Namespace) -> ExitStatus:
         ]
         prepared = prepare(clients[0], found, given)
         bound = [prepared.bind(client) for client in clients]
-        for each in bound:  # the first call of each client connects it, so it is not measured
-            each.wait()
+        connected = 0
+        with progress("connecting", lambda: connected / connections):
+            for each in bound:  # the first call of each client connects it, so it is not measured
+                each.wait()
+                connected += 1
+        if given.svg:
+            _write(given.svg, "", "a")  # a wrong path must not cost a measurement
         callers = _callers(bound, given)
-        interrupted, span_s = _measure(callers)
+        interrupted, span_s = _measure(callers, given)
     figures = _figures(callers, span_s, connections)
+    if isinstance(callers[0], Pacer):
+        figures |= callers[0].figures(span_s)
     if given.json:
         print_json(figures)
     else:
         _show(figures)
+    if given.svg:
+        marks = ", ".join(f"{name} {duration(us)}" for name, us in figures["latency_us"].items())
+        notes = [_headline(figures), marks, *_verdict(figures)]
+        _write(given.svg, histogram_svg(given.method, notes, figures["histogram"]), "w")
     if interrupted:
         return ExitStatus.INTERRUPTED
     return ExitStatus.FAILED if figures["failed"] else ExitStatus.OK
@@ -126,9 +159,25 @@ class Latencies:
         for bucket in sorted(self._buckets):
             seen += self._buckets[bucket]
             if seen >= wanted:
-                upper_s = self._FLOOR_S * math.exp((bucket + 1) * self._GROWTH)
-                return min(upper_s, self.max_s)
+                return self._upper_s(bucket)
         return self.max_s
+
+    def bins(self) -> list[dict[str, int]]:
+        """Return the counts in at most BINS_MAX bins, equally wide on a logarithmic scale."""
+        if not self._buckets:
+            return []
+        first, last = min(self._buckets), max(self._buckets)
+        step = (last - first) // BINS_MAX + 1
+        return [
+            {
+                "up_to_us": _us(self._upper_s(low + step - 1)),
+                "calls": sum(self._buckets[each] for each in range(low, low + step)),
+            }
+            for low in range(first, last + 1, step)
+        ]
+
+    def _upper_s(self, bucket: int) -> float:
+        return min(self._FLOOR_S * math.exp((bucket + 1) * self._GROWTH), self.max_s)
 
 
 class Caller:
@@ -147,6 +196,11 @@ class Caller:
         self.errors: Counter[str] = Counter()
         self.stopping = False
         self.done = threading.Event()
+
+    @property
+    def started(self) -> float:
+        """Return the number of calls so far. Any thread."""
+        return min(self._calls, self._calls_max)
 
     def run(self) -> None:
         """Make all calls in this thread."""
@@ -187,11 +241,54 @@ class Caller:
             self.errors[str(error)] += 1
 
 
+class Pacer(Caller):
+    """Starts calls at a fixed rate. The plan never shifts, so a late start counts as latency."""
+
+    def __init__(self, bound: list[BoundCall], rate: int, calls: int, until_s: float) -> None:
+        super().__init__(bound[0], calls, until_s)
+        self._all = bound
+        self._rate = rate
+        self._free = threading.Semaphore(IN_FLIGHT_MAX)
+        self._counting = threading.Lock()
+
+    def run(self) -> None:
+        """Start all calls from this thread, and wait for their ends."""
+        planned_s = began_s = monotonic_s()
+        while self._calls < self._calls_max and monotonic_s() < self._until_s:
+            self._free.acquire()
+            future = self._all[self._calls % len(self._all)].start()
+            future.add_done_callback(partial(self._answered, planned_s))
+            self._calls += 1
+            planned_s = began_s + self._calls / self._rate
+            if (early_s := planned_s - monotonic_s()) > 0:
+                self.done.wait(early_s)
+        for _ in range(IN_FLIGHT_MAX):
+            self._free.acquire()
+        self.done.set()
+
+    def _answered(self, planned_s: float, future: CallFuture) -> None:
+        with self._counting:
+            self._before_s = planned_s
+            self._count(future.exception())
+        self._free.release()
+
+    def figures(self, span_s: float) -> dict[str, Any]:
+        """Return how well the plan was kept."""
+        unsent = 0 if self.stopping else self._calls_max - self._calls
+        # Even a server that keeps up gives its last reply one latency after the plan's end.
+        due = int(self._rate * (span_s - self.latencies.quantile_s(0.0)))
+        reached = not unsent and self.latencies.count >= REACHED * due
+        return {"rate": self._rate, "rate_reached": reached, "not_started": unsent}
+
+
 def _callers(bound: list[BoundCall], given: argparse.Namespace) -> list[Caller]:
     """Return the callers; -n is divided among them."""
     until_s = math.inf
     if given.calls is None:
         until_s = monotonic_s() + (given.duration or SPAN_S)
+    if given.rate:
+        calls = given.calls or max(1, round(given.rate * (given.duration or SPAN_S)))
+        return [Pacer(bound, given.rate, calls, until_s + GRACE_S)]
     callers = []
     for number in range(given.callers):
         share = math.inf
@@ -201,17 +298,24 @@ def _callers(bound: list[BoundCall], given: argparse.Namespace) -> list[Caller]:
     return callers
 
 
-def _measure(callers: list[Caller]) -> tuple[bool, float]:
+def _measure(callers: list[Caller], given: argparse.Namespace) -> tuple[bool, float]:
     """Run all callers; return whether they were interrupted, and the duration."""
     began_s = monotonic_s()
+
+    def share() -> float:
+        if given.calls:
+            return float(sum(each.started for each in callers) / given.calls)
+        return (monotonic_s() - began_s) / (given.duration or SPAN_S)
+
     try:
-        if len(callers) == 1:
-            callers[0].run()
-        else:
+        with progress("measuring", share):
+            if len(callers) == 1:
+                callers[0].run()
+            else:
+                for caller in callers:
+                    caller.begin()
             for caller in callers:
-                caller.begin()
-        for caller in callers:
-            caller.done.wait()
+                caller.done.wait()
     except KeyboardInterrupt:
         for caller in callers:
             caller.stopping = True
@@ -240,6 +344,7 @@ def _figures(callers: list[Caller], span_s: float, connections: int) -> dict[str
             "max": _us(total.max_s),
         },
         "errors": dict(errors.most_common(10)),
+        "histogram": total.bins(),
     }
 
 
@@ -247,13 +352,36 @@ def _us(span_s: float) -> int:
     return round(span_s * 1e6)
 
 
-def _show(figures: dict[str, Any]) -> None:
-    print_line(
+def _write(path: Path, text: str, mode: str) -> None:
+    try:
+        with path.open(mode, encoding="utf-8") as file:
+            file.write(text)
+    except OSError as exc:
+        raise UsageError(f"--svg {path}: {exc.strerror}") from None
+
+
+def _headline(figures: dict[str, Any]) -> str:
+    return (
         f"{figures['calls']} calls, {figures['failed']} failed, in {figures['seconds']:.2f} s:"
         f" {figures['calls_per_s']:.0f} a second"
         f" ({figures['callers']} callers, {figures['connections']} connections)"
     )
+
+
+def _verdict(figures: dict[str, Any]) -> list[str]:
+    if "rate" not in figures:
+        return []
+    line = f"rate of {figures['rate']} a second {'NOT ' * (not figures['rate_reached'])}reached"
+    if figures["not_started"]:
+        line += f": {figures['not_started']} calls never started, so the latencies are too low"
+    return [line]
+
+
+def _show(figures: dict[str, Any]) -> None:
+    print_line(_headline(figures))
     for name, value in figures["latency_us"].items():
         print_line(f"  {name:<5} {value:>9} us")
     for text, count in figures["errors"].items():
         print_line(f"  {count} x {text}")
+    for line in ("", *histogram_lines(figures["histogram"]), *_verdict(figures)):
+        print_line(line)

@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
@@ -25,6 +25,8 @@ __all__ = [
     "describe",
     "described_service",
     "method_of",
+    "named",
+    "pool_of",
     "refuse_service",
     "run_protoc",
     "unknown_method",
@@ -71,7 +73,7 @@ def described_service(response: internal_pb2.DescribeResponse) -> ServiceDescrip
     """
     name = response.services[0].name
     try:
-        return _pool_of(response.files).FindServiceByName(name)
+        return pool_of(response.files).FindServiceByName(name)
     except KeyError:
         text = f"the server's description of {name} lacks its file"
         raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
@@ -90,7 +92,7 @@ def compiled_service(proto: str, method: str) -> ServiceDescriptor:
     if not path.is_file():
         raise UsageError(f"--proto {proto}: no such file")
     files = run_protoc(f"--proto {path}", f"-I{path.parent}", "-I.", str(path)).file
-    pool = _pool_of(each.SerializeToString() for each in files)
+    pool = pool_of(each.SerializeToString() for each in files)
     known = {
         service.full_name: service
         for file in files
@@ -118,6 +120,11 @@ def method_of(service: ServiceDescriptor, name: str) -> MethodDescriptor:
     return method
 
 
+def named(wanted: str, names: Collection[str]) -> list[str]:
+    """Return the full names that `wanted` may mean: itself, else those that end with it."""
+    return [wanted] if wanted in names else [each for each in names if each.endswith(f".{wanted}")]
+
+
 def unknown_method(service: str, name: str, known: list[str]) -> RpcError:
     """Return the error for a method that the service does not have; it lists those it has."""
     text = f"service {service} has no method {name!r}; methods: {', '.join(known) or 'none'}"
@@ -136,7 +143,7 @@ def refuse_service(method: str, services: Iterable[str]) -> None:
         )
 
 
-def _pool_of(files: Iterable[bytes]) -> DescriptorPool:
+def pool_of(files: Iterable[bytes]) -> DescriptorPool:
     """Return a pool of serialized files; each must follow the files that it imports.
 
     Raises:

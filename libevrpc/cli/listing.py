@@ -10,6 +10,7 @@ from libevrpc.cli.arguments import add_client_arguments, add_target, open_client
 from libevrpc.cli.centers import ask_map, services_of, unknown_service
 from libevrpc.cli.descriptions import describe
 from libevrpc.cli.output import ExitStatus, print_json, print_line
+from libevrpc.cli.progress import progress
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, tags_and_limit
 from libevrpc.errors import ConfigError, RpcError
 from libevrpc.gen import internal_pb2
@@ -84,7 +85,11 @@ def _of_cluster(target: Target, given: argparse.Namespace) -> list[ListedService
         names = [target.path]
     elif not names or target.path:
         raise unknown_service(target, target.path, names)
-    return [_described(cluster, name, given) for name in names]
+    listed: list[ListedService] = []
+    with progress("services", lambda: len(listed) / len(names)):
+        for name in names:
+            listed.append(_described(cluster, name, given))
+    return listed
 
 
 def _described(cluster: ClusterMap, name: str, given: argparse.Namespace) -> ListedService:

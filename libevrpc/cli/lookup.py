@@ -5,21 +5,22 @@ from __future__ import annotations
 import argparse
 import queue
 from collections.abc import Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.cli.centers import ask_map, services_of, unknown_service
-from libevrpc.cli.descriptions import refuse_service
+from libevrpc.cli.descriptions import named, refuse_service
 from libevrpc.client.method import split_method
 from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import ClientSettings
-from libevrpc.errors import RpcError
+from libevrpc.errors import Errno, RpcError
+from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.registry.base import open_resolver
 from libevrpc.registry.targets import Target, parse_target
 from libevrpc.registry.watcher import SessionResolver
 
-__all__ = ["FoundService", "find_service"]
+__all__ = ["FoundService", "find_servers", "find_service"]
 
 LOOKUP_S = 2.0
 """Longest wait for a registry. Without its answer the call may succeed with cached endpoints."""
@@ -56,12 +57,37 @@ def find_service(given: argparse.Namespace) -> FoundService:
             names = [service]
         service = _full_name(target, given.method, names)
     elif _lists_services(target) and not target.service:
-        addresses, names = _ask_registry(target, service, given)
+        wait_s, names = min(LOOKUP_S, given.timeout or LOOKUP_S), []
+        with suppress(RpcError):
+            addresses, names = _ask_registry(target, service, given, wait_s)
         if names:
             service = _full_name(target, given.method, names)
-            addresses, _ = _ask_registry(target, service, given)
-    named = target.naming(service)
-    return FoundService(named, f"list://{','.join(addresses)}" if addresses else named)
+            with suppress(RpcError):
+                addresses, _ = _ask_registry(target, service, given, wait_s)
+    text = target.naming(service)
+    return FoundService(text, f"list://{','.join(addresses)}" if addresses else text)
+
+
+def find_servers(target: Target, service: str, given: argparse.Namespace) -> list[str]:
+    """Return the addresses of a service's servers, or of all servers; never from a cache.
+
+    Raises:
+        RpcError: the registry does not answer, or has no such server.
+    """
+    addresses: list[str] = []
+    if target.scheme == "center":
+        cluster = ask_map(target, given)
+        names = services_of(cluster)
+        for name in named(service, names) if service else names:
+            if (table := cluster.table_of(name)) is not None:
+                addresses += (cluster.servers[each].address for each in table.members)
+    else:
+        addresses, names = _ask_registry(target, service or INTERNAL_SERVICE, given, given.timeout)
+        for name in named(service, names) if service else names:
+            addresses += _ask_registry(target, name, given, given.timeout)[0]
+    if not addresses:
+        raise unknown_service(target, service, names if service else [])
+    return list(dict.fromkeys(addresses))
 
 
 def _lists_services(target: Target) -> bool:
@@ -83,19 +109,22 @@ def _full_name(target: Target, method: str, names: Sequence[str]) -> str:
 
 
 def _ask_registry(
-    target: Target, service: str, given: argparse.Namespace
+    target: Target, service: str, given: argparse.Namespace, wait_s: float | None
 ) -> tuple[list[str], list[str]]:
     """Return the addresses of a service and, if it has none, the registry's other services.
 
-    Both are empty if the registry does not answer in time.
+    Raises:
+        RpcError: the registry does not answer within `wait_s` (None: the time-out of a call).
     """
     answers: queue.SimpleQueue[EndpointSet] = queue.SimpleQueue()
     settings = load_settings(ClientSettings, arguments={"token_file": given.token_file})
     with closing(open_resolver(target, service, settings)) as resolver:
-        assert isinstance(resolver, SessionResolver)
         resolver.start(lambda found: None if found.remembered else answers.put(found))
         try:
-            answer = answers.get(timeout=min(LOOKUP_S, given.timeout or LOOKUP_S))
+            answer = answers.get(timeout=wait_s or settings.timeout_s)
         except queue.Empty:
-            return [], []
-        return [each.address for each in answer.endpoints], sorted(resolver.other_services)
+            error = resolver.error_state()
+            text = error.text if error else f"registry {target.text} does not answer"
+            raise RpcError.from_errno(Errno.FAILED_SOCKET, text) from None
+        others = resolver.other_services if isinstance(resolver, SessionResolver) else ()
+        return [each.address for each in answer.endpoints], sorted(others)

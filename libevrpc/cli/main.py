@@ -10,7 +10,19 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from libevrpc import __version__
-from libevrpc.cli import bench, call, gen, keygen, lars, listing, registry, routes, status
+from libevrpc.cli import (
+    bench,
+    call,
+    describe,
+    gen,
+    health,
+    keygen,
+    lars,
+    listing,
+    registry,
+    routes,
+    status,
+)
 from libevrpc.cli.arguments import Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
 from libevrpc.errors import ConfigError, EvrpcError
@@ -32,6 +44,8 @@ class Command(Protocol):
 COMMANDS: dict[str, tuple[Command, str]] = {
     "call": (call, "call a method; the request is JSON"),
     "list": (listing, "list the services and methods of a server or of a cluster"),
+    "describe": (describe, "show a service, method, message or enum, and example calls"),
+    "health": (health, "ask every server of a target whether it serves"),
     "bench": (bench, "measure how fast calls of one method are answered"),
     "status": (status, "show the state of a cluster: its centers and servers"),
     "registry": (registry, "run an HTTP registry for servers of libevrpc, TinyRPC and gee-rpc"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
 from collections.abc import Sequence
@@ -15,6 +16,7 @@ from libevrpc.observe.oneline import visible
 
 __all__ = [
     "ExitStatus",
+    "can_redraw",
     "print_error",
     "print_json",
     "print_line",
@@ -80,6 +82,11 @@ def replace_unencodable() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, TextIOWrapper):
             stream.reconfigure(errors="backslashreplace")
+
+
+def can_redraw(stream: TextIO | None) -> bool:
+    """Return whether a stream is a terminal that can move its cursor; a closed one is None."""
+    return stream is not None and stream.isatty() and os.environ.get("TERM") != "dumb"
 
 
 def print_line(text: str, file: TextIO | None = None) -> None:

@@ -3,19 +3,31 @@
 from __future__ import annotations
 
 import argparse
+import sys
+import threading
+import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
-from libevrpc.cli.arguments import add_client_arguments
+from libevrpc.cli.arguments import add_client_arguments, seconds
 from libevrpc.cli.centers import ask_others, ask_status
-from libevrpc.cli.output import ExitStatus, print_json, print_line, print_table
+from libevrpc.cli.output import (
+    ExitStatus,
+    can_redraw,
+    print_error,
+    print_json,
+    print_line,
+    print_table,
+)
 from libevrpc.cluster.clustermap import tags_and_limit
-from libevrpc.errors import ConfigError
+from libevrpc.errors import ConfigError, RpcError
 from libevrpc.gen import center_pb2
-from libevrpc.registry.targets import parse_target
+from libevrpc.registry.targets import Target, parse_target
 
 __all__ = ["add_arguments", "problems_of", "run"]
 
+INTERVAL_S = 2.0
 SILENT_S = 10.0
 """A center without a message for this long is a problem: without a leader, centers send to each
 other every 1.6 s or more often."""
@@ -38,6 +50,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="print one line only; exit status 0: the cluster has no problem, 1: it has one,"
         " 3: no center was reached",
     )
+    parser.add_argument("--watch", action="store_true", help="ask again and again, until Ctrl-C")
+    parser.add_argument(
+        "--interval",
+        type=seconds,
+        metavar="S",
+        help=f"watch with pauses of this many seconds (default: {INTERVAL_S:g})",
+    )
     add_client_arguments(parser)
 
 
@@ -51,8 +70,44 @@ def run(given: argparse.Namespace) -> ExitStatus:
     target = parse_target(text)
     if target.scheme != "center":
         raise ConfigError(f"status of {given.center!r}: write host:port,host:port of centers")
+    if given.watch or given.interval:
+        with suppress(KeyboardInterrupt):  # the usual end of a watch, so no error
+            _watch(target, given)
+        return ExitStatus.OK
     status = ask_status(target, given)
-    others = ask_others(status, given)
+    return _report(status, ask_others(status, given), given)
+
+
+def _watch(target: Target, given: argparse.Namespace) -> None:
+    """Print the status for ever. The screen is cleared after asking, so it is never left blank."""
+
+    def begin() -> None:
+        if not given.json:
+            clear = "\x1b[H\x1b[J" * can_redraw(sys.stdout)
+            print(clear + time.strftime("%Y-%m-%d %H:%M:%S"), end=" " if given.check else "\n")
+
+    while True:
+        try:
+            status = ask_status(target, given)
+            others = ask_others(status, given)
+        except RpcError as exc:
+            begin()
+            if given.json:
+                print_error(exc, as_json=True)
+            else:
+                print_line(f"no status: {exc.text}")
+        else:
+            begin()
+            _report(status, others, given)
+        sys.stdout.flush()
+        threading.Event().wait(given.interval or INTERVAL_S)
+
+
+def _report(
+    status: center_pb2.StatusResponse,
+    others: Sequence[center_pb2.StatusResponse],
+    given: argparse.Namespace,
+) -> ExitStatus:
     _add_figures(status, others)
     estimated = _take_from_leader(status, others)
     problems = problems_of(status, others)

@@ -1,0 +1,43 @@
+"""Ask many servers the same question at once."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from typing import TypeVar
+
+from libevrpc import RpcClient
+from libevrpc.cli.progress import progress
+from libevrpc.client.broadcast import AT_ONCE_MAX
+from libevrpc.clock import monotonic_s
+from libevrpc.errors import RpcError
+
+__all__ = ["ask_all"]
+
+Answer = TypeVar("Answer")
+
+
+def ask_all(
+    addresses: Sequence[str], given: argparse.Namespace, ask: Callable[[RpcClient], Answer]
+) -> list[tuple[str, Answer | RpcError, float]]:
+    """Return for each server its address, its answer or error, and the seconds it took."""
+
+    def timed(address: str, client: RpcClient) -> tuple[str, Answer | RpcError, float]:
+        with client:
+            began_s = monotonic_s()
+            try:
+                return address, ask(client), monotonic_s() - began_s
+            except RpcError as exc:
+                return address, exc, monotonic_s() - began_s
+
+    settings = {"timeout_s": given.timeout, "token_file": given.token_file}
+    # The clients close first: after Ctrl-C that ends the calls for which the pool waits.
+    with ThreadPoolExecutor(AT_ONCE_MAX) as pool, ExitStack() as clients:
+        futures = []
+        for address in addresses:
+            client = RpcClient(address, wire="prpc", retries_max=0, **settings)
+            futures.append(pool.submit(timed, address, clients.enter_context(client)))
+        with progress("servers", lambda: sum(each.done() for each in futures) / len(futures)):
+            return [each.result() for each in futures]

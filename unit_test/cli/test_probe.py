@@ -1,0 +1,73 @@
+"""`libevrpc health`: states, exit statuses, registries."""
+
+from __future__ import annotations
+
+import json
+import queue
+import re
+import socket
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from unit_test.cli.foreign_peer import ForeignPeer, knows_nothing
+from unit_test.fix_net import dead_address
+from unit_test.fix_rpc import WAIT_S
+from unit_test.registry.fake_center import FakeCenter, map_of
+
+pytestmark = pytest.mark.live
+
+
+def states(run: Any, *words: str) -> tuple[Any, ...]:
+    done = run("health", *words, "--json")
+    assert done.json["healthy"] == (done.status == 0)
+    return done.status, *sorted(each["state"] for each in done.json["servers"])
+
+
+def test_each_state_has_its_exit_status(run: Any, serving: Any) -> None:
+    assert re.fullmatch(r"\S+  SERVING +[\d.]+ ms\n", run("health", serving.address).out)
+    assert states(run, serving.address, "EchoService") == (0, "SERVING")
+    assert states(run, serving.address, "Service") == (1, "NO_SERVICE")
+    assert states(run, dead_address()) == (3, "UNREACHABLE")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        assert states(run, address, "--timeout", "0.3") == (1, "TIMEOUT")
+    with ForeignPeer() as peer:
+        assert states(run, peer.address, "Foo") == (1, "UNKNOWN")
+
+
+def test_the_token_is_sent(run: Any, serve: Any, tmp_path: Path) -> None:
+    token = str(tmp_path / "token")
+    run("keygen", "token", token, "--json")
+    address = serve(token_file=token).address
+    assert states(run, address) == (1, "FAILED")
+    assert states(run, address, "--token-file", token) == (0, "SERVING")
+
+
+def test_servers_are_asked_at_once(run: Any) -> None:
+    both = threading.Barrier(2)
+
+    def answer(request: Any) -> bytes:
+        both.wait(WAIT_S)
+        return knows_nothing(request)
+
+    with ForeignPeer(answer) as one, ForeignPeer(answer) as two:
+        assert states(run, f"list://{one.address},{two.address}") == (0, "SERVING", "SERVING")
+
+
+def test_servers_of_registries_are_asked(run: Any, serving: Any, tmp_path: Path) -> None:
+    path, dead = tmp_path / "servers.json", dead_address()
+    listed = {serving.address: "echo.EchoService", dead: "Other"}
+    path.write_text(json.dumps([{"address": a, "services": [s]} for a, s in listed.items()]))
+    center = FakeCenter(queue.SimpleQueue())
+    center.map = map_of(1, 1, serving.address, dead, service="Foo")
+    serving.server.add_service(center)
+    for target in (f"file://{path}", f"center://{serving.address}"):
+        assert states(run, target) == (1, "SERVING", "UNREACHABLE")
+        assert "known services" in run("health", target, "Nope").err
+    assert states(run, f"file://{path}", "EchoService") == (0, "SERVING")
+    path.write_text("[]")
+    assert run("health", f"file://{path}").status == 1
+    assert run("health", f"http://{dead}/registry", "--timeout", "0.1").status == 3
