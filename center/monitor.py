@@ -14,7 +14,7 @@ from center.service import LongPoll
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ServerState
 from libevrpc.observe.metrics import Metric, single
-from libevrpc.protocols.http.report import Report, Table, time_text
+from libevrpc.protocols.http.report import Report, Table
 
 __all__ = ["ClusterView"]
 
@@ -79,10 +79,10 @@ class ClusterView:
                 links,
                 "key",
             ),
-            Table("map_history", "time epoch version servers keys_moved why", _dated(history.maps)),
-            Table("elections", "time epoch leader this_center", _dated(history.elections)),
+            Table("map_history", "age_s epoch version servers keys_moved why", _aged(history.maps)),
+            Table("elections", "age_s epoch leader this_center", _aged(history.elections)),
             Table("clients", "address service epoch map_version", clients, here),
-            Table("log", "time level text", _dated(history.messages)),
+            Table("log", "age_s level text", _aged(history.messages)),
         )
         return Report(f"Cluster, seen by center {status.id}", facts, tables)
 
@@ -107,5 +107,5 @@ class ClusterView:
         return sorted(rows)
 
 
-def _dated(entries: deque[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-    return [(time_text(monotonic_s() - at_s), *rest) for at_s, *rest in entries.copy()]
+def _aged(entries: deque[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
+    return [(round(monotonic_s() - at_s), *rest) for at_s, *rest in entries.copy()]

@@ -19,6 +19,8 @@ packages=(
   iproute2              # networks of our own: unit_test/faults, tools/measure_partitions.py
   iptables              # cuts between their hosts
   libfaketime           # wall clocks that jump: unit_test/faults/test_clock.py
+  chromium-driver       # the pages in a browser: unit_test/center/test_cluster_page.py
+  fonts-dejavu-core
 )
 
 fail() { echo "make services: $*" >&2; exit 1; }

@@ -72,7 +72,8 @@ def add_target(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "target",
         help="a server (host:port or unix:///path), several (list://host:port,host:port), or a"
-        " registry that knows them (center://host:port, zk://, etcd://, http://, dns://, file://,"
+        " registry that knows them (center://host:port, zk://, etcd://, consul://,"
+        " http://, dns://, file://,"
         " lars://)",
     )
 

@@ -70,7 +70,7 @@ def _needs_service(target: Target) -> bool:
     """Return whether the registry can only be asked for the servers of one named service."""
     if target.scheme == "etcd":  # TinyRPC stores addresses without services
         return target.query.get("layout") != "tinyrpc"
-    return target.scheme == "zk"
+    return target.scheme == "zk" or (target.scheme == "consul" and "name" not in target.query)
 
 
 def _of_cluster(target: Target, given: argparse.Namespace) -> list[ListedService]:

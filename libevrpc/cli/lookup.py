@@ -93,7 +93,7 @@ def find_servers(target: Target, service: str, given: argparse.Namespace) -> lis
 def _lists_services(target: Target) -> bool:
     """Return whether the registry has full names of services; other systems' layouts do not."""
     own_layout = target.query.get("layout", "libevrpc") == "libevrpc"
-    return own_layout and target.scheme in ("zk", "etcd", "http", "file")
+    return own_layout and target.scheme in ("zk", "etcd", "consul", "http", "file")
 
 
 def _full_name(target: Target, method: str, names: Sequence[str]) -> str:

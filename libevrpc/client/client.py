@@ -374,7 +374,8 @@ class RpcClient(ClientBase):
     Args:
         target: ``host:port``, ``unix:///path``, ``list://a:1,b:2``,
             ``center://c1:8899,c2:8899[/pkg.Service]``, or another registry: ``zk://``,
-            ``etcd://``, ``http://``, ``dns://``, ``file://`` (docs/registries.md), or
+            ``etcd://``, ``consul://``, ``http://``,
+            ``dns://``, ``file://`` (docs/registries.md), or
             ``lars://agent:8888/MODID.CMDID`` (docs/lars.md).
         wire: protocol that the servers speak: prpc, grpc, mprpc, mprpc-be, tinyrpc, tinyrpc-http,
             geerpc, geerpc-http; ``prpc``. See docs/guide.md for what the others cannot carry.

@@ -81,7 +81,11 @@ def read_secrets(path: str | Path, what: str, *, comments: bool = False) -> list
             raise ConfigError(f"{what} = {path}: it was made for another setting: {note!r}")
     secrets = [line for line in lines if line and not line.startswith("#")]
     if not secrets:
-        hint = "write one line, user:password" if what == "auth_file" else "see `libevrpc keygen`"
+        hint = (
+            "write one line, user:password or Consul's token"
+            if what == "auth_file"
+            else "see `libevrpc keygen`"
+        )
         raise ConfigError(f"{what} = {path}: it has no secret; {hint}")
     return lines if comments else secrets
 

@@ -45,7 +45,7 @@ class TaggedServers:
         self, target: Target, settings: ClientSettings, poll_s: float, counters: Counters
     ) -> None:
         if target.scheme not in (*ANNOUNCING, "file"):
-            schemes = "center://, zk://, etcd://, http:// or file://"
+            schemes = "center://, zk://, etcd://, consul://, http:// or file://"
             raise ConfigError(f"registry = {target.text}: it has no tags; write {schemes}")
         require_adapter(target)
         self._target = target

@@ -12,7 +12,7 @@ from typing import Any
 from libevrpc.observe.metrics import BUCKETS_S, Metric, exposition, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Pages
-from libevrpc.protocols.http.report import Report, Table, render, time_text
+from libevrpc.protocols.http.report import Report, Table, render
 from libevrpc.protocols.prpc import plane
 from libevrpc.server.history import PastCall
 from libevrpc.server.methods import MethodEntry
@@ -94,7 +94,7 @@ class Monitor:
             # The text of an error may hold what `allow` keeps from other callers.
             outcome = call.code, "" if self._settings.allow else call.text
             return (
-                time_text(monotonic() - call.ended_s),
+                round(monotonic() - call.ended_s),
                 call.method,
                 call.peer,
                 *stages_ms,
@@ -103,7 +103,7 @@ class Monitor:
 
         failed = [call for each in self._pool for call in each.history.failed.copy()]
         slow = [call for each in self._pool for call in each.history.slow.copy()]
-        columns = "ended method peer queue_ms handler_ms reply_ms"
+        columns = "age_s method peer queue_ms handler_ms reply_ms"
         note = f"Longer than {self._settings.slow_call_s * 1000:g} ms (slow_call_s)."
         tables = (
             Table("failed_calls", f"{columns} code text", [*map(row, sorted(failed)[::-1])]),

@@ -12,6 +12,7 @@ import pytest
 
 TOOLS = Path(__file__).resolve().parent.parent.parent / "tools"
 PEERS = ["C epoll echo", "libevrpc inline", "libevrpc workers", "libevrpc, its own client"]
+PEERS += [f"{each}, Python only" for each in PEERS[1:]]
 
 
 @pytest.mark.live

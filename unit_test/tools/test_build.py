@@ -18,7 +18,7 @@ def test_modules_of_an_earlier_version_do_not_get_into_a_build(tmp_path: Path) -
     modules.mkdir(parents=True)
     (modules / "of_long_ago.py").write_text("")
     subprocess.run(
-        [sys.executable, "setup.py", "-q", "build", "--build-base", str(tmp_path)],
+        [sys.executable, "setup.py", "-q", "build_py", "--build-lib", str(tmp_path / "lib")],
         cwd=ROOT,
         check=True,
         capture_output=True,

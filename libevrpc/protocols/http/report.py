@@ -5,7 +5,6 @@ from __future__ import annotations
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from functools import cache
 from hashlib import sha256
 from html import escape
@@ -16,7 +15,7 @@ from urllib.parse import parse_qsl
 from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 
-__all__ = ["Report", "Table", "render", "time_text"]
+__all__ = ["Report", "Table", "render"]
 
 ROWS_MAX = 300
 """Of each table in HTML; the filter finds the others."""
@@ -53,12 +52,6 @@ class Report:
     title: str
     facts: Mapping[str, Any]
     tables: Sequence[Table]
-
-
-def time_text(age_s: float) -> str:
-    """Return the time of day `age_s` ago, by RFC 3339."""
-    then = datetime.fromtimestamp(datetime.now(UTC).timestamp() - age_s, UTC)
-    return then.strftime("%Y-%m-%d %H:%M:%SZ")
 
 
 def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpReply:
