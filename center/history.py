@@ -11,6 +11,7 @@ from sys import byteorder
 from typing import Any
 
 from center.core.events import RoleChanged
+from center.core.messages import State
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerState, ServiceTable
 from libevrpc.net.serial_thread import SerialThread
@@ -45,7 +46,8 @@ class History:
 
     def add_role(self, role: RoleChanged) -> None:
         """Note a new role. The node's thread."""
-        self.elections.appendleft((monotonic_s(), role.epoch, role.leader, role.state.name))
+        if role.state is not State.OBSERVING:  # only a step towards following
+            self.elections.appendleft((monotonic_s(), role.epoch, role.leader, role.state.name))
 
     def add_message(self, level: str, text: str) -> None:
         """Note a line of the log. The node's thread."""

@@ -8,7 +8,7 @@ FROM python:3.13 AS build
 COPY setup.cfg setup.py pyproject.toml README.md LICENSE /src/
 COPY libevrpc /src/libevrpc
 COPY center /src/center
-RUN pip wheel --wheel-dir /wheels '/src[crc,http]'
+RUN pip wheel --wheel-dir /wheels '/src[crc,http,metrics]'
 
 FROM python:3.13-slim
 

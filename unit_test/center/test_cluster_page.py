@@ -50,8 +50,8 @@ def test_the_page_agrees_with_the_cluster(rpc_serve, tmp_path):
         found = samples(address)
         assert found["center_state", "LEADING"] == found[("center_members_live",)] == 1
         assert get(address, "/health/ready") == (200, "leading")
-        first.server.announce(weight=2)
-        wait_until(lambda: f"{first.address} has weight 2" in get(address, "/")[1])
+        first.server.announce(tags="new")
+        wait_until(lambda: first.address in get(address, "/?filter=new")[1])
         second.server.stop()
         wait_until(lambda: f"{second.address} left" in get(address, "/", Accept="text/html")[1])
         wait_until(lambda: [e["service"] for e in report(address, "/")["clients"]] == ["Stock"])
@@ -91,12 +91,13 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
     def look(name):
         colours = set()
         for scheme, width in (("dark", 375), ("light", 1200)):
-            size = {"width": width, "height": 1500, "deviceScaleFactor": 1, "mobile": False}
+            size = {"width": width, "height": 1250, "deviceScaleFactor": 1, "mobile": False}
             browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
             features = [{"name": "prefers-color-scheme", "value": scheme}]
             browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
             assert browser.execute_script("return document.documentElement.scrollWidth") <= width
             colours.add(browser.find_element("tag name", "body").value_of_css_property("color"))
+            browser.execute_script("scrollTo(0, 0)")
             browser.save_screenshot(tmp_path / f"{name}-{scheme}.png")
         assert len(colours) == 2
 
@@ -120,6 +121,7 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
             lambda: text("leader") not in ("-", str(leader)) and "UNREACH" in text("centers")
         )
         assert browser.switch_to.active_element.get_property("value") == "typing"
+        browser.switch_to.active_element.clear()
         look("cluster")
         assert browser.get_log("browser") == []
         servers.pop().server.stop()

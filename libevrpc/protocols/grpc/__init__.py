@@ -1,1 +1,4 @@
-"""gRPC over HTTP/2, as in doc/PROTOCOL-HTTP2.md of grpc/grpc and RFC 9113. Needs h2."""
+"""gRPC over HTTP/2, by "PROTOCOL-HTTP2" and RFC 9113. Needs h2.
+
+Names in quotes are documents at https://github.com/grpc/grpc/tree/master/doc.
+"""

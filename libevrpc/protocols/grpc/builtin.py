@@ -1,6 +1,6 @@
 """The answers of gRPC's health and reflection services.
 
-See doc/health-checking.md and doc/server-reflection.md of grpc/grpc.
+See "health-checking" and "server-reflection" of grpc/grpc.
 """
 
 from __future__ import annotations

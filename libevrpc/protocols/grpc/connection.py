@@ -191,7 +191,7 @@ class _ClientLink(Link[GrpcRequest]):
     def ping(self, call_id: int | None) -> None:
         """Ask for a sign of life, which is the reply to `call_id`. Thread-safe.
 
-        By empty SETTINGS: gRPC's servers close a connection after a few PINGs (doc/keepalive.md).
+        By empty SETTINGS: gRPC's servers close a connection after a few PINGs ("keepalive").
         """
         with self.locked():
             self._probes += [call_id] if call_id else []

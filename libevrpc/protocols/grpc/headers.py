@@ -43,7 +43,7 @@ _CODE_OF_HTTP = {
     "404": StatusCode.UNIMPLEMENTED,
     **dict.fromkeys(("429", "502", "503", "504"), StatusCode.UNAVAILABLE),
 }
-"""For the answers of proxies (doc/http-grpc-status-mapping.md)."""
+"""For the answers of proxies ("http-grpc-status-mapping")."""
 
 
 def joined(headers: Iterable[tuple[str, str]]) -> dict[str, str]:

@@ -110,11 +110,14 @@ class Link(ABC, Generic[CallT]):
         self._long: dict[CallT, None] = {}
         self._broken = self._watching = False
         config = H2Configuration(not streams_max, "latin-1", validate_outbound_headers=False)
+        config.normalize_outbound_headers = config.normalize_inbound_headers = False
         self._h2 = _H2Connection(config)
         self._h2.decoder.max_header_list_size = limits.header_bytes_max
+        self._h2.max_inbound_frame_size = WINDOW_BYTES
         values = {
             SettingCodes.ENABLE_PUSH: 0,
             SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
+            SettingCodes.MAX_FRAME_SIZE: WINDOW_BYTES,
             SettingCodes.MAX_HEADER_LIST_SIZE: limits.header_bytes_max,
             SettingCodes.MAX_CONCURRENT_STREAMS: streams_max,
         }
@@ -200,7 +203,7 @@ class Link(ABC, Generic[CallT]):
             self.later.append(partial(call.stream.deliver, message))
         elif call.message is None:
             call.message = message
-        else:  # doc/statuscodes.md: "cardinality violation"
+        else:  # "statuscodes": "cardinality violation"
             raise RpcError(StatusCode.UNIMPLEMENTED, "a second message where the method has one")
 
     def grant(self, call: CallT) -> None:
