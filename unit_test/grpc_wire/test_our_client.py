@@ -151,3 +151,30 @@ def test_plain_objects_oneway_and_refusals(rpc_serve):
         for number in range(2, 20):
             client.oneway("Notes.add", number)
     assert sorted(seen) == list(range(20))
+
+
+def test_an_error_text_may_end_with_a_space(start):
+    class Failing(Kinds):
+        def one(self, request, controller):
+            raise RpcError(grpc.StatusCode.NOT_FOUND, "no user: ")
+
+    with RpcClient(start(Failing())[0], wire="grpc") as client:
+        assert client.stub(KINDS).One.future(message()).exception().code.name == "NOT_FOUND"
+
+
+def test_long_metadata_fails_alone(rpc_serve):
+    with RpcClient(rpc_serve(Kinds()).address, wire="grpc") as client:
+        stub = client.stub(KINDS)
+        with stub.Both() as beside:
+            with pytest.raises(RpcError, match=r"RESOURCE_EXHAUSTED.*metadata of"):
+                stub.One(message(), metadata={"a": "a" * 66_000}, timeout_s=WAIT_S)
+            beside.send(message(b"a"))
+            assert next(beside).value == b"a"
+
+
+def test_a_queued_call_leaves_an_old_connection_without_a_retry(rpc_serve):
+    served = rpc_serve(Kinds(), calls_per_connection_max=1, connection_age_max_s=1)
+    with RpcClient(served.address, wire="grpc", retries_max=0, timeout_s=WAIT_S) as client:
+        stub = client.stub(KINDS)
+        with stub.Both():
+            assert stub.One(message(b"a")).value == b"a"

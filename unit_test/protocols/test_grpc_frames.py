@@ -2,6 +2,7 @@
 
 import socket
 from contextlib import closing
+from threading import Event
 
 import pytest
 from h2 import events
@@ -118,7 +119,7 @@ def test_windows_and_streams_are_limited(rpc_serve):
             "INTERNAL",
         ),
         (lambda peer: peer.reset_stream(1, 11), "RESOURCE_EXHAUSTED"),
-        (lambda peer: peer.close_connection(last_stream_id=0), "UNAVAILABLE"),
+        (lambda peer: peer.close_connection(0, b"stopping", 0), "UNAVAILABLE"),
     ],
 )
 def test_a_bad_response_fails_its_call(answer, code):
@@ -140,3 +141,51 @@ def test_headers():
     written = dict(headers.write_status(RpcError(StatusCode.ABORTED, "%" * 9999, details=details)))
     assert len(written["grpc-message"]) <= 4096
     assert headers.read_metadata(written) == {"a": "%0A", "b-bin": "AA"}
+
+
+def test_joined_base64_is_padded():
+    assert headers.joined([("a-bin", "AA, AA")]) == {"a-bin": "AA==,AA=="}
+
+
+def test_a_long_header_block_is_not_decoded(rpc_serve):
+    with closing(Peer(Raw(rpc_serve(Kinds()).address).sock)) as peer:
+        peer.encoder.encode = lambda _: b"\x80" * 300_000  # decoding it would give error 1
+        peer.send_headers(1, HEAD.items())
+        assert peer.until(events.ConnectionTerminated)[-1].error_code == 11
+
+
+def test_reflection_queries_are_limited(rpc_serve):
+    path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+    with closing(Peer(Raw(rpc_serve(Kinds()).address).sock)) as peer:
+        peer.call(EMPTY * 1100, {":path": path})
+        assert "queries at once" in peer.status().text
+
+
+def test_streams_share_the_window_of_the_connection(rpc_serve):
+    with closing(Peer(Raw(rpc_serve(service := Kinds()).address).sock)) as peer:
+        for count, number in enumerate((1, 3), 1):
+            peer.call(EMPTY, {":path": "/kinds.Kinds/Down"})
+            peer.increment_flow_control_window(2**30, number)
+            peer.sock.sendall(peer.data_to_send())
+            wait_until(lambda count=count: service.sent > count * WINDOW_BYTES)
+        while peer.inbound_flow_control_window:
+            peer.until(events.DataReceived)
+        served = set()
+        for _ in range(6):
+            peer.increment_flow_control_window(1)
+            served.add(peer.until(events.DataReceived)[-1].stream_id)
+        assert served == {1, 3}
+
+
+def test_a_queued_call_is_not_sent_after_its_deadline():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        with RpcClient(f"127.0.0.1:{listener.getsockname()[1]}", wire="grpc") as client:
+            one = client.stub(KINDS).One
+            futures = [one.future(message(), timeout_s=0.3) for _ in range(3)]
+            # The loop is busy while their deadlines pass.
+            one.future(message(), timeout_s=0.15).add_done_callback(lambda _: Event().wait(0.4))
+            assert all(each.exception() for each in futures)
+        with closing(Peer(listener.accept()[0], client=False)) as peer:
+            while data := peer.sock.recv(65536):
+                peer.receive_data(data)
+            assert peer.highest_inbound_stream_id <= 1

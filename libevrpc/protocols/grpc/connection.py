@@ -26,7 +26,6 @@ from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING,
     MEDIA_TYPES,
     Headers,
-    joined,
     read_metadata,
     read_status,
     write_metadata,
@@ -48,6 +47,7 @@ _ERRNO_OF_RESET: Mapping[int, int] = {
     ErrorCodes.ENHANCE_YOUR_CALM: STATUS_ERRNO_BASE + StatusCode.RESOURCE_EXHAUSTED,
     ErrorCodes.INADEQUATE_SECURITY: STATUS_ERRNO_BASE + StatusCode.PERMISSION_DENIED,
 }
+_NOT_TAKEN = "the server takes no more calls on this connection"
 _EARLY_S = 0.005
 """A reset this near the deadline is due to it: grpcio's servers send no status then."""
 
@@ -153,7 +153,7 @@ class _ClientLink(Link[GrpcRequest]):
         self._waiting: dict[GrpcRequest, None] = {}  # beyond the server's limit
         self._probes: list[int] = []
         self._streams_max = 1  # until the server's settings are known
-        self.going_away = False
+        self.going_away = self.stale = False
 
     def open(self, request: GrpcRequest, sender: HasOffset | None) -> bool:
         """Send a request when the server has room; return False if it is refused. Thread-safe."""
@@ -172,7 +172,9 @@ class _ClientLink(Link[GrpcRequest]):
     def _open_waiting(self) -> None:
         while self._waiting and len(self.calls) < self._streams_max and not self._broken:
             del self._waiting[request := next(iter(self._waiting))]
-            left_ms = max(1, math.ceil((request.deadline_s - monotonic()) * 1000.0))
+            left_ms = math.ceil((request.deadline_s - monotonic()) * 1000.0)
+            if left_ms <= 0:
+                continue  # `cancel` follows
             head = [(":method", "POST"), (":scheme", self.scheme), (":authority", self._authority)]
             timeout = f"{left_ms}m" if left_ms < 10**8 else f"{left_ms // 60_000}M"  # 8 digits
             head += [*request.head, ("grpc-timeout", timeout)]
@@ -224,10 +226,12 @@ class _ClientLink(Link[GrpcRequest]):
 
     def _on_response(self, event: Any, call: GrpcRequest) -> None:
         if isinstance(event, events.ResponseReceived | events.TrailersReceived):
-            call.headers |= joined(event.headers)  # type: ignore[arg-type]  # they are decoded
+            error = self._take_headers(call, event.headers)
             call.encoding = compression_of(call.headers.get("grpc-encoding")) or 0
-            if call.headers.get(":status") != "200" and (error := read_status(call.headers)):
-                self.fail(call, error)  # the body is a proxy's page
+            if call.headers.get(":status") != "200":  # the body is a proxy's page
+                error = error or read_status(call.headers)
+            if error:
+                self.fail(call, error)
         elif isinstance(event, events.StreamEnded):
             error = read_status(call.headers)
             if error is None and (call.buffer or (call.message is None and not call.receives_many)):
@@ -241,14 +245,13 @@ class _ClientLink(Link[GrpcRequest]):
             self.fail(call, RpcError.from_errno(errno, text))
 
     def _go_away(self, last_id: int, stopping: bool) -> None:
-        self.going_away = True
+        self.stale, self.going_away = not stopping, True
         reason = "stopping" if stopping else IDLE
         self._found.append(Reply(0, 0, "", b"", user_fields={GOAWAY_FIELD: reason}))
         self._waiting.clear()
         for request in list(self._requests.values()):
             if not 0 < request.id <= last_id:
-                text = "the server takes no more calls on this connection"
-                self.fail(request, RpcError.from_errno(Errno.STOPPING, text))
+                self.fail(request, RpcError.from_errno(Errno.STOPPING, _NOT_TAKEN))
 
     def fail(self, call: GrpcRequest, error: RpcError) -> None:
         """See `Link.fail`."""
@@ -279,6 +282,8 @@ class _LinkTransport(Transport):
         if self.closed:
             return False
         if isinstance(data, GrpcRequest):
+            if isinstance(sender, ClientCall):
+                data.deadline_s = sender.deadline_s
             return self.link.open(data, sender)
         self.link.ping(sender.correlation_id if isinstance(sender, ClientCall) else None)
         return True
@@ -315,8 +320,15 @@ class GrpcConnection(Connection):
 
     def _send_failure(self) -> CallFailure:
         if self._link.going_away and not self.going_away:  # the reader has not reported it yet
-            return CallFailure(Errno.STOPPING, f"{self.peer} takes no more calls", sent=False)
+            self.stale, self.going_away = self._link.stale, True  # a retry must not come here
+            self._on_down(self)
         return super()._send_failure()
+
+    def _complete(self, call: ClientCall, on_loop: bool = False) -> None:
+        reply = call.reply
+        if reply and (reply.error_code, reply.error_text) == (Errno.STOPPING, _NOT_TAKEN):
+            call.failure = CallFailure(Errno.STOPPING, _NOT_TAKEN, sent=False, stale=self.stale)
+        super()._complete(call, on_loop)
 
     def cancel(self, call: ClientCall) -> bool:
         """See `ClientConnection`."""

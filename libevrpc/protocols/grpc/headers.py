@@ -50,7 +50,10 @@ def joined(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Return headers by name: repeated ones joined by commas, base64 with its padding."""
     found: dict[str, str] = {}
     for name, value in headers:
-        padded = value + "=" * (-len(value) % 4) if name.endswith("-bin") else value
+        padded = value
+        if name.endswith("-bin"):  # a proxy may have joined them already
+            parts = map(str.strip, value.split(","))
+            padded = ",".join(each + "=" * (-len(each) % 4) for each in parts)
         found[name] = f"{found[name]},{padded}" if name in found else padded
     return found
 

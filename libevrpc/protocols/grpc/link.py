@@ -20,7 +20,7 @@ from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.errors import ErrorCodes
-from h2.exceptions import H2Error
+from h2.exceptions import DenialOfServiceError, H2Error
 from h2.settings import SettingCodes, Settings
 
 from libevrpc.errors import STATUS_ERRNO_BASE, ProtocolError, RpcError, StatusCode
@@ -28,7 +28,7 @@ from libevrpc.net.transport import Transport
 from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.compress import decompress
 from libevrpc.protocols.events import Broken, Event, MessageLimits
-from libevrpc.protocols.grpc.headers import Headers
+from libevrpc.protocols.grpc.headers import Headers, joined
 from libevrpc.protocols.stream import Stream, Streams
 
 PREFIX = struct.Struct(">BI")
@@ -63,6 +63,19 @@ class _H2Connection(H2Connection):
         event = events.ConnectionTerminated()
         event.last_stream_id, event.additional_data = frame.last_stream_id, frame.additional_data
         return [], [event]
+
+
+class _HeaderDecoder:
+    """Stands between h2 and its HPACK decoder."""
+
+    def __init__(self, decoder: Any, bytes_max: int) -> None:
+        self._decoder, decoder.max_header_list_size = decoder, bytes_max
+
+    def decode(self, data: bytes, raw: bool) -> list[Any]:
+        """Strip the values: grpcio sends outer spaces, for which h2 would end the connection."""
+        if len(data) > self._decoder.max_header_list_size:  # its own check follows seconds of work
+            raise DenialOfServiceError(f"header block of {len(data)} bytes")
+        return [type(each)(each[0], each[1].strip()) for each in self._decoder.decode(data, raw)]
 
 
 class GrpcCall:
@@ -112,7 +125,8 @@ class Link(ABC, Generic[CallT]):
         config = H2Configuration(not streams_max, "latin-1", validate_outbound_headers=False)
         config.normalize_outbound_headers = config.normalize_inbound_headers = False
         self._h2 = _H2Connection(config)
-        self._h2.decoder.max_header_list_size = limits.header_bytes_max
+        decoder: Any = _HeaderDecoder(self._h2.decoder, 4 * limits.header_bytes_max)
+        self._h2.decoder = decoder  # up to its limit only the call fails: see `_take_headers`
         self._h2.max_inbound_frame_size = WINDOW_BYTES
         values = {
             SettingCodes.ENABLE_PUSH: 0,
@@ -181,6 +195,13 @@ class Link(ABC, Generic[CallT]):
             for each in [call] if call else list(self._blocked):
                 self.pump(each)
 
+    def _take_headers(self, call: CallT, headers: Any) -> RpcError | None:
+        size = sum(len(name) + len(value) + 32 for name, value in headers)  # RFC 9113, 6.5.2
+        if size > self.limits.header_bytes_max:
+            return exhausted(f"metadata of {size} bytes, limit {self.limits.header_bytes_max}")
+        call.headers |= joined(headers)
+        return None
+
     def _cut(self, call: CallT) -> None:
         buffer = call.buffer
         while len(buffer) >= PREFIX.size:
@@ -242,6 +263,7 @@ class Link(ABC, Generic[CallT]):
             return
         h2, outbox, waited = self._h2, call.outbox, call.unsent_bytes >= WINDOW_BYTES
         while outbox and (room := h2.local_flow_control_window(call.id)) > 0 and self._has_room():
+            self._blocked.pop(call, None)  # it has had its turn; the others keep their places
             whole = outbox.popleft()
             piece, step = whole[: min(room, WINDOW_BYTES)], h2.max_outbound_frame_size
             for start in range(0, len(piece), step):
@@ -254,7 +276,6 @@ class Link(ABC, Generic[CallT]):
                 self._flush()
         if waited and call.unsent_bytes < WINDOW_BYTES and call.stream is not None:
             self.later.append(call.stream.notify)
-        self._blocked.pop(call, None)
         if outbox:
             self._blocked[call] = None
         elif call.ending:

@@ -23,7 +23,6 @@ from libevrpc.protocols.grpc.headers import (
     CONTENT_TYPES,
     MEDIA_TYPES,
     Headers,
-    joined,
     read_metadata,
     write_metadata,
     write_status,
@@ -41,6 +40,8 @@ from libevrpc.protocols.stream import UNARY
 
 WATCH_EVERY_S = 0.5
 """How often the health of watched services is compared with what was sent."""
+QUERIES_AT_ONCE_MAX = 1024
+"""Of reflection, in one read: the loop answers them, and a frame has room for 50,000."""
 _OK = ("grpc-status", "0")
 _GOAWAY = 7
 
@@ -73,6 +74,7 @@ class ServerLink(Link[_Call], BodyWriter):
         self._arriving: dict[_Call, AdapterRequest] = {}  # wait for their one message
         self._watches: dict[_Call, tuple[bytes, bytes]] = {}  # request and last response
         self._checks_health = False
+        self._queries = 0
         self._found += [Multiplexed(self), SendNow(b"")]
 
     # -- requests -----------------------------------------------------------------------
@@ -84,6 +86,7 @@ class ServerLink(Link[_Call], BodyWriter):
 
     def receive(self, data: bytes) -> tuple[list[Event], None]:
         """See `RequestReader`. Requests that have ended within the same read are left out."""
+        self._queries = 0
         found = self.receive_data(data)
         return [e for e in found if not (isinstance(e, AdapterRequest) and e.stream.closed)], None
 
@@ -91,10 +94,9 @@ class ServerLink(Link[_Call], BodyWriter):
         if isinstance(event, events.RequestReceived):
             call = self.calls[event.stream_id] = _Call()
             call.id, call.link = event.stream_id, self
-            call.headers = joined(event.headers)  # type: ignore[arg-type]  # they are decoded
             if len(self.calls) > self._context.calls_max:
                 self.drop(call, ErrorCodes.REFUSED_STREAM)
-            elif error := self._on_request(call):
+            elif error := self._take_headers(call, event.headers) or self._on_request(call):
                 self.fail(call, error)
         elif isinstance(event, events.StreamReset) and call is not None:
             self._stop_receiving(call, RpcError(StatusCode.CANCELLED, "cancelled by the caller"))
@@ -165,6 +167,9 @@ class ServerLink(Link[_Call], BodyWriter):
 
     def _on_message(self, call: _Call, message: bytes) -> None:
         if call.builtin and call.receives_many:
+            self._queries += 1
+            if max(self._queries, len(call.outbox)) > QUERIES_AT_ONCE_MAX:
+                raise exhausted(f"more than {QUERIES_AT_ONCE_MAX} queries at once")
             self._answer_builtin(call, message)
         else:
             super()._on_message(call, message)
