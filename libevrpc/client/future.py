@@ -436,7 +436,7 @@ class OnewayInvocation(CallFuture):
             if connection is None:
                 self._wait_until(self._options.router.has_endpoints)
                 continue
-            if not connection.open:
+            if not connection.open or self._may_come_back(connection):
                 self._left_to_loop = True
                 self._send_on(connection)
                 return
@@ -449,6 +449,10 @@ class OnewayInvocation(CallFuture):
             if isinstance(outcome, RpcError):
                 raise outcome
             self._wait_before_retry(outcome)
+
+    def _may_come_back(self, connection: Any) -> bool:
+        """Return True if a gRPC connection will queue the call: a GOAWAY then gives it back."""
+        return self._options.spec.make_grpc is not None and connection.takes(len(self._payload))
 
     def _send_on(self, connection: ClientConnection) -> None:
         call = OnewayCall(connection.next_id(), self._deadline_s, self._on_done)

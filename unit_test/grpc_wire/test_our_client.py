@@ -173,8 +173,22 @@ def test_long_metadata_fails_alone(rpc_serve):
 
 
 def test_a_queued_call_leaves_an_old_connection_without_a_retry(rpc_serve):
-    served = rpc_serve(Kinds(), calls_per_connection_max=1, connection_age_max_s=1)
+    served = rpc_serve(service := Kinds(), calls_per_connection_max=1, connection_age_max_s=1)
     with RpcClient(served.address, wire="grpc", retries_max=0, timeout_s=WAIT_S) as client:
         stub = client.stub(KINDS)
+        stub.Up([])
         with stub.Both():
+            stub.One.oneway(message())
+            assert stub.Up([]).value == b"0"
+            assert service.entered.wait(WAIT_S)
+
+
+def test_slow_streams_do_not_drop_a_short_reply(rpc_serve):
+    served = rpc_serve(
+        service := Kinds(), unsent_bytes_max=2**17, unsent_pause_bytes=2**17, body_bytes_max=2**17
+    )
+    with RpcClient(served.address, wire="grpc", timeout_s=WAIT_S) as client:
+        stub = client.stub(KINDS)
+        with stub.Down(message()):
+            wait_until(lambda: service.sent >= 2**19)
             assert stub.One(message(b"a")).value == b"a"

@@ -1,4 +1,4 @@
 """gRPC over HTTP/2, by "PROTOCOL-HTTP2" and RFC 9113. Needs h2.
 
-Names in quotes are documents at https://github.com/grpc/grpc/tree/master/doc.
+Names in quotes are documents in doc/ of the repository grpc/grpc.
 """

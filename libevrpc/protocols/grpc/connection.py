@@ -339,6 +339,11 @@ class GrpcConnection(Connection):
         self._link.cancel(call.correlation_id)
         super()._expire(call)
 
+    def takes(self, request_bytes: int) -> bool:
+        """Return True if there is room for another call."""
+        room = self._options.unsent_bytes_max - self._link.unsent_bytes
+        return self.in_flight < self._options.calls_max and request_bytes <= room
+
     def start_oneway(self, call: ClientCall, frame: GrpcRequest) -> None:
         """See `ClientConnection`; `on_done` waits for the reply."""
 

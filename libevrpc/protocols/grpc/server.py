@@ -29,6 +29,7 @@ from libevrpc.protocols.grpc.headers import (
 )
 from libevrpc.protocols.grpc.link import (
     STREAM_ID_MAX,
+    WINDOW_BYTES,
     Compressed,
     GrpcCall,
     GrpcStream,
@@ -269,7 +270,9 @@ class ServerLink(Link[_Call], BodyWriter):
             self._h2.send_headers(call.id, _head(call) + [("grpc-encoding", "gzip")] * compressed)
 
     def _respond(self, call: _Call, message: bytes) -> None:
-        if self.unsent_bytes and self.unsent_bytes + len(message) > self._context.unsent_bytes_max:
+        # Each call has its own buffer, however many slow streams have filled theirs.
+        shared = self._context.unsent_bytes_max - self.unsent_bytes
+        if self.unsent_bytes and len(message) > max(shared, WINDOW_BYTES - call.unsent_bytes):
             text = "the method was executed, its reply dropped: too many wait (unsent_bytes_max)"
             self.fail(call, exhausted(text))
         elif self._is_open(call) and not call.ending:
