@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import islice
 from operator import ne
 from sys import byteorder
@@ -21,6 +22,7 @@ __all__ = ["History"]
 KEPT = 100
 NAMED_MAX = 5
 """Reasons, and services, in one entry."""
+_BALANCING = ("balancing: slow start, load or a new weight",)
 _LEFT = {
     ServerState.UP: "left: it stopped, crashed or no longer reports",
     ServerState.DRAINING: "left after draining",
@@ -42,6 +44,7 @@ class History:
         self.maps: deque[tuple[Any, ...]] = deque(maxlen=KEPT)
         self.messages: deque[tuple[Any, ...]] = deque(maxlen=KEPT)
         self._compared = self._newest = ClusterMap("", 0, 0)
+        self._before_balancing: tuple[ServiceTable, ...] | None = None
         self._thread = SerialThread("center-history")
 
     def add_role(self, role: RoleChanged) -> None:
@@ -62,11 +65,19 @@ class History:
     def _compare(self) -> None:
         old, new = self._compared, self._newest
         self._compared = new
-        moved = _first(_moves(old, new))
         why = _first(_reasons(old, new)) if old.cluster_id else ("first map at this center",)
-        if moved or why:
-            why = why or ("balancing by load, or slow start",)
-            self.maps.appendleft((monotonic_s(), *new.stamp, len(new.servers), moved, why))
+        head = monotonic_s(), *new.stamp, len(new.servers)
+        if why or [e.address for e in old.servers] != [e.address for e in new.servers]:
+            self._before_balancing = None  # its tables index another list of servers
+            self.maps.appendleft((*head, _first(_moves(old, new)), why))
+        elif old.tables == new.tables:
+            return
+        elif self._before_balancing is None:
+            self._before_balancing = old.tables
+            self.maps.appendleft((*head, _first(_moves(old, new)), _BALANCING))
+        else:  # an entry for each step, one a second, would soon push out all others
+            old = replace(old, tables=self._before_balancing)
+            self.maps[0] = (*head, _first(_moves(old, new)), _BALANCING)
 
 
 def _first(texts: Iterator[str]) -> tuple[str, ...]:
@@ -83,8 +94,6 @@ def _reasons(old: ClusterMap, new: ClusterMap) -> Iterator[str]:
             yield f"{each.address} joined"
         elif was.state is not each.state:
             yield f"{each.address} is {each.state.name.lower()}"
-        elif was.weight != each.weight:
-            yield f"{each.address} has weight {each.weight:g}"
         elif (was.services, was.tags) != (each.services, each.tags):
             yield f"{each.address} has other services or tags"
     yield from (f"{each.address} {_LEFT[each.state]}" for each in before.values())
@@ -100,7 +109,7 @@ def _moves(old: ClusterMap, new: ClusterMap) -> Iterator[str]:
             if id(was) not in shares:
                 shares[id(was)] = _moved_share(old, was, new, table)
             if shares[id(was)]:
-                yield f"{service} {shares[id(was)]:.1%}"
+                yield f"{service} {shares[id(was)] * 100:.3g}%"
 
 
 def _moved_share(old: ClusterMap, was: ServiceTable, new: ClusterMap, now: ServiceTable) -> float:

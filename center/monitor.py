@@ -12,11 +12,13 @@ from center.history import History
 from center.served_snapshot import ServedSnapshot
 from center.service import LongPoll
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.clustermap import ServerState
+from libevrpc.cluster.clustermap import ServerState, tags_and_limit
 from libevrpc.observe.metrics import Metric, single
 from libevrpc.protocols.http.report import Report, Table
 
 __all__ = ["ClusterView"]
+
+_ESTIMATED = "Loads are those of the last map, and ages are upper bounds; see the leader's page."
 
 
 class ClusterView:
@@ -43,7 +45,7 @@ class ClusterView:
         yield single("center_map_version", "Of the served map", status.version)
         yield single("center_members", "Centers in the list", len(status.centers))
         yield single("center_members_live", "Centers that answer the leader", len(self._live))
-        yield single("center_report_age_max_seconds", "Oldest last report of a server", oldest_s)
+        yield single("center_report_age_max_seconds", "Exact only at the leader", oldest_s)
         yield single("center_clients", "Clients that wait for maps here", len(self._clients))
 
     def report(self, history: History, key: str) -> Report:
@@ -57,8 +59,9 @@ class ClusterView:
             "uptime_s": round(status.uptime_s),
         }
         servers = [
-            (e.address, e.state.name, e.load, e.weight, e.age_s, e.services, e.tags)
+            (e.address, e.state.name, e.load, e.weight, limit or None, e.age_s, e.services, tags)
             for e in status.servers
+            for tags, limit in [tags_and_limit(e.tags)]
         ]
         links = {e[0]: f"//{e[0]}/status" for e in servers if "/" not in e[0]}
         clients = sorted((each.peer, each.service, *each.stamp) for each in self._clients)
@@ -67,13 +70,14 @@ class ClusterView:
             self._centers(),
             Table(
                 "servers",
-                "address state load weight report_age_s services tags",
+                "address state load weight limit report_age_s services tags",
                 servers,
-                links=links,
+                "" if status.state is State.LEADING else _ESTIMATED,
+                links,
             ),
             Table(
                 "key_owners",
-                "service slot owner",
+                "service slot owner state",
                 self._owners(key),
                 "Which server owns this key?",
                 links,
@@ -92,6 +96,9 @@ class ClusterView:
             state = "UNREACHABLE" if each.state is None else each.state.name
             if status.state is State.FOLLOWING and each.id not in (status.id, status.leader):
                 state = "FOLLOWING" if each.id in self._live else "UNREACHABLE"
+            elif state == "FOLLOWING" and status.state is State.LEADING and self._live:
+                # A frozen center keeps its connection, and so its last state.
+                state = state if each.id in self._live else "UNREACHABLE"
             rows.append((each.address, each.id, state, each.trouble))
         links = {each.address: f"//{each.address}/cluster" for each in status.centers}
         return Table("centers", "address id state trouble", rows, status.waiting, links)
@@ -100,10 +107,12 @@ class ClusterView:
         if not key or self._map is None:
             return []
         rows: list[tuple[Any, ...]] = []
+        states = {each.address: each.state.name for each in self._map.servers}
         for table in self._map.tables:
             if slots := self._map.endpoints_of(table.services[0]).slots:
                 slot = slots.slot_of(key)
-                rows += [(service, slot, slots.owner(slot).address) for service in table.services]
+                owner = slots.owner(slot).address
+                rows += [(service, slot, owner, states.get(owner)) for service in table.services]
         return sorted(rows)
 
 

@@ -19,6 +19,8 @@ __all__ = ["Report", "Table", "render"]
 
 ROWS_MAX = 300
 """Of each table in HTML; the filter finds the others."""
+PADDED_MAX = 80
+"""Widest column of text; a longer cell shifts only its own row."""
 _MARKS = {
     **dict.fromkeys(("LEADING", "UP", "SERVING", "OK"), "good"),
     **dict.fromkeys(("LOOKING", "SUSPECT", "DRAINING", "STOPPING", "UNREACHABLE"), "bad"),
@@ -84,15 +86,15 @@ def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpRep
     lines = [report.title, *(f"{name}: {_cell(value)}" for name, value in report.facts.items())]
     for table, rows in tables:
         cells = [table.columns.split(), *(list(map(_cell, row)) for row in rows)]
-        widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-        lines += ["", f"[{table.name}]"]
+        widths = [min(PADDED_MAX, max(map(len, column))) for column in zip(*cells, strict=True)]
+        lines += ["", f"[{table.name}] {one_line(table.note)}".rstrip()]
         lines += ["  ".join(map(str.ljust, row, widths)).rstrip() for row in cells]
     return HttpReply.text(200, "\n".join([*lines, ""]), *headers)
 
 
 def _cell(value: Any) -> str:
     if isinstance(value, float):
-        return f"{value:.3f}".rstrip("0").rstrip(".") if value < 10 else f"{value:.0f}"
+        return f"{value:.3f}".rstrip("0").rstrip(".") if value < 100 else f"{value:.0f}"
     text = ", ".join(value) if isinstance(value, tuple) else "" if value is None else str(value)
     return one_line(text) or "-"
 

@@ -1,0 +1,77 @@
+"""What the history and the page of a center make of given maps."""
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from center import history
+from center.core.events import CenterStatus, NodeStatus
+from center.core.messages import State
+from center.monitor import ClusterView
+from center.served_snapshot import ServedSnapshot
+from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
+from libevrpc.protocols.http.report import render
+
+
+def map_of(count, moved=0, **fields):
+    servers = tuple(ServerEntry(f"127.7.7.7:{n + 1}", ("S",), **fields) for n in range(count))
+    table = ServiceTable(("S",), tuple(range(count)), b"\1\0" * moved + b"\0\0" * (4096 - moved))
+    return ClusterMap("c", 1, 1, servers, (table,), (1, 2))
+
+
+@pytest.fixture
+def changes(monkeypatch):
+    def after(*maps):
+        kept = history.History()
+        for each in maps:
+            kept.add_map(each)
+        return [each[-2:] for each in kept.maps]
+
+    monkeypatch.setattr(history.SerialThread, "run", lambda _, job: job())
+    return after
+
+
+def text_of(served, center=1, state=State.LEADING):
+    centers = tuple(CenterStatus(n, f"c{n}", State.FOLLOWING, 1, 0.0) for n in (2, 3))
+    status = NodeStatus(
+        center, state, 1, 1, 1, 1, (1, 1), 0, "c", True, centers, served.servers, ""
+    )
+    report = ClusterView(status, ServedSnapshot({}, map=served), []).report(history.History(), "k")
+    request = SimpleNamespace(head=SimpleNamespace(query="", headers={}))
+    return render(request, report, []).body.decode()
+
+
+def test_a_slow_start_is_one_entry(changes):
+    steps = [map_of(3, 8 * n, weight=n / 128) for n in range(1, 129)]
+    balanced, joined, _ = changes(map_of(2), map_of(3), *steps)
+    assert (balanced[0], joined[1]) == (("S 25%",), ("127.7.7.7:3 joined",))
+
+
+def test_weights_do_not_hide_a_lost_server(changes):
+    assert "127.7.7.7:9 left" in changes(map_of(9), map_of(8, weight=0.5))[0][1][0]
+
+
+def test_a_small_move_is_not_zero(changes):
+    assert changes(map_of(2), map_of(3, 1))[0][0] == ("S 0.0244%",)
+
+
+def test_the_leader_shows_a_follower_that_is_connected_but_silent():
+    assert "c2 2 FOLLOWING - c3 3 UNREACHABLE" in " ".join(text_of(map_of(1)).split())
+
+
+def test_a_follower_says_that_it_estimates():
+    assert "upper bounds" in text_of(map_of(1), 2, State.FOLLOWING)
+    assert "upper bounds" not in text_of(map_of(1))
+
+
+def test_weight_limit_and_a_suspected_owner():
+    text = text_of(map_of(1, weight=12.5, tags=("evrpc-limit=8",), state=ServerState.SUSPECT))
+    assert "SUSPECT 0 12.5 8 0 S -" in " ".join(text.split())
+    assert "SUSPECT" in text.partition("[key_owners]")[2]
+
+
+def test_one_long_cell_does_not_widen_every_row():
+    served = map_of(100)
+    wide = replace(served.servers[0], services=("x" * 1000,))
+    assert len(text_of(replace(served, servers=(wide, *served.servers[1:])))) < 20_000
