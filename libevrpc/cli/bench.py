@@ -250,10 +250,13 @@ class Pacer(Caller):
         self._rate = rate
         self._free = threading.Semaphore(IN_FLIGHT_MAX)
         self._counting = threading.Lock()
+        self._plan_ends_s = self._fastest_s = math.inf
+        self._in_time = 0
 
     def run(self) -> None:
         """Start all calls from this thread, and wait for their ends."""
         planned_s = began_s = monotonic_s()
+        self._plan_ends_s = began_s + self._calls_max / self._rate
         while self._calls < self._calls_max and monotonic_s() < self._until_s:
             self._free.acquire()
             future = self._all[self._calls % len(self._all)].start()
@@ -270,6 +273,10 @@ class Pacer(Caller):
         with self._counting:
             self._before_s = planned_s
             self._count(future.exception())
+            if future.exception() is None:
+                now_s = monotonic_s()
+                self._fastest_s = min(self._fastest_s, now_s - planned_s)
+                self._in_time += now_s <= self._plan_ends_s + self._fastest_s
         self._free.release()
 
     def figures(self, span_s: float) -> dict[str, Any]:
@@ -277,7 +284,7 @@ class Pacer(Caller):
         unsent = 0 if self.stopping else self._calls_max - self._calls
         # Even a server that keeps up gives its last reply one latency after the plan's end.
         due = int(self._rate * (span_s - self.latencies.quantile_s(0.0)))
-        reached = not unsent and self.latencies.count >= REACHED * due
+        reached = not unsent and self._in_time >= REACHED * min(due, self._calls_max)
         return {"rate": self._rate, "rate_reached": reached, "not_started": unsent}
 
 

@@ -8,6 +8,7 @@ import shlex
 import sys
 from typing import Any
 
+from libevrpc import RpcClient
 from libevrpc.cli.arguments import add_client_arguments, add_target
 from libevrpc.cli.descriptions import describe, named
 from libevrpc.cli.lookup import find_servers
@@ -80,9 +81,15 @@ def run(given: argparse.Namespace) -> ExitStatus:
 
 def _responses(addresses: list[str], given: argparse.Namespace) -> list[DescribeResponse]:
     """Return the distinct descriptions. All servers are asked: no registry knows messages."""
+    distinct: dict[bytes, DescribeResponse] = {}
+
+    def ask(client: RpcClient) -> DescribeResponse:
+        answer = describe(client)  # equal ones are kept once: there may be 10,000
+        return distinct.setdefault(answer.SerializeToString(), answer)
+
     responses: list[DescribeResponse] = []
     errors: list[RpcError] = []
-    for _, answer, _ in ask_all(addresses, given, describe):
+    for _, answer, _ in ask_all(addresses, given, ask):
         if isinstance(answer, RpcError):
             errors.append(answer)
         elif answer not in responses:

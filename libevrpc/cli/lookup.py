@@ -14,7 +14,7 @@ from libevrpc.cli.descriptions import named, refuse_service
 from libevrpc.client.method import split_method
 from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import ClientSettings
-from libevrpc.errors import Errno, RpcError
+from libevrpc.errors import ConfigError, Errno, RpcError
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.registry.base import open_resolver
 from libevrpc.registry.targets import Target, parse_target
@@ -73,7 +73,13 @@ def find_servers(target: Target, service: str, given: argparse.Namespace) -> lis
 
     Raises:
         RpcError: the registry does not answer, or has no such server.
+        ConfigError: it is Consul, and no service is named.
     """
+    if target.scheme == "consul" and not service and "name" not in target.query:
+        raise ConfigError(
+            f"target {target.text}: Consul also lists other programs, so name a service, such as"
+            f" {target.naming('package.Service')}"
+        )
     addresses: list[str] = []
     if target.scheme == "center":
         cluster = ask_map(target, given)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from typing import TypeVar
 
@@ -33,11 +33,11 @@ def ask_all(
                 return address, exc, monotonic_s() - began_s
 
     settings = {"timeout_s": given.timeout, "token_file": given.token_file}
+    futures: list[Future[tuple[str, Answer | RpcError, float]]] = []
+    bar = progress("servers", lambda: sum(each.done() for each in futures) / len(addresses))
     # The clients close first: after Ctrl-C that ends the calls for which the pool waits.
-    with ThreadPoolExecutor(AT_ONCE_MAX) as pool, ExitStack() as clients:
-        futures = []
+    with bar, ThreadPoolExecutor(AT_ONCE_MAX) as pool, ExitStack() as clients:
         for address in addresses:
             client = RpcClient(address, wire="prpc", retries_max=0, **settings)
             futures.append(pool.submit(timed, address, clients.enter_context(client)))
-        with progress("servers", lambda: sum(each.done() for each in futures) / len(futures)):
-            return [each.result() for each in futures]
+        return [each.result() for each in futures]

@@ -76,3 +76,16 @@ def test_charts_show_one_slow_call_and_take_any_title() -> None:
     assert histogram_lines(bins)[1].split() == ["<=", "1", "s", "1", "#"]
     empty = histogram_svg("<a&\x1b", [], bench.Latencies().bins())
     assert "<a&\\x1b" in ElementTree.fromstring(empty).itertext()
+
+
+def test_one_late_reply_does_not_miss_the_rate(monkeypatch: Any) -> None:
+    passed: list[float] = []
+    stalls = [0.9] + [0.0] * 99
+    future: Future[None] = Future()
+    future.set_result(None)
+    call = SimpleNamespace(start=lambda: passed.append(stalls.pop()) or future)
+    pacer = bench.Pacer([call], 100, 100, math.inf)
+    monkeypatch.setattr(bench, "monotonic_s", lambda: sum(passed))
+    monkeypatch.setattr(pacer.done, "wait", passed.append)
+    pacer.run()
+    assert pacer.figures(sum(passed))["rate_reached"]

@@ -9,9 +9,11 @@ import socket
 import threading
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 
+from libevrpc.cli import describe, survey
 from unit_test.cli.foreign_peer import ForeignPeer, knows_nothing
 from unit_test.fix_net import dead_address
 from unit_test.fix_rpc import WAIT_S
@@ -71,3 +73,24 @@ def test_servers_of_registries_are_asked(run: Any, serving: Any, tmp_path: Path)
     path.write_text("[]")
     assert run("health", f"file://{path}").status == 1
     assert run("health", f"http://{dead}/registry", "--timeout", "0.1").status == 3
+
+
+@pytest.mark.parametrize("command", ["health", "describe"])
+def test_the_other_programs_in_consul_get_no_request(run: Any, command: str) -> None:
+    done = run(command, f"consul://{dead_address()}", "--timeout", "0.1")
+    assert (done.status, "name a service" in done.err) == (2, True)
+
+
+def test_the_bar_begins_before_the_first_client(run: Any, serving: Any, monkeypatch: Any) -> None:
+    spy = MagicMock(**{"client.side_effect": survey.RpcClient})
+    monkeypatch.setattr(survey, "RpcClient", spy.client)
+    monkeypatch.setattr(survey, "progress", spy.bar)
+    assert states(run, serving.address) == (0, "SERVING")
+    assert [each[0] for each in spy.mock_calls[:3]] == ["bar", "bar().__enter__", "client"]
+
+
+def test_equal_descriptions_are_kept_once(run: Any, serve: Any, monkeypatch: Any) -> None:
+    rows: list[Any] = []
+    monkeypatch.setattr(describe, "ask_all", lambda *a: rows.extend(survey.ask_all(*a)) or rows)
+    assert run("describe", f"list://{serve().address},{serve().address}").status == 0
+    assert rows[0][1] is rows[1][1]
