@@ -7,25 +7,29 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
-__all__ = ["BUCKETS_S", "Histogram", "Metric", "exposition", "single"]
+__all__ = ["BUCKETS_S", "QUICK_S", "Histogram", "Metric", "exposition", "single"]
 
 BUCKETS_S = (*(step / 10**power for power in (4, 3, 2, 1, 0) for step in (1, 2.5, 5)), 10.0, 60.0)
+QUICK_S = BUCKETS_S[0]
 _BATCH = 256
 
 
 class Histogram:
-    """Counts durations in batches, which costs a third of counting each. Thread-safe.
+    """Counts durations in batches, which costs less than a search for each. Thread-safe.
 
     Attributes:
         pending: append seconds here, and call `fold` now and then.
+        quick, quick_s: cheaper for durations up to `QUICK_S`: add to their number and their sum.
+        plane: the same for the data plane, as two doubles.
     """
 
-    __slots__ = ("_counts", "_lock", "_sum_s", "pending")
+    __slots__ = ("_counts", "_lock", "_sum_s", "pending", "plane", "quick", "quick_s")
 
     def __init__(self) -> None:
         self.pending: list[float] = []
         self._counts = [0] * (len(BUCKETS_S) + 1)
-        self._sum_s = 0.0
+        self._sum_s = self.quick = self.quick_s = 0.0
+        self.plane = bytearray(16)
         self._lock = threading.Lock()
 
     def fold(self) -> None:
@@ -40,7 +44,7 @@ class Histogram:
         batch = self.pending.copy()
         del self.pending[: len(batch)]
         self._sum_s += sum(batch)
-        if max(batch, default=0.0) > BUCKETS_S[0]:  # otherwise each bound is above all of them
+        if max(batch, default=0.0) > QUICK_S:  # otherwise each bound is above all of them
             batch.sort()
         for index, bound in enumerate(BUCKETS_S):
             self._counts[index] += bisect_right(batch, bound)
@@ -50,7 +54,9 @@ class Histogram:
         """Return how many are within each of `BUCKETS_S`, then of any length; and their sum."""
         with self._lock:
             self._count()
-            return self._counts.copy(), self._sum_s
+            number, sum_s = memoryview(self.plane).cast("d")
+            quick = int(number + self.quick)
+            return [each + quick for each in self._counts], self._sum_s + self.quick_s + sum_s
 
 
 class Metric(NamedTuple):

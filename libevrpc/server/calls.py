@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ServerCall",
-    "note_slow_inline",
+    "note_duration",
     "observe_no_reply",
     "observe_reply",
     "running_call",
@@ -172,6 +172,9 @@ class ServerCall:
         """Answer with an exception of the handler, or of encoding its reply; see `fail`."""
         if isinstance(exc, RpcError):
             return self.fail(exc.errno, exc.text, exc.code, exc.details)
+        failure = self.controller.failure if self.controller is not None else None
+        if failure is not None and hasattr(self.controller, "code_is_set"):  # as grpcio's bases do
+            return self.fail_with(failure)
         names = self.entry.service, self.entry.method
         if in_reply and isinstance(exc, Exception):
             log.error("reply cannot be sent method=%s.%s", *names, exc_info=exc)
@@ -219,14 +222,14 @@ class ServerCall:
             if took_s > session.settings.slow_call_s:
                 self.note_end(None)
             else:
-                self.entry.durations.append(took_s)
+                self.entry.latency.pending.append(took_s)
         return answered
 
     def note_end(self, error: RpcError | None) -> None:
         """Count its duration, and keep it for /rpcz if it has failed or was slow. Once."""
         entry, session, now_s = self.entry, self.session, monotonic()
-        entry.durations.append(took_s := now_s - self.arrived_s)
-        entry.times.latency.fold()
+        entry.latency.pending.append(took_s := now_s - self.arrived_s)
+        entry.latency.fold()
         if error is not None or (took_s > session.settings.slow_call_s and not any(entry.streams)):
             started_s = self.started_s or (
                 self.arrived_s if self.started or entry.inline else now_s
@@ -390,9 +393,9 @@ def observe_no_reply(calls: list[ServerCall], reason: str) -> None:
             observer.on_no_reply(reason)
 
 
-def note_slow_inline(session: Session, entry: MethodEntry, started_s: float) -> None:
-    """Keep and log a slow call that has succeeded without a `ServerCall`."""
-    took_s = monotonic() - started_s
+def note_duration(session: Session, entry: MethodEntry, started_s: float) -> None:
+    """Count a call over `QUICK_S` that has succeeded without a `ServerCall`."""
+    entry.latency.pending.append(took_s := monotonic() - started_s)
     if took_s > session.settings.slow_call_s:
         session.history.add(entry, session.peer, None, (0.0, took_s, 0.0))
     if took_s > session.settings.inline_warn_s and entry.inline:

@@ -172,7 +172,7 @@ class ChainedCall(ServerCall):
         if self not in self.session.in_flight:
             raise self.cancel_error()
         self._scope.call, self.started_s = self, monotonic()
-        self.entry.times.latency.fold()
+        self.entry.latency.fold()
         self._scope.enter(this_thread_only=False)
         entry = self.entry
         controller = self.controller = ServerController(self)

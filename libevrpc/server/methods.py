@@ -9,6 +9,7 @@ from typing import Any
 
 from libevrpc.balancing.limiter import Limiter
 from libevrpc.errors import Errno, UsageError
+from libevrpc.observe.metrics import QUICK_S
 from libevrpc.protocols.adapter import MissingMethod, ObjectShape
 from libevrpc.protocols.prpc.codec import encode_names
 from libevrpc.protocols.stream import UNARY, Streams
@@ -18,7 +19,7 @@ __all__ = ["END_OF_STREAM", "Handling", "MethodEntry", "MethodTable"]
 
 END_OF_STREAM = object()
 """The result of a call whose responses were streamed; it is encoded as nothing."""
-FAST_HANDLER_S = 100e-6
+FAST_HANDLER_S = QUICK_S
 """A handler that usually takes less counts as fast: waking another worker would take longer."""
 _MEAN_SHARE = 1 / 16
 """Weight of a new duration in the running mean."""
@@ -48,7 +49,7 @@ class MethodEntry:
             without a lock, which can lose a value and does no other harm.
         fast: a run takes less time than waking another worker.
         times: processor and waiting time of some of its runs.
-        durations: each call appends its own; see `Histogram`.
+        latency: of all its calls.
         calls: how often it was called; written without a lock, as `mean_s`.
         warn_again_s: when the next warning may name this inline method as slow.
         is_async, streams: the kind of its handler.
@@ -65,13 +66,13 @@ class MethodEntry:
         "callers",
         "calls",
         "decode",
-        "durations",
         "encode",
         "fast",
         "handler",
         "handling",
         "inline",
         "is_async",
+        "latency",
         "limiter",
         "mean_s",
         "messages",
@@ -118,7 +119,7 @@ class MethodEntry:
             self.encode = lambda each, kind: b"" if each is END_OF_STREAM else encode(each, kind)
         self.shape = shape
         self.times = HandlerTimes(handler)
-        self.durations = self.times.latency.pending
+        self.latency = self.times.latency
         self.fast = False
         self.calls = 0
         self.warn_again_s = 0.0
@@ -240,7 +241,7 @@ class MethodTable:
                 each,
                 each.handler,
                 each.times,
-                each.durations,
+                each.latency.plane,
                 each.inline,
                 *each.messages,
             )

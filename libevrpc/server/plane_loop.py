@@ -20,7 +20,7 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.prpc._plane import Poller
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, encode_reply
-from libevrpc.server.calls import ServerCall, note_slow_inline, too_long, warn_slow
+from libevrpc.server.calls import ServerCall, note_duration, too_long, warn_slow
 from libevrpc.server.methods import FAST_HANDLER_S, MethodEntry
 from libevrpc.server.session import Session
 from libevrpc.server.workers import WorkerPool
@@ -69,7 +69,7 @@ class PlaneLoop(EventLoop):
                 own.body_bytes_max - META_ROOM_BYTES,
                 own.calls_per_connection_max,
             ),
-            (own.call_timeout_max_s, thread.notable_s, FAST_HANDLER_S),
+            (own.call_timeout_max_s, own.inline_warn_s, FAST_HANDLER_S),
         )
         workers.lent_clocks.append(self._plane.lent_s)
         self._poll = self._serve
@@ -163,11 +163,10 @@ class PlaneLoop(EventLoop):
         self._guarded(answer)
 
     def _warn_slow(self, entry: MethodEntry, started_s: float) -> None:
-        if monotonic() - started_s > self._pool_thread.settings.inline_warn_s:
-            self._guarded(lambda: warn_slow(entry, started_s))
+        self._guarded(lambda: warn_slow(entry, started_s))
 
     def _note_slow(self, session: Session, entry: MethodEntry, started_s: float) -> None:
-        self._guarded(lambda: note_slow_inline(session, entry, started_s))
+        self._guarded(lambda: note_duration(session, entry, started_s))
 
     def _stand_by(self) -> bool:
         """Wait for the role, and go on where the other thread was; return False at the end."""

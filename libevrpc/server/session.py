@@ -16,6 +16,7 @@ from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, stat
 from libevrpc.net.pieces import Frame
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import Transport
+from libevrpc.observe.metrics import QUICK_S
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.adapter import (
     EXPIRED,
@@ -59,7 +60,7 @@ from libevrpc.protocols.prpc.streams import ServerStream, StreamTable
 from libevrpc.server.authentication import Authenticator
 from libevrpc.server.calls import (
     ServerCall,
-    note_slow_inline,
+    note_duration,
     observe_no_reply,
     observe_reply,
     too_long,
@@ -280,9 +281,11 @@ class Session:
                         if len(joined) >= _JOINED_FRAMES_MAX:
                             self._send_joined()
                     clock_s = monotonic()
-                    entry.durations.append(took_s := clock_s - started_s)
-                    if took_s > thread.notable_s:
-                        note_slow_inline(self, entry, started_s)
+                    if (took_s := clock_s - started_s) <= QUICK_S:
+                        entry.latency.quick += 1.0
+                        entry.latency.quick_s += took_s
+                    else:
+                        note_duration(self, entry, started_s)
                     continue
             clock_s = monotonic()
             if clock_s - started_s > settings.inline_warn_s:
@@ -760,7 +763,10 @@ class Session:
             and self.is_idle()
         ):
             self._send_output(Out(b"", close=True))
-        due_s, reason = timers.due(self.unanswered(), transport.stalled_since_s)
+        busy = self.unanswered()
+        if self._link and loop.now_s - timers.last_read_s < self.settings.call_timeout_max_s:
+            busy += bool(self._link.unsent_bytes)  # the peer may take its time to open a window
+        due_s, reason = timers.due(busy, transport.stalled_since_s)
         if timers.may_close(loop.now_s) and due_s <= loop.now_s:
             if not self._send_timeout_notice(reason):
                 self.close(reason)

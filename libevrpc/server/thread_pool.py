@@ -104,7 +104,6 @@ class PoolThread:
         "loop",
         "message_limits",
         "methods",
-        "notable_s",
         "observe",
         "plain_connections",
         "policy",
@@ -131,7 +130,6 @@ class PoolThread:
         tls: ServerTls | None,
     ) -> None:
         self.settings = settings
-        self.notable_s = min(settings.inline_warn_s, settings.slow_call_s)  # of inline handlers
         self.plain_connections: dict[int, tuple[object, ...]] = {}
         if plane.IN_USE:
             from libevrpc.server.plane_loop import PlaneLoop
@@ -224,7 +222,7 @@ class PoolThread:
     def count_refusal(self, request: Request, peer: str, errno: int, text: str) -> None:
         """Count a request whose method is not called."""
         self.refused += 1
-        entry = self.methods.by_name.get((request.service, request.method))
+        entry = self.methods.find(request.service, request.method)
         self.history.add(entry, peer, RpcError.from_errno(errno, text))
 
     def add_coroutine(self, call: ServerCall) -> None:

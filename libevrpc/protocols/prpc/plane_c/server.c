@@ -17,7 +17,7 @@
 
 /* Items of the tuples in `connections` and in `MethodTable.routes`. */
 enum { SESSION, TRANSPORT, DECODER, TIMERS, CONNECTION_ITEMS };
-enum { ENTRY, HANDLER, TIMES, DURATIONS, INLINE, PARSE, RESULT_CLASS, ROUTE_ITEMS };
+enum { ENTRY, HANDLER, TIMES, QUICK, INLINE, PARSE, RESULT_CLASS, ROUTE_ITEMS };
 #define ITEM PyTuple_GET_ITEM
 
 typedef struct {
@@ -25,7 +25,7 @@ typedef struct {
   PyObject *loop, *thread, *workers, *connections;
   int epoll_fd;
   Py_ssize_t body_bytes_max, reply_bytes_max, calls_max;
-  double call_s_max, notable_s, fast_s;
+  double call_s_max, inline_warn_s, fast_s;
 
   /* The read that is being served; of the thread with the polling role. References are borrowed. */
   PyObject *connection, *route;
@@ -149,7 +149,7 @@ static double note_duration(Poller *self, PyObject *entry, bool lent, double beg
   double took_s = monotonic_s() - began_s;
   if (lent) self->lent_s += took_s;
   bool matters = lent ? took_s > self->fast_s || number_of(entry, N(mean_s)) > self->fast_s / 2
-                      : took_s > self->notable_s;
+                      : took_s > self->inline_warn_s;
   PyObject *seconds = matters ? PyFloat_FromDouble(lent ? took_s : began_s) : NULL;
   if (seconds) lent ? CALL(measured, entry, seconds) : CALL(_warn_slow, self->loop, entry, seconds);
   Py_XDECREF(seconds);
@@ -158,9 +158,13 @@ static double note_duration(Poller *self, PyObject *entry, bool lent, double beg
 
 /* Count a call that is answered here; Python counts the others. */
 static void note_answered(Poller *self, PyObject *route, double began_s, double took_s) {
-  PyObject *seconds = PyFloat_FromDouble(took_s);
-  if (seconds) PyList_Append(ITEM(route, DURATIONS), seconds);
-  Py_XSETREF(seconds, took_s > self->notable_s ? PyFloat_FromDouble(began_s) : NULL);
+  if (took_s <= self->fast_s) {
+    double *quick = (double *)PyByteArray_AS_STRING(ITEM(route, QUICK)); /* `Histogram.plane` */
+    quick[0] += 1;
+    quick[1] += took_s;
+    return;
+  }
+  PyObject *seconds = PyFloat_FromDouble(began_s);
   if (seconds) CALL(_note_slow, self->loop, ITEM(self->connection, SESSION), ITEM(route, ENTRY), seconds);
   Py_XDECREF(seconds);
 }
@@ -389,7 +393,7 @@ static PyObject *poller_new(PyTypeObject *type, PyObject *arguments, PyObject *P
   if (!self || !PyArg_ParseTuple(arguments, "OOOO!i(nnn)(ddd)", &loop, &thread, &workers, &PyDict_Type,
                                  &connections, &self->epoll_fd, &self->body_bytes_max,
                                  &self->reply_bytes_max, &self->calls_max, &self->call_s_max,
-                                 &self->notable_s, &self->fast_s)) {
+                                 &self->inline_warn_s, &self->fast_s)) {
     Py_XDECREF(self);
     return NULL;
   }
