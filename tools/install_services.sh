@@ -43,7 +43,7 @@ install_consul() {
   prefix=$(cd "$(dirname "$0")/.." && pwd)/.services/consul  # tools/launch/consul.py looks here
   if [ -x "$prefix/bin/consul" ]; then return; fi
   command -v micromamba >/dev/null &&
-    micromamba create -q -y -p "$prefix" --override-channels -c conda-forge consul=1.7 ||
+    timeout 180 micromamba create -q -y -p "$prefix" --override-channels -c conda-forge consul=1.7 ||
     echo "make services: Consul needs micromamba and conda-forge; its tests will be skipped" >&2
 }
 

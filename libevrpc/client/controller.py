@@ -193,7 +193,8 @@ def check_metadata(metadata: Any, what: str = "metadata") -> None:
         if not isinstance(name, str):
             raise _wrong_type(f"name {name!r} in {what}", name, "text")
         if not isinstance(value, str):
-            raise _wrong_type(f"{what}[{name!r}]", value, "text, such as str(value)")
+            right = "text in base64" if name.endswith("-bin") else "text, such as str(value)"
+            raise _wrong_type(f"{what}[{name!r}]", value, right)
 
 
 def _wrong_type(name: str, value: object, right: str) -> UsageError:

@@ -462,6 +462,8 @@ class ProtocolSwitch(PrpcDecoder):
             missing = find_spec("h11") is None
             needed = "h11: pip install 'libevrpc[http]'" if missing else "http in the setting wires"
             text += f"; HTTP needs {needed}"
+        if "grpc" not in names and rest.startswith(b"PRI "):
+            text += "; gRPC needs pip install 'libevrpc[grpc]', and grpc in the setting wires"
         raise ProtocolError(text)
 
     def _open(self, adapter: ProtocolAdapter) -> RequestReader:

@@ -9,10 +9,11 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from libevrpc.errors import Errno, RpcError, StatusCode, UsageError, errno_of
+from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 from libevrpc.protocols.stream import Stream
+from libevrpc.server.grpcio_context import GrpcioContext
 
 if TYPE_CHECKING:
     from libevrpc.server.calls import ServerCall
@@ -25,21 +26,18 @@ log.addFilter(escape_traceback)
 _END_HOOKS_MAX = 64
 
 
-class ServerController:
+class ServerController(GrpcioContext):
     """What a handler can read and set of its call: deadline, metadata, attachment, failure.
 
     For the thread of the handler; `cancelled` and a deferred reply are thread-safe.
     """
 
     __slots__ = (
-        "_call",
         "_cancel_event",
         "_cancel_hooks",
-        "_failure",
         "compress_type",
         "deferred",
         "response_attachment",
-        "response_fields",
     )
 
     def __init__(self, call: ServerCall) -> None:
@@ -159,7 +157,7 @@ class ServerController:
         """Fail the call with `text`; what the handler returns is then ignored."""
         if code is StatusCode.OK:
             raise UsageError("set_failed with OK: pass the code that says what went wrong")
-        self._failure = RpcError(code, text, errno=errno_of(code))
+        self._failure = RpcError(code, text)
 
     def failed(self) -> bool:
         """Return True once `set_failed` was called."""

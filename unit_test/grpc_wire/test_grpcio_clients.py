@@ -14,7 +14,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.wrappers_pb2 import BytesValue
 from google.rpc.status_pb2 import Status
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
-from grpc_health.v1.health_pb2_grpc import HealthStub
+from grpc_health.v1.health_pb2_grpc import HealthServicer, HealthStub
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
     ProtoReflectionDescriptorDatabase,
 )
@@ -209,3 +209,28 @@ def test_tls_and_token(rpc_serve, tmp_path):
         listing = ProtoReflectionDescriptorDatabase(channel).get_services
         assert failure(listing).code().name == "UNAUTHENTICATED"
         assert HealthStub(channel).Check(HealthCheckRequest()).status == 1
+
+
+def test_a_servicer_written_for_grpcio(connect):
+    class Servicer(Kinds):
+        up = HealthServicer.Check  # as generated: sets UNIMPLEMENTED, then raises
+
+        def one(self, request, context):
+            if request.value == b"abort":
+                context.abort_with_status(rpc_status.to_status(Status(code=6, message="twice")))
+            context.set_failed("no", grpc.StatusCode.ABORTED)
+
+        async def down(self, request, context):
+            await context.send_initial_metadata(context.invocation_metadata())
+            context.set_trailing_metadata([("n-bin", b"\xff"), ("n-bin", b"")])
+            context.set_code(grpc.StatusCode.OK)
+            yield message(b"%d" % (context.is_active() and 0 < context.time_remaining() < 99))
+
+    stub, sent = connect(Servicer()), (("a", "b"), ("k-bin", b"\0"), ("k-bin", b"\1\2"))
+    call = stub.Down(message(), metadata=sent, timeout=90)
+    assert (call.initial_metadata(), list(call)) == (sent, [message(b"1")])
+    assert call.trailing_metadata() == (("n-bin", b"\xff"), ("n-bin", b""))
+    assert rpc_status.from_call(failure(stub.One, message(b"abort"))).message == "twice"
+    assert failure(stub.One, message()).code().name == "ABORTED"
+    error = failure(stub.Up, iter([]))
+    assert (error.code().name, error.details()) == ("UNIMPLEMENTED", "Method not implemented!")

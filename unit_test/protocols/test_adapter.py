@@ -149,6 +149,7 @@ def test_an_unknown_message_ends_the_stream_with_an_error() -> None:
     assert feed(decoder, [PRPC]) == []
     [event] = feed(switch(), [b"POST /echo"])
     assert event[2].endswith("keep does; HTTP needs http in the setting wires")
+    assert "libevrpc[grpc]" in feed(switch(), [b"PRI * HTTP/2.0"])[0][2]
 
 
 def test_undecided_bytes_are_kept_up_to_a_limit() -> None:

@@ -135,6 +135,8 @@ def test_a_bad_response_fails_its_call(answer, code):
 
 
 def test_headers():
+    with pytest.raises(TypeError, match="base64"):
+        headers.write_metadata({"a-bin": b"a"})
     assert headers.joined([("a-bin", "AA"), ("a-bin", "AAA")]) == {"a-bin": "AA==,AAA="}
     assert headers.read_status({"grpc-status": "8"}).errno == 4008  # it may have been executed
     details = {"A": "\n", "te": "x", "b-bin": "!,AA"}
@@ -189,3 +191,21 @@ def test_a_queued_call_is_not_sent_after_its_deadline():
             while data := peer.sock.recv(65536):
                 peer.receive_data(data)
             assert peer.highest_inbound_stream_id <= 1
+
+
+def test_a_response_that_waits_for_its_window_is_not_idle(rpc_serve):
+    class Long(Kinds):
+        def one(self, request):
+            return message(BLOCK * 2)
+
+    served = rpc_serve(Long(), idle_timeout_s=0.5)
+    with closing(Peer(Raw(served.address).sock)) as peer:
+        peer.call(EMPTY)
+        peer.until(events.DataReceived)
+        with closing((idle := Raw(served.address)).sock):
+            idle.ping()
+            assert idle.closed()
+        peer.increment_flow_control_window(2**20)
+        peer.increment_flow_control_window(2**20, 1)
+        assert peer.status() is None
+        assert served.server.statistics().timed_out == 1

@@ -335,6 +335,11 @@ class GrpcConnection(Connection):
         self._link.cancel(call.correlation_id)
         return super().cancel(call)
 
+    def _clean_up_interrupted(self, call: ClientCall) -> None:
+        super()._clean_up_interrupted(call)
+        if self.down is None:
+            self._link.cancel(call.correlation_id)
+
     def _expire(self, call: ClientCall) -> None:
         self._link.cancel(call.correlation_id)
         super()._expire(call)

@@ -68,6 +68,9 @@ def write_metadata(fields: Mapping[str, str]) -> Headers:
     headers = []
     for key, value in fields.items():
         name = key.lower()
+        given: object = value  # handlers may be written without type hints
+        if not isinstance(given, str):
+            raise TypeError(f"metadata {key!r} must be text, for -bin base64")
         if not _KEY.fullmatch(name):
             continue
         if name.endswith("-bin"):

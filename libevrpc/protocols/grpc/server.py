@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from collections.abc import Mapping
 from functools import partial
 from typing import Any
 from urllib.parse import unquote
@@ -55,13 +56,19 @@ class _Call(GrpcCall):
 
 
 class _ServerStream(GrpcStream):
-    def accept(self) -> None:
-        """Send the headers of the response."""
+    def send_headers(self, fields: Mapping[str, str]) -> None:
+        """Send the headers of the response with this metadata, unless they are sent."""
         call, link = self._call, self._call.link
         assert isinstance(link, ServerLink)
         assert isinstance(call, _Call)
-        with link.locked():
-            link.begin_response(call)
+        if not call.responded:
+            headers = write_metadata(fields)
+            with link.locked():
+                link.begin_response(call, headers)
+
+    def _write(self, data: bytes) -> None:
+        self.send_headers({})
+        super()._write(data)
 
 
 class ServerLink(Link[_Call], BodyWriter):
@@ -263,11 +270,11 @@ class ServerLink(Link[_Call], BodyWriter):
         """See `Link.fail`."""
         self._finish(call, write_status(error), error)
 
-    def begin_response(self, call: _Call, compressed: bool = False) -> None:
+    def begin_response(self, call: _Call, more: Headers) -> None:
         """Send the headers, unless they are sent."""
-        if not call.responded and self._is_open(call):
+        if not (call.responded or call.ending) and self._is_open(call):
             call.responded = True
-            self._h2.send_headers(call.id, _head(call) + [("grpc-encoding", "gzip")] * compressed)
+            self._h2.send_headers(call.id, _head(call) + more)
 
     def _respond(self, call: _Call, message: bytes) -> None:
         # Each call has its own buffer, however many slow streams have filled theirs.
@@ -276,7 +283,7 @@ class ServerLink(Link[_Call], BodyWriter):
             text = "the method was executed, its reply dropped: too many wait (unsent_bytes_max)"
             self.fail(call, exhausted(text))
         elif self._is_open(call) and not call.ending:
-            self.begin_response(call, isinstance(message, Compressed))
+            self.begin_response(call, [("grpc-encoding", "gzip")] * isinstance(message, Compressed))
             self.queue(call, message)
             self.pump(call)
 

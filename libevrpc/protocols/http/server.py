@@ -167,6 +167,7 @@ class HttpRoutes:
         service, _, method = head.path[1:].rpartition("/")
         if not service or not method or "/" in service:
             text = f"no page {head.path} here; calls are POST /package.Service/Method"
+            text += "; see /status" * (head.path == "/" and bool(self._context.pages.monitors))
             return refusal(Errno.NO_SERVICE, text)
         if head.method != "POST":
             if missing := self._missing(head, service, method):

@@ -319,7 +319,9 @@ class PrpcDecoder:
         Raises:
             ProtocolError: always; a server with other protocols overrides this.
         """
-        raise ProtocolError(f"message begins with {rest[:MAGIC_BYTES]!r}, not {MAGIC!r}")
+        settings_frame = rest[:2] == b"\0\0" and rest[3:4] == b"\4"  # RFC 9113, 3.4
+        hint = "; for gRPC's servers, set wire = grpc" * settings_frame
+        raise ProtocolError(f"message begins with {rest[:MAGIC_BYTES]!r}, not {MAGIC!r}{hint}")
 
     def _drop(self, body_bytes: int, meta_bytes: int) -> Dropped:
         if body_bytes > self._body_bytes_max:
