@@ -41,11 +41,9 @@ class Histogram:
                 self._lock.release()
 
     def _count(self) -> None:
-        batch = self.pending.copy()
+        batch = sorted(self.pending)
         del self.pending[: len(batch)]
         self._sum_s += sum(batch)
-        if max(batch, default=0.0) > QUICK_S:  # otherwise each bound is above all of them
-            batch.sort()
         for index, bound in enumerate(BUCKETS_S):
             self._counts[index] += bisect_right(batch, bound)
         self._counts[-1] += len(batch)

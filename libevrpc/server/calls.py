@@ -33,7 +33,7 @@ from libevrpc.protocols.prpc.codec import (
     request_of,
 )
 from libevrpc.server.controller import ServerController
-from libevrpc.server.methods import Handling, MethodEntry
+from libevrpc.server.methods import FAST_HANDLER_S, Handling, MethodEntry
 
 if TYPE_CHECKING:
     from libevrpc.server.session import Session
@@ -157,7 +157,8 @@ class ServerCall:
                 controller = self.controller = ServerController(self)
                 result = handler(arguments, controller)
             self.returned_s = monotonic()
-            entry.measured(self.returned_s - started_s)
+            if (took_s := self.returned_s - started_s) + 2.0 * entry.mean_s > FAST_HANDLER_S:
+                entry.measured(took_s)  # otherwise it stays fast by a wide margin
             if controller is not None:
                 if controller.failure is not None:
                     raise controller.failure

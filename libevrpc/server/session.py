@@ -361,13 +361,13 @@ class Session:
         limit_s = timeout_ms / 1000.0
         if not 0.0 < limit_s < self.settings.call_timeout_max_s:
             limit_s = self.settings.call_timeout_max_s
-        deadline_s = thread.loop.now_s + limit_s
+        deadline_s = (now_s := thread.loop.now_s) + limit_s
         if deadline_s < self._next_deadline_s:
             self._set_deadline_timer(deadline_s)
         if entry.usual or entry.internal:
-            call = ServerCall(self, request, entry, deadline_s, thread.loop.now_s)
+            call = ServerCall(self, request, entry, deadline_s, now_s)
         else:
-            call = ChainedCall(self, request, entry, deadline_s, thread.loop.now_s, thread.policy)
+            call = ChainedCall(self, request, entry, deadline_s, now_s, thread.policy)
         self.in_flight[call] = True
         if queued:
             call.number = self.last_queued = self.last_queued + 1

@@ -192,3 +192,44 @@ def test_slow_streams_do_not_drop_a_short_reply(rpc_serve):
         with stub.Down(message()):
             wait_until(lambda: service.sent >= 2**19)
             assert stub.One(message(b"a")).value == b"a"
+
+
+def test_a_stop_under_load_fails_no_call(rpc_serve):
+    first, second = rpc_serve(Kinds()), rpc_serve(Kinds())
+    done = threading.Event()
+
+    def call():
+        while not done.is_set():
+            assert stub.One(message(b"a")).value == b"a"
+
+    target = f"list://{first.address},{second.address}"
+    with RpcClient(target, wire="grpc") as client, ThreadPoolExecutor() as pool:
+        stub = client.stub(KINDS)
+        callers = [pool.submit(call) for _ in range(4)]
+        try:
+            wait_until(lambda: first.server.statistics().calls > 20)
+            first.server.stop(WAIT_S)
+        finally:
+            done.set()
+        assert [each.exception() for each in callers] == [None] * 4
+
+
+def test_token_and_limits(rpc_serve, tmp_path):
+    class Long(Kinds):
+        def one(self, request):
+            return message(BLOCK * 17)
+
+    (path := tmp_path / "token").touch(0o600)
+    path.write_text("t" * 32)
+    served = rpc_serve(Long(), token_file=path, body_bytes_max=2**20)
+    with RpcClient(served.address, wire="grpc", token_file=path, compress="gzip") as client:
+        stub, controller = client.stub(KINDS), ClientController()
+        with pytest.raises(RpcError, match="body_bytes_max"):
+            stub.One(message())
+        controller.compress_type = 1
+        with pytest.raises(RpcError, match="gzip or zlib"):
+            stub.One(message(), controller=controller)
+        with stub.Both() as call:
+            call.done_sending()
+            call.done_sending()
+            assert list(call) == []

@@ -1,6 +1,7 @@
 """Peers that send what gRPC's own would not."""
 
 import socket
+import zlib
 from contextlib import closing
 from threading import Event
 
@@ -209,3 +210,11 @@ def test_a_response_that_waits_for_its_window_is_not_idle(rpc_serve):
         peer.increment_flow_control_window(2**20, 1)
         assert peer.status() is None
         assert served.server.statistics().timed_out == 1
+
+
+def test_a_compressed_health_check(rpc_serve):
+    with closing(Peer(Raw(rpc_serve().address).sock)) as peer:
+        body = zlib.compress(b"")
+        more = {":path": "/grpc.health.v1.Health/Check", "grpc-encoding": "deflate"}
+        peer.call(PREFIX.pack(1, len(body)) + body, more)
+        assert peer.status() is None

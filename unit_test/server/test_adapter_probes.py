@@ -19,7 +19,8 @@ ADAPTERS: dict[str, ProtocolAdapter] = {
 
 
 def takers(head: bytes) -> set[str]:
-    return {name for name, each in ADAPTERS.items() if each.probe(head) is Probe.YES}
+    found = {name for name, each in ADAPTERS.items() if each.probe(head) is Probe.YES}
+    return found - {"http"} if "grpc" in found else found  # HTTP/1 is asked later; it answers 505
 
 
 def willing(head: bytes) -> set[str]:

@@ -302,7 +302,7 @@ def test_a_chunked_body_with_a_pause_for_100_continue(serve: Serve, peer: Peer) 
 def test_what_is_not_read_to_its_end_ends_the_connection(
     serve: Serve, peer: Peer, head: str, status: int
 ) -> None:
-    serving = serve()
+    serving = serve(wires="http")
     http = peer(serving)
     http.send(head.encode())
     answer = http.answer()
