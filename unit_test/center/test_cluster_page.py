@@ -11,7 +11,7 @@ from launch.process import free_ports
 from center.embed import CenterNode
 from libevrpc import RpcClient
 from unit_test.fix_pages import get, report, samples
-from unit_test.fix_rpc import wait_until
+from unit_test.fix_rpc import WAIT_S, wait_until
 from unit_test.fix_services import require
 
 pytestmark = pytest.mark.live
@@ -82,11 +82,21 @@ def browser(monkeypatch):
 def test_in_a_browser(browser, rpc_serve, tmp_path):
     """Leaves screenshots in its folder."""
 
+    from selenium.common import WebDriverException
+    from selenium.webdriver.support.wait import WebDriverWait
+
+    # A live update or the next page may replace an element while it is used.
+    patiently = WebDriverWait(browser, WAIT_S, 0.1, [WebDriverException]).until
+
     def text(name):
-        return browser.execute_script(f"return document.getElementById('{name}')?.innerText") or ""
+        script = f"return [document.getElementById('{name}').innerText]"
+        return patiently(lambda _: browser.execute_script(script))[0]
+
+    def press(keys, *where):
+        patiently(lambda _: [browser.find_element(*where).send_keys(keys)])
 
     def click(link):
-        browser.find_element("link text", link).send_keys("\n")
+        press("\n", "link text", link)
 
     def look(name):
         colours = set()
@@ -108,14 +118,13 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
         cluster.await_servers(*(each.address for each in servers))
         stack.enter_context(RpcClient(cluster.target())).call("Stock.owner")
         browser.get(f"http://{cluster.address(1)}/")
-        wait_until(lambda: text("leader").isdecimal())
-        leader = int(text("leader"))
+        leader = int(patiently(lambda _: text("leader").strip("-")))
         follower = leader % 3 + 1
         click(cluster.address(follower))
         wait_until(lambda: browser.current_url.endswith("/cluster"))
-        browser.find_element("id", "key").send_keys("user 42\n")
+        press("user 42\n", "id", "key")
         wait_until(lambda: "Stock" in text("key_owners"))
-        browser.find_element("id", "filter").send_keys("typing")
+        press("typing", "id", "filter")
         cluster.kill(leader)
         wait_until(
             lambda: text("leader") not in ("-", str(leader)) and "UNREACH" in text("centers")
@@ -124,7 +133,6 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
         browser.switch_to.active_element.clear()
         look("cluster")
         assert browser.get_log("browser") == []
-        servers.pop().server.stop()
         click(servers[0].address)
         wait_until(lambda: "Stock/owner" in text("methods"))
         servers[0].client.future("<img src=x>.y").exception()

@@ -155,6 +155,7 @@ def test_both_paths_answer_alike_at_any_cut(start, monkeypatch, inline):
 
 
 def test_usual_calls_stay_in_c_and_leak_nothing(start, monkeypatch):
+    monkeypatch.setattr("libevrpc.observe.metrics._BATCH", 1)  # a batch that fills is no leak
     echo, passed, on_bytes = start(inline=True).client.stub(ECHO).Echo, [], Session.on_bytes
     monkeypatch.setattr(Session, "on_bytes", lambda *given: passed.append(on_bytes(*given)))
 
