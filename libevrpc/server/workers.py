@@ -182,7 +182,7 @@ class WorkerPool:
         if (
             self._searching
             or not self._jobs
-            or (self.lent and self._busy + self.lent >= self._size)
+            or (self.lent and len(self._threads) - len(self._idle) + self.lent >= self._size)
         ):
             return None
         if self._idle:

@@ -23,6 +23,7 @@ from libevrpc.protocols.objects import encode_arguments
 from libevrpc.protocols.prpc import codec, plane
 from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.server.session import Session
+from libevrpc.server.workers import WorkerPool
 from unit_test.fix_rpc import ECHO, WAIT_S, Raw, body, echo_pb2, request, wait_until
 
 pytestmark = pytest.mark.skipif(not plane.IN_USE, reason=f"data plane: {plane.DESCRIPTION}")
@@ -340,3 +341,13 @@ def test_ctrl_c_that_comes_with_a_reply_spares_the_other_calls(start, monkeypatc
             call_until_interrupted()
     wait_until(lambda: others and others[0].done())
     assert others[0].exception() is None
+
+
+def test_a_worker_that_is_slow_to_wake_counts_against_the_limit(monkeypatch):
+    monkeypatch.setattr(WorkerPool, "_work", lambda _: None)
+    pool = WorkerPool(2, 10)
+    pool.lent = 1
+    pool.submit([None, None])
+    for _ in range(3):
+        pool.wake_if_stalled()
+    assert pool.threads == 1

@@ -16,10 +16,10 @@
 
 /* Every attribute that is used; N(name) is its interned string. */
 #define NAMES(X) \
-  X(SerializeToString) X(_answer) X(_busy) X(_chunk_bytes) X(_closed) X(_complete) X(_corked) \
-  X(_decoder) X(_futures) X(_hand_over) X(_jobs) X(_last_read_s) X(_pass_on) X(_pending) \
+  X(SerializeToString) X(_answer) X(_chunk_bytes) X(_closed) X(_complete) X(_corked) \
+  X(_decoder) X(_futures) X(_hand_over) X(_idle) X(_jobs) X(_last_read_s) X(_pass_on) X(_pending) \
   X(_note_slow) X(_queue) X(_read_until_done) X(_reader) X(_reader_lock) X(_send) X(_send_lock) \
-  X(_size) X(_take) X(_transport) X(_waiters) X(_warn_slow) X(acquire) X(attachment) X(batch) \
+  X(_size) X(_take) X(_threads) X(_transport) X(_waiters) X(_warn_slow) X(acquire) X(attachment) X(batch) \
   X(bytes_out) X(call) X(calls) X(compress_type) X(content_type) X(correlation_id) X(deadline_s) \
   X(decode) X(done) X(down) X(due_s) X(encode) X(error_code) X(error_text) X(fast) X(going_away) \
   X(in_flight) X(last_read_s) X(lent) X(mean_s) X(measured) X(message_received) X(methods) \

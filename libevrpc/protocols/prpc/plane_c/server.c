@@ -133,8 +133,9 @@ static bool may_lend(Poller *self, PyObject *entry) {
   PyObject *workers = self->workers;
   if (!self->has_standby || !is_true(entry, N(fast))) return false;
   if (is_true(self->thread, N(batch)) || is_true(workers, N(_jobs))) return false;
-  /* One more may have been woken, and not count as busy yet. */
-  return number_of(workers, N(_busy)) + number_of(workers, N(lent)) + 1 < number_of(workers, N(_size));
+  /* One more may be starting, and not be listed yet. */
+  Py_ssize_t awake = length_of(workers, N(_threads)) - length_of(workers, N(_idle));
+  return awake + number_of(workers, N(lent)) + 1 < number_of(workers, N(_size));
 }
 
 static unsigned long begin_lending(Poller *self, double began_s) {
