@@ -77,6 +77,20 @@ def browser(monkeypatch):
         yield driver
 
 
+def look(browser, tmp_path, name):
+    colours = set()
+    for scheme, width in (("dark", 375), ("light", 1200)):
+        size = {"width": width, "height": 1250, "deviceScaleFactor": 1, "mobile": False}
+        browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
+        features = [{"name": "prefers-color-scheme", "value": scheme}]
+        browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
+        assert browser.execute_script("return document.documentElement.scrollWidth") <= width
+        colours.add(browser.find_element("tag name", "body").value_of_css_property("color"))
+        browser.execute_script("scrollTo(0, 0)")
+        browser.save_screenshot(tmp_path / f"{name}-{scheme}.png")
+    assert len(colours) == 2
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(180)
 def test_in_a_browser(browser, rpc_serve, tmp_path):
@@ -98,19 +112,6 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
     def click(link):
         press("\n", "link text", link)
 
-    def look(name):
-        colours = set()
-        for scheme, width in (("dark", 375), ("light", 1200)):
-            size = {"width": width, "height": 1250, "deviceScaleFactor": 1, "mobile": False}
-            browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", size)
-            features = [{"name": "prefers-color-scheme", "value": scheme}]
-            browser.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": features})
-            assert browser.execute_script("return document.documentElement.scrollWidth") <= width
-            colours.add(browser.find_element("tag name", "body").value_of_css_property("color"))
-            browser.execute_script("scrollTo(0, 0)")
-            browser.save_screenshot(tmp_path / f"{name}-{scheme}.png")
-        assert len(colours) == 2
-
     with CenterCluster(tmp_path) as cluster, ExitStack() as stack:
         servers = list(serve_two(rpc_serve, cluster.target()))
         for each in servers:
@@ -131,7 +132,7 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
         )
         assert browser.switch_to.active_element.get_property("value") == "typing"
         browser.switch_to.active_element.clear()
-        look("cluster")
+        look(browser, tmp_path, "cluster")
         assert browser.get_log("browser") == []
         click(servers[0].address)
         wait_until(lambda: "Stock/owner" in text("methods"))
@@ -142,4 +143,4 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
         wait_until(lambda: "<img src=x>" in text("failed_calls"))
         servers[0].server.stop()
         wait_until(lambda: "does not answer" in text("notice"))
-        look("rpcz")
+        look(browser, tmp_path, "rpcz")
