@@ -111,6 +111,16 @@ def security(about: str) -> Any:
     return setting("loopback", about, choices=("loopback", "none"))
 
 
+def stream_buffer() -> Any:
+    """Declare the setting `stream_buffer_bytes_max` of servers and clients."""
+    return size(
+        64 * MIB,
+        "received bytes of one raw stream that the program has not read; beyond it the stream is"
+        " reset. Must be at least the sender's window (max_buf_size in brpc)",
+        MIB,
+    )
+
+
 def keep_freed() -> Any:
     """Declare `keep_freed_bytes`, which servers and clients have."""
     purpose = (

@@ -234,6 +234,7 @@ class ServerSettings(Settings):
         "loopback: refuse to listen without a token or client certificates on addresses that"
         " other machines can reach; none: listen anywhere, unprotected"
     )
+    stream_buffer_bytes_max: int = rules.stream_buffer()
 
     def _check_together(self) -> None:
         require(bool(self.listen), "listen: at least one address", "listen")
@@ -346,6 +347,13 @@ class ClientSettings(Settings):
         "", "name in the servers' certificates; empty: the host that is dialled"
     )
     registry_tls: str = rules.registry_tls()
+    stream_buffer_bytes_max: int = rules.stream_buffer()
+    tls_dns_identity: str = rules.setting(
+        "name",
+        "what the certificates of a dns:// target must have; name: the name in the target;"
+        " address: the address that DNS has returned, which lets DNS choose the identity",
+        choices=("name", "address"),
+    )
 
     def _check_together(self) -> None:
         for low, high in (
@@ -519,6 +527,12 @@ class AgentSettings(Settings):
     report_s: float = rules.span(2.0, "how long results are collected for one report", 0.01)
     modules_max: int = rules.count(50_000, "modules; requests for further ones get return code 2")
     security: str = rules.security(_LARS_SECURITY)
+    report_counts: str = rules.setting(
+        "increments",
+        "increments: a report has the calls since the last one, for libevrpc's reporter; totals:"
+        " it has running totals, for the original reporter",
+        choices=("increments", "totals"),
+    )
 
 
 @dataclass(frozen=True, slots=True)

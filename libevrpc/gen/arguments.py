@@ -84,6 +84,8 @@ class ServerArguments(TypedDict, total=False):
     """the identities that may call a method or a service: Stock.count=billing shop, Stock=*, *=admin; with any rule, all else is denied"""
     security: str | None
     """loopback: refuse to listen without a token or client certificates on addresses that other machines can reach; none: listen anywhere, unprotected"""
+    stream_buffer_bytes_max: int | None
+    """received bytes of one raw stream that the program has not read; beyond it the stream is reset. Must be at least the sender's window (max_buf_size in brpc)"""
 
 
 class ClientArguments(TypedDict, total=False):
@@ -157,3 +159,7 @@ class ClientArguments(TypedDict, total=False):
     """name in the servers' certificates; empty: the host that is dialled"""
     registry_tls: str | None
     """TLS to the centers, with the files above; auto: if TLS is required for calls"""
+    stream_buffer_bytes_max: int | None
+    """received bytes of one raw stream that the program has not read; beyond it the stream is reset. Must be at least the sender's window (max_buf_size in brpc)"""
+    tls_dns_identity: str | None
+    """what the certificates of a dns:// target must have; name: the name in the target; address: the address that DNS has returned, which lets DNS choose the identity"""
