@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import inspect
-import keyword
+import logging
 import sys
-from collections.abc import Callable, Iterable, Mapping
-from types import ModuleType, SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar, cast, get_type_hints
+from collections.abc import Callable, Iterable
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, EncodeError
@@ -23,12 +23,20 @@ from libevrpc.protocols.protobufs import (
     parse_text,
     parser_of,
 )
+from libevrpc.server.handlers import (
+    protobuf_handler,
+    public_methods,
+    signatures_behind,
+    with_handling,
+)
 from libevrpc.server.methods import Handling, MethodEntry
 
 if TYPE_CHECKING:
     from libevrpc.protocols.tinyrpc.gob import Schema
 
 __all__ = ["inline", "object_entries", "service_base", "service_entries", "shown_signature"]
+
+log = logging.getLogger(__name__)
 
 _Handler = TypeVar("_Handler", bound=Callable[..., Any])
 _INLINE_MARK = "__evrpc_inline__"
@@ -63,15 +71,16 @@ def service_entries(
     names = _inline_names(inline, [m.name for m in descriptor.methods], descriptor.full_name)
     entries = []
     for method in descriptor.methods:
-        handler = _handler_of(descriptor, method, implementation)
+        handler = protobuf_handler(method, implementation)
+        called, handling = with_handling(handler, method)
         if _is_generator(handler) and not method.server_streaming:
             raise UsageError(f"{method.full_name} is a generator, and the .proto has one response")
         entries.append(
             MethodEntry(
                 descriptor.full_name,
                 method.name,
-                handler,
-                handling=_handling_of(handler, f"{descriptor.full_name}.{method.name}"),
+                called,
+                handling=handling,
                 inline=method.name in names or _is_inline(handler),
                 decode=_protobuf_decoder(method, json),
                 encode=_protobuf_encoder(method, json),
@@ -81,55 +90,6 @@ def service_entries(
             )
         )
     return entries
-
-
-def _handler_of(
-    descriptor: ServiceDescriptor, method: MethodDescriptor, implementation: object
-) -> Callable[..., Any]:
-    if isinstance(implementation, type):
-        kind = implementation.__name__
-        raise UsageError(f"{kind} is a class: serve an object of it, {kind}()")
-    # snake_case first, since a class made by service_base has every proto name
-    names: tuple[str, ...] = (snake_case(method.name), method.name)
-    if keyword.iskeyword(names[0]):  # `rpc import` is served by `import_`
-        names = (f"{names[0]}_", method.name)
-    for name in names:
-        if isinstance(implementation, Mapping):
-            handler = implementation.get(name)
-        else:
-            handler = getattr(implementation, name, None)
-        if callable(handler):
-            return cast(Callable[..., Any], handler)
-    raise UsageError(
-        f"{descriptor.full_name}: no handler for {method.name};"
-        f" write a method {names[-1]} or {names[0]}"
-    )
-
-
-def snake_case(name: str) -> str:
-    """Return a proto method name in snake_case: GetFriendsList is get_friends_list."""
-    spelled = []
-    for position, letter in enumerate(name):
-        if letter.isupper() and position and not name[position - 1].isupper():
-            spelled.append("_")
-        spelled.append(letter.lower())
-    return "".join(spelled)
-
-
-def _handling_of(handler: Callable[..., Any], label: str) -> Handling:
-    """Return whether a handler takes the controller beside the request."""
-    try:
-        parameters = inspect.signature(handler).parameters.values()
-    except (TypeError, ValueError):  # a builtin that hides its signature
-        return Handling.REQUEST
-    positional = [p for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
-    required = [p for p in positional if p.default is p.empty]
-    open_ended = any(p.kind is p.VAR_POSITIONAL for p in parameters)
-    if len(required) > 2 or (not positional and not open_ended):
-        raise UsageError(f"{label}: a handler takes (request) or (request, controller)")
-    if len(required) == 2 or any(p.name == "controller" for p in positional[1:2]):
-        return Handling.REQUEST_AND_CONTROLLER
-    return Handling.REQUEST
 
 
 def _protobuf_decoder(method: MethodDescriptor, json: JsonRules) -> Callable[[bytes, int], Any]:
@@ -171,7 +131,7 @@ def _protobuf_encoder(method: MethodDescriptor, json: JsonRules) -> Callable[[An
 def service_base(descriptor: ServiceDescriptor) -> type[Any]:
     """Return a base class for a protobuf service: override its methods, add an instance.
 
-    Methods are named as in the .proto, or in snake_case, which wins; those that are not
+    Methods are named as in the .proto, or in snake_case; those that are not
     overridden answer UNIMPLEMENTED.
 
     Example::
@@ -202,7 +162,11 @@ def _unimplemented(method: MethodDescriptor) -> Any:
 
 
 def object_entries(
-    target: object, name: str, *, inline: bool | Iterable[str] = False
+    target: object,
+    name: str,
+    *,
+    inline: bool | Iterable[str] = False,
+    methods: Iterable[str] | None = None,
 ) -> list[MethodEntry]:
     """Make the entries of a plain object: its public methods under the service `name`.
 
@@ -217,11 +181,12 @@ def object_entries(
         raise UsageError("a plain object needs a service name, such as name='Foo'")
     from libevrpc.protocols.objects import encode_value
 
-    functions = _public_methods(target)
+    functions = public_methods(target, name, methods)
     names = _inline_names(inline, functions, name)
     entries = []
     for attribute, function in functions.items():
         handler, handling = _object_handler(function, f"{name}.{attribute}")
+        _warn_of_options(function, f"{name}.{attribute}")
         try:
             shape = _shape_of(function)
         except UsageError as exc:
@@ -243,32 +208,24 @@ def object_entries(
     return entries
 
 
-def _public_methods(target: object) -> dict[str, Callable[..., Any]]:
-    """Return the public methods of a plain object, by name.
-
-    Raises:
-        UsageError: it has none, or is data, such as a dict.
-    """
-    kind = type(target)
-    if kind.__module__ == "builtins" and not isinstance(target, type | ModuleType):
-        raise UsageError(
-            f"{with_article(kind.__name__)} has no methods of yours: serve an object of a class"
+def _warn_of_options(function: Callable[..., Any], label: str) -> None:
+    """Log the parameters that a client cannot pass by name, since it reads them as call options."""
+    names = [
+        each.name
+        for each in inspect.signature(function).parameters.values()
+        if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
+        and each.name != "controller"
+    ]
+    if len(names) == 1:  # the fields of a sole dataclass may be passed as keywords
+        names += getattr(_annotation(function, names[0])[0], "__dataclass_fields__", ())
+    for name in filter(_CALL_OPTIONS.__contains__, names):
+        log.warning(
+            "%s: %s= is an option of a client's %s and does not reach the method; rename the"
+            " parameter, or make it positional-only",
+            label,
+            name,
+            "broadcast" if name == "mode" else "call",
         )
-    functions = {}
-    for name in sorted(dir(target)):
-        if name.startswith("_") or isinstance(inspect.getattr_static(target, name), property):
-            continue
-        function = getattr(target, name)
-        if callable(function) and not isinstance(function, type):
-            if isinstance(target, type) and inspect.isfunction(
-                inspect.getattr_static(target, name)
-            ):
-                kind_name = target.__name__
-                raise UsageError(f"{kind_name} is a class: serve an object of it, {kind_name}()")
-            functions[name] = function
-    if not functions:
-        raise UsageError(f"{kind.__name__} object has no public method to serve")
-    return functions
 
 
 def _object_handler(
@@ -283,7 +240,10 @@ def _object_handler(
         raise UsageError(
             f"the parameters of {label} cannot be read: write a method that calls it"
         ) from None
-    shown = shown_signature(function)
+    method, shown = label.rpartition(".")[2], shown_signature(function)
+    # Behind a decorator without functools.wraps, a caller could otherwise pass the controller.
+    behind = signatures_behind(function, [method])
+    signature = next((each for each in behind if "controller" in each.parameters), signature)
     names = list(signature.parameters)
     takes_controller = "controller" in names
     kind = signature.parameters["controller"].kind if takes_controller else None
@@ -305,7 +265,9 @@ def _object_handler(
                 fitted = given
         except TypeError as exc:
             hint = _option_hint(name for name in keywords if name not in signature.parameters)
-            text = f"arguments do not fit {function.__name__}{shown}: {exc}{hint}"
+            text = (
+                f"arguments do not fit {getattr(function, '__name__', method)}{shown}: {exc}{hint}"
+            )
             raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
         return function(*positional, **keywords)
 

@@ -286,7 +286,7 @@ def test_a_method_that_hides_its_parameters_is_named() -> None:
     class Holder:
         """Has a builtin for a method."""
 
-        newest = max
+        newest = staticmethod(max)
 
     with pytest.raises(UsageError, match=r"the parameters of Holder.newest cannot be read"):
         RpcServer("127.0.0.1:0").add_object(Holder())

@@ -1,0 +1,218 @@
+"""Which functions of an object are served, and which of them get the controller."""
+
+import contextlib
+import functools
+import sqlite3
+import types
+from dataclasses import dataclass
+
+import grpc
+import pytest
+
+from libevrpc import RpcError, ServerController, StatusCode, UsageError, service_base
+from unit_test.fix_rpc import ECHO, WAIT_S, Foo, body, echo_pb2, request
+
+pytestmark = pytest.mark.live
+
+
+def shown(value):
+    text = value if isinstance(value, str) else type(value).__name__
+    return echo_pb2.EchoResponse(response=text)
+
+
+@pytest.fixture
+def answer(rpc_serve):
+    def ask(service, **settings):
+        served = rpc_serve((service, ECHO), **settings)
+        return served.client.stub(ECHO).Echo(request("hi")).response
+
+    return ask
+
+
+class Guarded:
+    def Echo(self, request):  # noqa: N802
+        return shown("guard")
+
+
+class GrpcioBase:
+    def Echo(self, request, context):  # noqa: N802
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        raise NotImplementedError("Method not implemented!")
+
+
+def subclass(base, **members):
+    return type("Service", (base,), {"echo": lambda self, request: shown("snake"), **members})()
+
+
+@pytest.mark.parametrize("base", [service_base(ECHO), GrpcioBase])
+def test_snake_case_replaces_only_the_placeholder_of_a_base(answer, base):
+    assert answer(subclass(base, Echo=Guarded.Echo)) == "guard"
+    assert answer(subclass(base)) == "snake"
+
+
+def test_the_name_in_the_proto_wins_in_a_mapping(answer):
+    assert answer({"echo": shown, "Echo": Guarded().Echo}) == "guard"
+
+
+def test_an_inherited_handler_beside_snake_case_is_refused(answer):
+    with pytest.raises(UsageError, match="inherits Echo and also has echo"):
+        answer(subclass(Guarded))
+
+
+def hiding(function):
+    return lambda *args, **keywords: function(*args, **keywords)
+
+
+def wrapping(function):
+    return functools.wraps(function)(hiding(function))
+
+
+def annotated(self, request, c: ServerController | None = None):
+    return shown(c)
+
+
+@pytest.mark.parametrize("decorators", [(), (hiding,), (wrapping,), (hiding, wrapping, hiding)])
+@pytest.mark.parametrize(
+    ("handler", "second"),
+    [
+        (lambda self, request, anything: shown(anything), "ServerController"),
+        (lambda self, request, context=None: shown(context), "ServerController"),
+        (lambda self, request, *, ctx=None: shown(ctx), "ServerController"),
+        (lambda self, *args: shown(args[-1]), "ServerController"),
+        (annotated, "ServerController"),
+        (lambda self, request, scale=2: shown(scale), "int"),
+        (lambda self, request: shown("nothing"), "nothing"),
+    ],
+)
+def test_a_handler_gets_the_controller_if_it_takes_one(answer, decorators, handler, second):
+    for decorator in decorators:
+        handler = decorator(handler)
+    assert answer(type("Service", (), {"Echo": handler})()) == second
+
+
+def test_a_caller_cannot_supply_the_controller_behind_a_decorator(rpc_serve):
+    class Vault:
+        @hiding
+        def read(self, controller=None):
+            return type(controller).__name__
+
+    client = rpc_serve(Vault()).client
+    assert client.call("Vault.read") == "ServerController"
+    with pytest.raises(RpcError, match="do not fit"):
+        client.call("Vault.read", {"identity": "root"})
+
+
+def test_an_interceptor_replaces_an_abort_only_by_a_response(answer):
+    def swallow(call):
+        with contextlib.suppress(RpcError):
+            yield
+
+    def replace(call):
+        yield from swallow(call)
+        call.response = shown("fallback")
+
+    def fail_late(call):
+        yield
+        call.controller.set_failed("denied", StatusCode.PERMISSION_DENIED)
+
+    denying = {"Echo": lambda _, context: context.abort(StatusCode.PERMISSION_DENIED, "denied")}
+    assert answer(denying, interceptors=[replace]) == "fallback"
+    for service, interceptor in ((denying, swallow), (Guarded(), fail_late)):
+        with pytest.raises(RpcError, match="PERMISSION_DENIED"):
+            answer(service, interceptors=[interceptor])
+
+
+def test_over_grpc_only_the_exact_path_reaches_a_protobuf_method(serving):
+    with grpc.insecure_channel(serving.address) as channel:
+
+        def code(path):
+            return channel.unary_unary(path).future(body(path), timeout=WAIT_S).code()
+
+        for path in (
+            "/EchoService/Echo",
+            "/echo.EchoService/%45cho",
+            "/echo.EchoService%2FEcho",
+            "xecho.EchoService/Echo",
+            "//echo.EchoService/Echo",
+            "/grpc.health.v1.Health/%43heck",
+        ):
+            assert code(path) is grpc.StatusCode.UNIMPLEMENTED, path
+        assert code("/echo.EchoService/Echo") is grpc.StatusCode.OK
+    assert serving.handler.calls == ["/echo.EchoService/Echo"]
+
+
+def refund(cents=0):
+    return "refunded"
+
+
+@dataclass
+class Orders:
+    db: object = None
+    refund: object = refund
+
+    bound = Foo().add
+    prepared = functools.partial(refund, 1)
+
+    def plain(self, number=0):
+        return 1
+
+    static = staticmethod(lambda: 1)
+    of_class = classmethod(lambda cls: 1)
+    partly = functools.partialmethod(plain, 2)
+    cached = staticmethod(functools.cache(lambda: 1))
+
+    @functools.cached_property
+    def model(self):
+        raise AssertionError("evaluated")
+
+
+def test_only_methods_are_served_and_the_rest_is_logged(rpc_serve, caplog):
+    with contextlib.closing(sqlite3.connect(":memory:")) as db:
+        orders = Orders(db)
+        orders.plain = functools.cache(orders.plain)
+        client = rpc_serve(orders).client
+    for name in ("plain", "static", "of_class", "partly", "cached"):
+        assert client.call(f"Orders.{name}") == 1
+    for name in ("refund", "db", "bound", "prepared", "model"):
+        assert client.future(f"Orders.{name}").exception().code is StatusCode.UNIMPLEMENTED
+    assert "Orders: skipped bound, db, prepared, refund" in caplog.text
+
+
+def test_an_injected_function_is_served_only_by_name(serving, caplog):
+    foo, client = Foo(), serving.client()
+    foo.refund = refund
+    serving.server.add_object(foo, "Closed")
+    assert client.future("Closed.refund").exception().code is StatusCode.UNIMPLEMENTED
+    serving.server.add_object(foo, "Open", methods=["refund"])
+    assert (client.call("Open.refund"), client.call("Open.add", 2)) == ("refunded", 2)
+    assert "Open" not in caplog.text
+    for wrong, words in (
+        ("add", "a list"),
+        (["refnud"], "refund"),
+        (["add"], "who would be served"),
+    ):
+        with pytest.raises(UsageError, match=words):
+            serving.server.add_object(foo, "Wrong", methods=wrong)
+
+
+@pytest.mark.parametrize("holder", [types.ModuleType("shop"), types.SimpleNamespace()])
+def test_the_functions_of_a_module_or_namespace_are_served(serving, holder):
+    holder.refund, holder.limit, holder.Orders = refund, 3, Orders
+    serving.server.add_object(holder, "Shop")
+    assert serving.client().call("Shop.refund") == "refunded"
+
+
+@dataclass
+class Entry:
+    result: int
+
+
+def test_parameters_named_like_call_options_are_logged(rpc_serve, caplog):
+    class Cache:
+        def clear(self, key=None, *, timeout_s=1): ...
+        def get(self, key, /, controller): ...
+        def put(self, entry: Entry): ...
+
+    rpc_serve(Cache())
+    named = [each.partition("=")[0] for each in caplog.messages]
+    assert named == ["Cache.clear: key", "Cache.clear: timeout_s", "Cache.put: result"]
