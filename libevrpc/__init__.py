@@ -43,6 +43,7 @@ if TYPE_CHECKING:
         StubMethod,
     )
     from libevrpc.observe.interception import Call
+    from libevrpc.observe.scope import detached
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
     from libevrpc.protocols.stream import Stream
     from libevrpc.server.controller import Deferred, ServerController
@@ -83,6 +84,7 @@ __all__ = [
     "StubMethod",
     "UsageError",
     "__version__",
+    "detached",
     "inline",
     "service_base",
 ]
@@ -113,6 +115,7 @@ _MODULES = {
     "StreamCall": "client.streaming",
     "Stub": "client.stubs",
     "StubMethod": "client.stubs",
+    "detached": "observe.scope",
     "inline": "server.services",
     "service_base": "server.services",
 }

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
+import threading
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any, Generic, Self, Unpack, overload
@@ -15,7 +17,7 @@ from typing import Any, Generic, Self, Unpack, overload
 from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc.client import stubs
-from libevrpc.client.broadcast import Mode, broadcast
+from libevrpc.client.broadcast import Mode, broadcast, refuse_key
 from libevrpc.client.client import ClientBase
 from libevrpc.client.future import CallFuture, Request, Response, send_oneway
 from libevrpc.client.layers import Encode, Outgoing, cancel_error, start_call
@@ -56,11 +58,23 @@ def _call(options: CallOptions, request: Any, encode: Encode) -> Awaitable[Any]:
     return _awaited(CallFuture(options, encode(request)).start())
 
 
+async def _to_thread(action: Callable[..., Any], *arguments: Any) -> Any:
+    """Run a function that may block on the loop's executor, or here if that takes no more work."""
+    work = partial(contextvars.copy_context().run, action, *arguments)
+    try:
+        running = asyncio.get_running_loop().run_in_executor(None, work)
+    except RuntimeError:
+        if threading.main_thread().is_alive():
+            raise
+        return work()  # in an exit function: executors have shut down before these run
+    return await running
+
+
 def _on_thread(
     action: Callable[..., Any], options: CallOptions, request: Any, encode: Encode
 ) -> Awaitable[Any]:
     """Make a call that may block until the registry has answered."""
-    return Outgoing(options, request, encode).run_async(partial(asyncio.to_thread, action))
+    return Outgoing(options, request, encode).run_async(partial(_to_thread, action))
 
 
 async def _exchange(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[Any] | None) -> Any:
@@ -156,7 +170,7 @@ class StubMethod(MethodBase[Request, Response]):
         response: Response = await _call(self.options(**options), request, self.encode)
         return response
 
-    async def oneway(self, request: Request, **options: Unpack[StreamArguments]) -> None:
+    async def oneway(self, request: Request, **options: Unpack[CallArguments]) -> None:
         """Send the request; there is no reply."""
         await _on_thread(send_oneway, self.options(**options, oneway=True), request, self.encode)
 
@@ -241,6 +255,7 @@ class RpcClient(ClientBase):
         self, method: str, /, *arguments: Any, mode: Mode = "first_error", **keywords: Any
     ) -> dict[str, Any]:
         """Call a plain object's method on all servers at once."""
+        refuse_key(keywords)
         found: dict[str, Any] = await _on_thread(
             partial(broadcast, mode), *self._prepare(method, arguments, keywords)
         )
@@ -266,7 +281,7 @@ class RpcClient(ClientBase):
 
     async def close(self) -> None:
         """Close the connections; calls in flight fail. Any number of times."""
-        await asyncio.to_thread(self._close)
+        await _to_thread(self._close)
 
     async def __aenter__(self) -> Self:
         return self

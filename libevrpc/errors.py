@@ -145,6 +145,13 @@ def errno_of(status: StatusCode) -> int:
     return STATUS_ERRNO_BASE + status if errno is None else int(errno)
 
 
+def _status_code(code: object) -> StatusCode:
+    """Return the status for one of ours, one of grpcio or a number; anything else is UNKNOWN."""
+    numbered = isinstance(code, int) and 0 <= code <= StatusCode.UNAUTHENTICATED
+    otherwise = StatusCode(code) if numbered else StatusCode.UNKNOWN  # type: ignore[arg-type]
+    return StatusCode.__members__.get(getattr(code, "name", ""), otherwise)
+
+
 class EvrpcError(Exception):
     """Base of every error that libevrpc raises on purpose."""
 
@@ -177,13 +184,13 @@ class RpcError(EvrpcError):
 
     def __init__(
         self,
-        code: StatusCode,
+        code: StatusCode | int,
         text: str,
         *,
         errno: int | None = None,
         details: Mapping[str, str] | None = None,
     ) -> None:
-        code = StatusCode.__members__.get(getattr(code, "name", ""), code)  # also one of grpcio
+        code = _status_code(code)
         super().__init__(code, text)  # the arguments with which pickle creates a copy
         self.code = code
         self.errno = errno_of(code) if errno is None else int(errno)

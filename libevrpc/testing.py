@@ -14,11 +14,11 @@ from libevrpc import aio
 from libevrpc.client.client import RpcClient
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, UsageError
-from libevrpc.observe.interception import Call, Interceptor
+from libevrpc.observe.interception import Call, Chain, Interceptor
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls import ServerCall
 from libevrpc.server.controller import EndHooks, ServerController
-from libevrpc.server.methods import MethodEntry
+from libevrpc.server.methods import MethodEntry, MethodTable
 from libevrpc.server.policy import patterns_of
 from libevrpc.server.server import RpcServer
 from libevrpc.server.session import Session
@@ -96,8 +96,12 @@ class Faults:
     `method` is ``Service.Method``, a service, or ``*``. `times` counts requests, retries too.
     """
 
-    def __init__(self, entries: Callable[[], Iterable[MethodEntry]]) -> None:
-        self._entries = entries
+    def __init__(
+        self,
+        entries: Callable[[], Iterable[MethodEntry]],
+        on_add: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._entries, self._on_add = entries, on_add
         self._lock = threading.Lock()
         self._faults: list[_Fault] = []
 
@@ -129,6 +133,7 @@ class Faults:
         method = method.replace("/", ".")
         if not any(method in patterns_of(each.service, each.method) for each in self._entries()):
             raise UsageError(f"{method} is no service or method of this server")
+        self._on_add()
         self._faults.append(_Fault(kind, method, times, value))
 
     def take(self, kind: str, service: str, method: str) -> Any:
@@ -147,11 +152,21 @@ class Faults:
 
 class _Server(RpcServer):
     def __init__(self, interceptors: Iterable[Interceptor], settings: dict[str, Any]) -> None:
-        self.faults = faults = Faults(lambda: self._methods.by_name.values())
-        super().__init__(
-            interceptors=[*interceptors, lambda call: _Delay(call, faults)], **settings
-        )
-        self._policy.gate = self._refusal
+        super().__init__(interceptors=interceptors, **settings)
+        self.faults = Faults(lambda: self._methods.by_name.values(), self._intercept)
+
+    def _intercept(self) -> None:
+        """Pass all calls through the faults. Until the first fault, they run as in production."""
+        policy = self._policy
+        with self._change_lock:
+            if policy.gate is None:
+                policy.gate = self._refusal
+                policy.chain = Chain(
+                    [*policy.chain.interceptors, lambda call: _Delay(call, self.faults)]
+                )
+                for entry in self._methods.by_name.values():
+                    entry.usual = False
+                self._publish(MethodTable().with_entries(self._methods.by_name.values()))
 
     def _refusal(self, session: Session, entry: MethodEntry) -> RpcError | None:
         if self.faults.take("drop", entry.service, entry.method):
@@ -239,7 +254,7 @@ class _LocalCall:
     def reply(self, *outcome: object) -> bool:
         return not (self.replies or self.cancelled)
 
-    fail = reply
+    fail_with = reply
 
     def settled(self, result: Any, error: RpcError | None) -> None:
         self.replies.append(result if error is None else error)

@@ -249,8 +249,9 @@ def test_logged_tracebacks_are_escaped() -> None:
         [
             f"{named(path)}: log.addFilter(escape_traceback): exceptions may hold a peer's text"
             for path in sources(*SHIPPED)
-            if re.search(r"log\.exception|exc_info=", text := path.read_text())
+            if re.search(r"log\.exception|exc_info=|log_failure\(", text := path.read_text())
             and "addFilter(escape_traceback)" not in text
+            and "def log_failure(" not in text  # it is given the logger of its caller
         ]
     )
 

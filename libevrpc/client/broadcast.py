@@ -16,7 +16,7 @@ from libevrpc.client.router import Router
 from libevrpc.errors import RpcError, UsageError
 from libevrpc.protocols.channel import Channel
 
-__all__ = ["AT_ONCE_MAX", "Mode", "broadcast"]
+__all__ = ["AT_ONCE_MAX", "Mode", "broadcast", "refuse_key"]
 
 AT_ONCE_MAX = 256
 """Most servers that are called at the same time; the next is called when one of them is done."""
@@ -47,6 +47,18 @@ class _OneServerRouter:
     def is_listed(self, endpoint: Endpoint) -> bool:
         """Return True, so that a call does not go on to another server."""
         return True
+
+
+def refuse_key(keywords: dict[str, Any]) -> None:
+    """Raise UsageError for a `key`, which the caller of a broadcast must have meant for the method.
+
+    If it were ignored, `clear(key="a")` would run as `clear()` on every server.
+    """
+    if keywords.pop("key", None) is not None:
+        raise UsageError(
+            "key is the option of a call that chooses one server, and a broadcast calls all;"
+            " if the method has a parameter of this name, pass it by position"
+        )
 
 
 def broadcast(mode: Mode, options: CallOptions, payload: Any) -> dict[str, Any]:

@@ -21,7 +21,7 @@ from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
 from libevrpc.balancing.breaker import BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.retry import RetryBudget, RetryPolicy
-from libevrpc.client.broadcast import Mode, broadcast
+from libevrpc.client.broadcast import Mode, broadcast, refuse_key
 from libevrpc.client.controller import ClientController, check_metadata
 from libevrpc.client.future import CallFuture, Response, send_oneway
 from libevrpc.client.invocation import invoke
@@ -212,6 +212,8 @@ class ClientBase:
         return () if route is None else route[0].endpoints()
 
     def _close(self) -> None:
+        if sys.is_finalizing():  # the loop thread no longer runs, so it cannot be waited for
+            return
         with self._lock:
             if self._closed:
                 return
@@ -271,16 +273,22 @@ class ClientBase:
             check_metadata(metadata)
             if metadata and options.spec.make_frame is not None:
                 raise UsageError("metadata: only wire = prpc or grpc carries it")
-        if scope is not None and (served := scope.served()) is not None:
-            deadline_s, fields = scope.inherited(served)
+        if scope is not None:
+            deadline_s, fields = scope.inherited()
             passed = {name: fields[name] for name in self.settings.pass_metadata if name in fields}
-            if self.settings.pass_deadline and not oneway:
+            if deadline_s is not None and self.settings.pass_deadline and not oneway:
                 timeout_s = min(timeout_s, deadline_s - monotonic_s())
-        if not (passed or metadata or timeout_s < options.timeout_s):
+            else:
+                scope = None
+        if not (passed or metadata or scope):
             return options
-        return options.changed(
+        changed = options.changed(
             timeout_s, options.controller, {**passed, **options.metadata, **(metadata or {})}
         )
+        changed.scope = scope
+        if timeout_s < options.timeout_s:
+            changed.own_timeout_s = options.timeout_s
+        return changed
 
     def route(self, service: str, *, waits: bool = False) -> tuple[Router, CallSettings]:
         """Return the router of `service`, and the settings of its calls. Not for users.
@@ -475,9 +483,14 @@ class RpcClient(ClientBase):
         controller: ClientController | None = None,
         key: bytes | str | None = None,
         content_type: int = ContentType.MSGPACK,
+        idempotent: bool = False,
+        result: Any = None,
         **keywords: Any,
     ) -> None:
-        """Send a call of a plain object's method and wait for nothing. Arguments as in `call`."""
+        """Send a call of a plain object's method and wait for nothing.
+
+        Arguments as in `call`; `idempotent` and `result` have no effect, since there is no reply.
+        """
         spec = self._object_spec(method, content_type, None)
         options = self.call_options(spec, timeout_s, controller, key, None, waits=True, oneway=True)
         if options.layered:
@@ -515,8 +528,9 @@ class RpcClient(ClientBase):
 
         Raises:
             RpcError: the first failure; or no registry has answered which servers there are.
-            UsageError: a bad method name or mode, or called on a loop thread.
+            UsageError: a bad method name or mode, a `key`, or called on a loop thread.
         """
+        refuse_key(keywords)
         spec = self._object_spec(method, content_type, result)
         options = self.call_options(spec, timeout_s, controller, None, idempotent, waits=True)
         found: dict[str, Any] = Outgoing(options, (arguments, keywords), self._encoder(spec)).run(

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import sys
 import threading
 import typing
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
+from contextvars import copy_context
 from time import monotonic
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -16,6 +18,7 @@ from libevrpc.balancing.retry import Retry
 from libevrpc.client.invocation import Invocation, Outcome, WaitForRegistry, plain_reply
 from libevrpc.client.options import CallOptions
 from libevrpc.errors import EvrpcError, RpcError, StatusCode, UsageError
+from libevrpc.net import background_loop
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.tracebacks import escape_traceback
@@ -62,6 +65,7 @@ class CallFuture(Invocation, Future[Response]):
         self._done = self._cancel_requested = False
         self._error: EvrpcError | None = None
         self._value: Any = None
+        self._process = background_loop.process
         self._connection: ClientConnection | None = None
         self._call: ClientCall | None = None
         try:
@@ -124,13 +128,20 @@ class CallFuture(Invocation, Future[Response]):
             True: it ends as cancelled. False: it is done, or is just ending, and may end either
             way.
         """
-        if self._done:
+        if self._done or self.orphaned():
             return False
         self._cancel_requested = True
         if self._pausing:
             return self._options.settings.loop.post(self._retry)
         connection, call = self._connection, self._call
         return connection is not None and call is not None and connection.cancel(call)
+
+    def orphaned(self) -> bool:
+        """Return True in a forked child and at the interpreter's exit. Not for users.
+
+        No thread drives the call there, and those that did may have left its locks held.
+        """
+        return self._process != background_loop.process or sys.is_finalizing()
 
     def cancelled(self) -> bool:
         """Return True if the call ended by `cancel`."""
@@ -312,13 +323,17 @@ class CallFuture(Invocation, Future[Response]):
             except IndexError:
                 return
             try:
-                callback(self)
+                copy_context().run(callback, self)  # no variable passes to the next callback
             except BaseException:  # sys.exit() in a callback must not end the loop of all clients
                 log.exception("callback of a call failed callback=%r", callback)
 
     def _wait_done(self, timeout_s: float | None) -> None:
         if self._done:
             return
+        if self.orphaned():
+            raise UsageError(
+                "this call belongs to the parent process, or the interpreter is exiting"
+            )
         if on_any_loop():
             raise UsageError(
                 "waiting for a future on a loop thread would stop the loop that completes it;"

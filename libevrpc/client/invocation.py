@@ -33,6 +33,12 @@ from libevrpc.protocols.prpc.extensions import HELLO_FIELD
 
 __all__ = ["Invocation", "Outcome", "WaitForRegistry", "invoke", "no_server_error", "plain_reply"]
 
+_EARLY_S = 0.01
+"""A call that ends this near its deadline ends because of it: peers round time-outs down."""
+_INHERITED = (
+    "; the deadline was inherited from the call that the handler serves (see libevrpc.detached)"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class WaitForRegistry:
@@ -314,7 +320,7 @@ class Invocation:
             return self._after_error(error, True, now_s, error.errno == Errno.STOPPING)
         # The time of a dial does not predict how long the next call takes.
         latency_s = 0.0 if self._waits_for_dial else now_s - self._try_s
-        router.succeeded(self._endpoint, now_s, latency_s)
+        router.succeeded(self._endpoint, now_s, latency_s, self._options.spec.label)
         if reply.compress_type or reply.content_type:
             try:
                 self._decode_payload(reply)
@@ -371,7 +377,11 @@ class Invocation:
         router = self._options.router
         endpoint = self._endpoint
         assert endpoint is not None
-        router.failed(endpoint, error, now_s, now_s - self._try_s, broken)
+        waited_s, options = now_s - self._try_s, self._options
+        if self._is_cut_short(error, now_s):
+            router.cut_short(endpoint, options.spec.label, now_s, waited_s, options.own_timeout_s)
+        else:
+            router.failed(endpoint, error, now_s, waited_s, broken)
         if broken and not sent and not router.is_listed(endpoint):
             # The endpoint comes from the cache, or has left the list meanwhile: the server is
             # probably gone. This try costs the call none of its retries.
@@ -396,6 +406,11 @@ class Invocation:
                     error if registry_error is None else _joined(error, registry_error)
                 )
 
+    def _is_cut_short(self, error: RpcError, now_s: float) -> bool:
+        """Return True if an inherited deadline has ended the call, or cancelled its handler."""
+        expired = self._options.own_timeout_s > 0.0 and now_s >= self._deadline_s - _EARLY_S
+        return expired and error.code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
+
     def _note_try(self, endpoint: Endpoint, error: RpcError) -> None:
         if self._observer is not None:
             self._observer.on_retry(error)
@@ -406,6 +421,9 @@ class Invocation:
 
     def _fail(self, error: RpcError) -> RpcError:
         """Give the error that ends the call to observer and controller; return the error."""
+        if self._is_cut_short(error, monotonic()) and _INHERITED not in error.text:
+            text = error.text + _INHERITED
+            error = RpcError(error.code, text, errno=error.errno, details=error.details)
         if self._observer is not None:
             self._observer.on_reply(error)
         controller = self._options.controller

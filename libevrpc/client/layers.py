@@ -15,6 +15,7 @@ from libevrpc.client.future import CallFuture
 from libevrpc.client.invocation import invoke
 from libevrpc.client.options import CallOptions
 from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.net import background_loop
 from libevrpc.observe.interception import Call
 
 __all__ = ["OuterFuture", "Outgoing", "cancel_error", "start_call", "wait_for_call", "waited"]
@@ -37,7 +38,7 @@ class OuterFuture(CallFuture[Any]):
 
     def __init__(self) -> None:
         self.on_cancel: Callable[[], object] | None = None
-        self._callbacks = []
+        self._callbacks, self._process = [], background_loop.process
         self._done = False
         self._value = self._error = None
         self._unsettled = threading.Lock()
@@ -56,7 +57,7 @@ class OuterFuture(CallFuture[Any]):
     def cancel(self) -> bool:
         """See `CallFuture.cancel`."""
         on_cancel = self.on_cancel
-        return on_cancel is not None and bool(on_cancel())
+        return on_cancel is not None and not self.orphaned() and bool(on_cancel())
 
 
 class Outgoing:
@@ -72,7 +73,7 @@ class Outgoing:
             "client", names, spec.streams, request, dict(options.metadata), deadline_s, controller
         )
         self._options = options
-        self._encode = encode
+        self._encode, self._deadline_s = encode, deadline_s
         self._chain = options.settings.chain
 
     def _arguments(self) -> tuple[CallOptions, Any]:
@@ -80,6 +81,8 @@ class Outgoing:
         options = self._options.changed(
             call.deadline_s - monotonic(), call.controller, call.metadata
         )
+        if call.deadline_s != self._deadline_s:  # an interceptor has replaced the inherited one
+            options.own_timeout_s = 0.0
         return options, b"" if call.streams_requests else self._encode(call.request)
 
     def run(self, action: Callable[[CallOptions, Any], Any]) -> Any:

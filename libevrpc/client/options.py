@@ -22,6 +22,7 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.call_log import ClientCallLog
 from libevrpc.observe.interception import Chain
 from libevrpc.observe.observer import Observe
+from libevrpc.observe.scope import CallScope
 from libevrpc.protocols.client_connection import ClientCall, RepeatableCall
 from libevrpc.protocols.compress import CompressType
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
@@ -111,6 +112,8 @@ class CallOptions:
             the payload of the reply.
         hedged: a second server may get the call too.
         layered: it is hedged or intercepted; see `layers`.
+        scope: of the handler that makes the call, if the call follows that handler's caller.
+        own_timeout_s: the time-out before an inherited deadline shortened it; 0: none did.
 
     Raises:
         UsageError: time-out, key or controller are of a wrong type, or the time-out is too long.
@@ -124,7 +127,9 @@ class CallOptions:
         "key",
         "layered",
         "metadata",
+        "own_timeout_s",
         "router",
+        "scope",
         "settings",
         "spec",
         "timeout_ms",
@@ -170,6 +175,8 @@ class CallOptions:
         self.metadata: Mapping[str, str] = metadata
         self.hedged = idempotent and key is None and settings.hedge_after_s > 0.0
         self.layered = self.hedged or settings.chain.interceptors != ()
+        self.scope: CallScope | None = None
+        self.own_timeout_s = 0.0
 
     def changed(
         self,
@@ -180,7 +187,7 @@ class CallOptions:
     ) -> CallOptions:
         """Return options that differ in these values."""
         check_metadata(metadata)
-        return CallOptions(
+        changed = CallOptions(
             self.spec,
             router or self.router,
             self.settings,
@@ -190,3 +197,5 @@ class CallOptions:
             self.idempotent,
             metadata,
         )
+        changed.scope, changed.own_timeout_s = self.scope, self.own_timeout_s
+        return changed

@@ -11,6 +11,7 @@ from random import Random
 
 from libevrpc.balancing.balancers import HANDLER_FAULTS, Balancer
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet, second_transports
+from libevrpc.balancing.hangs import HangDetector
 from libevrpc.balancing.outliers import FAILED
 from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
 from libevrpc.clock import monotonic_s
@@ -76,6 +77,7 @@ class Router:
         "_callbacks",
         "_channels",
         "_endpoints",
+        "_hangs",
         "_lock",
         "_loop",
         "_lost",
@@ -122,6 +124,7 @@ class Router:
         self._service = service
         self._balancer = balancer
         self._budget = budget
+        self._hangs = HangDetector()
         self._policy = policy
         self._rng = rng
         self._loop = loop
@@ -168,6 +171,7 @@ class Router:
                 if (address, channel.endpoint.transport) not in present
             ]
             self._retired = [each for each in self._retired if not each.ended] + retired
+            self._hangs.keep_only(self._channels)
             self.only = None
             self._credit_calls()
             alone = len(endpoints.endpoints) == 1 and not self._balancer.counts_every_call
@@ -301,12 +305,28 @@ class Router:
                 self._balancer.started(endpoint, now_s)
             return endpoint, self._channel(endpoint)
 
-    def succeeded(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
+    def succeeded(
+        self, endpoint: Endpoint, now_s: float, latency_s: float, method: str = ""
+    ) -> None:
         """Count a started call as answered; a latency of 0 is not measured."""
         if self.only is None:
             with self._lock:
                 self._balancer.finished(endpoint, now_s, latency_s, True)
                 self._balancer.compare(endpoint, now_s, latency_s)
+                self._hangs.answered(endpoint.address, method, latency_s)
+
+    def cut_short(
+        self, endpoint: Endpoint, method: str, now_s: float, waited_s: float, own_timeout_s: float
+    ) -> None:
+        """Count a call that an inherited deadline has ended; as failed only if the server hangs."""
+        if self.only is None:
+            with self._lock:
+                if not self._hangs.timed_out(
+                    endpoint.address, method, waited_s, own_timeout_s, now_s
+                ):
+                    self._balancer.finished(endpoint, now_s, waited_s, None)
+                    return
+        self.failed(endpoint, RpcError.from_errno(Errno.TIMED_OUT, ""), now_s, waited_s, False)
 
     def released(self, endpoint: Endpoint, now_s: float) -> None:
         """Count a started call as ended, neither for the server nor against it."""
@@ -328,6 +348,8 @@ class Router:
                 if broken:
                     self._balancer.set_aside(endpoint, now_s)
                 elif not cancelled:
+                    if not at_fault:
+                        self._hangs.answered(endpoint.address)
                     faulty = at_fault or error.code in HANDLER_FAULTS
                     self._balancer.compare(endpoint, now_s, FAILED if faulty else latency_s)
                 self._balancer.finished(

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import os
-import sys
 import threading
 from collections.abc import Iterable
 from functools import partial
@@ -55,6 +53,15 @@ class StreamInvocation(CallFuture[Any]):
         super().__init__(options, payload)
         self._stream = stream
         self.add_done_callback(self._end_stream)
+        if (scope := options.scope) is not None and not stream.closed:
+            stream.on_end.append(lambda _: scope.forget(self._abort))
+            scope.on_cancel(self._abort)
+
+    def _abort(self, reason: RpcError) -> None:
+        """End the stream of a handler whose own call was cancelled, so that it stops waiting."""
+        text = f"inherited from the call that the handler serves: {reason.text}"
+        self._stream.end(RpcError(reason.code, text))
+        self.cancel()
 
     def _frame(
         self, connection: ClientConnection, call_id: int, fields: dict[str, str] | None = None
@@ -130,8 +137,13 @@ class Exchange:
             self.sending_failed(exc)
         except BaseException as exc:
             self.finish(exc)
-            if not self.stream.streams[1]:  # this is the caller's thread: Ctrl-C must not be lost
+            if threading.current_thread() is threading.main_thread():  # Ctrl-C must not be lost
                 raise
+
+    def send_on_thread(self, requests: Iterable[Any]) -> None:
+        """Start a thread for `send_all`, which sees the caller's context variables."""
+        work = partial(contextvars.copy_context().run, self.send_all, requests)
+        threading.Thread(target=work, name="libevrpc-requests", daemon=True).start()
 
     def sending_failed(self, error: BaseException) -> None:
         """End the call, unless the server has: then its responses and its status count."""
@@ -145,14 +157,15 @@ class Exchange:
 
     def cancel(self, _: object = None) -> bool:
         """Cancel the call; return False if it has ended otherwise."""
-        self.finish(cancel_error())
+        if not self.ended.orphaned():
+            self.finish(cancel_error())
         return self.ended.cancelled()
 
     def _on_stream_end(self, error: RpcError | None) -> None:
         invocation = self._invocation
+        if not self.stream.streams[1]:  # there is no invocation yet if it has failed at once
+            self.ended.settle(invocation.result() if invocation and not error else None, error)
         if invocation is not None:
-            if not self.stream.streams[1]:
-                self.ended.settle(None if error else invocation.result(), error)
             invocation.cancel()
 
 
@@ -161,17 +174,13 @@ class StreamHandle:
 
     def __init__(self, exchange: Exchange) -> None:
         self._exchange = exchange
-        self._process = os.getpid()
 
     def cancel(self) -> bool:
         """Cancel the call, at the server too; False: it has ended otherwise. Any thread."""
         return self._exchange.cancel()
 
     def __del__(self) -> None:
-        if (
-            not (self._exchange.ended.done() or sys.is_finalizing())
-            and self._process == os.getpid()
-        ):
+        if not (self._exchange.ended.done() or self._exchange.ended.orphaned()):
             # On a thread of its own: the last reference may be dropped under any lock.
             with contextlib.suppress(RuntimeError):
                 threading.Thread(
@@ -190,8 +199,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
         self._outcome = exchange.outgoing.start(exchange.start)
         self._outcome.add_done_callback(exchange.cancel)
         if requests is not None:
-            work = partial(contextvars.copy_context().run, exchange.send_all, iter(requests))
-            threading.Thread(target=work, name="libevrpc-requests", daemon=True).start()
+            exchange.send_on_thread(iter(requests))
 
     def send(self, request: Request) -> None:
         """Send a request; wait while the server has not consumed enough of the earlier ones.

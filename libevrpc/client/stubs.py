@@ -182,6 +182,7 @@ class StubMethod(MethodBase[Request, Response]):
         metadata: Mapping[str, str] | None = None,
         controller: ClientController | None = None,
         key: bytes | str | None = None,
+        idempotent: bool | None = None,
         **unknown: Never,
     ) -> None:
         """Send the request and return; there is no reply, not even an error of the server.
@@ -208,6 +209,8 @@ class StubMethod(MethodBase[Request, Response]):
         metadata: Mapping[str, str] | None = None,
         mode: Mode = "first_error",
         idempotent: bool | None = None,
+        controller: ClientController | None = None,
+        key: bytes | str | None = None,
         **unknown: Never,
     ) -> dict[str, Any]:
         """Call all servers at once and wait for them; see `RpcClient.broadcast`.
@@ -219,7 +222,7 @@ class StubMethod(MethodBase[Request, Response]):
         if unknown:
             raise unknown_argument(self.broadcast, unknown)
         options = self._client.call_options(
-            self.spec, timeout_s, None, None, idempotent, True, metadata
+            self.spec, timeout_s, controller, key, idempotent, True, metadata
         )
         found: dict[str, Any] = Outgoing(options, request, self.encode).run(
             partial(broadcast, mode)
@@ -241,7 +244,10 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
     """A method with a stream of requests."""
 
     def __call__(self, requests: Iterable[Request], **options: Unpack[StreamArguments]) -> Response:
-        """Send the requests from this thread, and return the response.
+        """Send the requests, and return the response.
+
+        Unless they are a list or a tuple, another thread reads them, so that the call ends at its
+        deadline even while their source blocks.
 
         Raises:
             RpcError: the call failed. What the iterator raises cancels it, and is passed on.
@@ -250,7 +256,8 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
         outcome: CallFuture[Response] = exchange.outgoing.start(exchange.start)
         try:
             if not outcome.done():
-                exchange.send_all(requests)
+                ready = type(requests) in (list, tuple)
+                (exchange.send_all if ready else exchange.send_on_thread)(requests)
             return outcome.result()
         finally:
             exchange.cancel()

@@ -124,7 +124,7 @@ class Tokens:
         shown: the token to send: the first one of the file.
     """
 
-    __slots__ = ("_digests", "_names", "shown")
+    __slots__ = ("_digests", "_firsts", "_names", "shown")
 
     def __init__(self, tokens: list[bytes], names: Sequence[str] = ()) -> None:
         """Take at least one token, and the name of each."""
@@ -133,6 +133,7 @@ class Tokens:
         self.shown = tokens[0]
         self._digests = [sha256(each).digest() for each in tokens]
         self._names = dict(zip(self._digests, names, strict=False))
+        self._firsts = set({self._names.get(each): each for each in self._digests[::-1]}.values())
 
     def accept(self, shown: bytes) -> bool:
         """Return whether a peer's token is one of these, in a time that does not depend on it."""
@@ -147,6 +148,12 @@ class Tokens:
         from hashlib import sha256
 
         return self._names.get(sha256(shown).digest(), "")
+
+    def is_first(self, shown: bytes) -> bool:
+        """Return True if a token is accepted, and no other one of its name stands before it."""
+        from hashlib import sha256
+
+        return sha256(shown).digest() in self._firsts
 
     def __repr__(self) -> str:
         return f"Tokens({len(self._digests)})"
@@ -190,22 +197,23 @@ class Reloading(Generic[_T]):
     def __init__(self, what: str, paths: Iterable[str], read: Callable[[], _T]) -> None:
         self._what, self._read = what, read
         self._paths = list(filter(None, paths))
-        self._seen = list(map(_state, self._paths))  # first: a change during the read is noticed
-        self._value = read()
+        # The state is taken first, so that a change during the read is noticed. Both are stored
+        # together, so that a slower thread cannot leave an old value beside a new state.
+        self._latest = list(map(_state, self._paths)), read()
         self._again_s = math.inf
 
     def __call__(self) -> _T:
         """Return the newest valid value."""
-        state = list(map(_state, self._paths))
-        if state != self._seen or monotonic() >= self._again_s:
+        state, (seen, value) = list(map(_state, self._paths)), self._latest
+        if state != seen or monotonic() >= self._again_s:
             try:
-                self._value, self._again_s = self._read(), math.inf
+                value, self._again_s = self._read(), math.inf
             except ConfigError as exc:
                 self._again_s = monotonic() + _READ_AGAIN_S
-                if state != self._seen:
+                if state != seen:
                     log.warning("the previous %s stays in use: %s", self._what, exc)
-            self._seen = state
-        return self._value
+            self._latest = state, value
+        return value
 
 
 class ShownToken(Reloading[bytes]):

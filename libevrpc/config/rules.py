@@ -26,6 +26,7 @@ __all__ = [
     "setting",
     "size",
     "span",
+    "stream_buffer",
     "tls",
     "tls_cert_file",
     "tls_client_cert",

@@ -17,6 +17,8 @@ __all__ = ["Forkable", "acquire_loop", "release_loop", "watch_forks"]
 
 _JOIN_S = 5.0
 
+process = os.getpid()
+"""The id of this process, without a system call for each use."""
 _lock = threading.Lock()
 _loop: EventLoop | None = None
 _users = 0
@@ -64,8 +66,11 @@ def watch_forks(client: Forkable) -> None:
 
 def _in_child() -> None:
     """Forget the parent's loop: it has no thread here, and its locks may be held."""
-    global _lock, _loop, _users
+    global process, _lock, _loop, _users
+    process = os.getpid()
     _lock = threading.Lock()
+    if _loop is not None:
+        _loop.abandon()
     _loop = None
     _users = 0
     for client in list(_watched):

@@ -13,9 +13,11 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextvars import Context
 from typing import Protocol
 
 from libevrpc.net.timers import Timer, TimerHeap
+from libevrpc.observe.failures import log_failure
 from libevrpc.observe.tracebacks import escape_traceback
 
 __all__ = ["READ", "WRITE", "EventLoop", "Watched", "on_any_loop"]
@@ -32,6 +34,8 @@ _LAST_ROUNDS_MAX = 100
 """Rounds of posted jobs that a stopping loop still runs, each posted by the one before."""
 _EVENTS_MAX = 1024
 """Ready descriptors taken in one turn; the others are still ready in the next."""
+_FAILED_TURN_S = 0.1
+"""Pause after a failure of the loop itself, so that a lasting one does not fill the log."""
 _DRAIN_BYTES = 4096
 _SLEEP_S_MAX = 86_400.0
 """epoll takes its time-out as milliseconds in 32 bits."""
@@ -101,7 +105,10 @@ class EventLoop:
         self._sleeping = False
         self._closed = False
         self._stopping = False
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        # From Python 3.14 on, a thread may inherit the context of the handler that starts it.
+        self._thread = threading.Thread(
+            target=Context().run, args=(self._run,), name=name, daemon=True
+        )
 
     # -- any thread ---------------------------------------------------------------------
 
@@ -197,7 +204,14 @@ class EventLoop:
     def _run(self) -> None:
         self._enter_thread()
         try:
-            self._turn_until_stopped()
+            while not self._stopping:
+                try:
+                    self._turn_until_stopped()
+                except Exception:  # noqa: BLE001 - it is logged
+                    if self._closed:  # a callback has forked, and this is the child
+                        return
+                    log_failure(log, "turn of the loop failed loop=%s", self.name)
+                    threading.Event().wait(_FAILED_TURN_S)
             self._close()
         finally:
             _loop_threads.pop(threading.get_ident(), None)
@@ -242,8 +256,8 @@ class EventLoop:
                         owner.on_readable()
                     if mask != READ and watched.get(fd) is owner:
                         owner.on_writable()
-                except BaseException:  # not even sys.exit() in a callback may end the loop
-                    log.exception("loop callback failed loop=%s owner=%r", self.name, owner)
+                except BaseException:  # noqa: BLE001 - sys.exit() must not end the loop
+                    log_failure(log, "loop callback failed loop=%s owner=%r", self.name, owner)
             if jobs:
                 self._run_jobs(min(len(jobs), _JOBS_PER_TURN_MAX))
             if timers.earliest_s <= now_s:
@@ -252,8 +266,8 @@ class EventLoop:
             if self.end_turn is not None:
                 try:
                     again_s = self.end_turn()
-                except BaseException:
-                    log.exception("loop hook failed loop=%s hook=%r", self.name, self.end_turn)
+                except BaseException:  # noqa: BLE001 - it is logged
+                    log_failure(log, "loop hook failed loop=%s hook=%r", self.name, self.end_turn)
                 else:
                     if again_s is None:
                         self.end_turn, again_s = None, _SLEEP_S_MAX
@@ -268,8 +282,8 @@ class EventLoop:
     def _guarded(self, callback: Callable[[], object]) -> None:
         try:
             callback()
-        except BaseException:
-            log.exception("loop callback failed loop=%s callback=%r", self.name, callback)
+        except BaseException:  # noqa: BLE001 - it is logged
+            log_failure(log, "loop callback failed loop=%s callback=%r", self.name, callback)
 
     def _begin_stop(self) -> None:
         self._stopping = True

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections import deque
 from collections.abc import Callable
 
+from libevrpc.observe.failures import log_failure
+from libevrpc.observe.tracebacks import escape_traceback
+
 __all__ = ["SerialThread"]
+
+log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 
 class SerialThread:
@@ -24,7 +31,7 @@ class SerialThread:
         return len(self._jobs)
 
     def run(self, job: Callable[[], object]) -> None:
-        """Run `job` soon. It must not raise."""
+        """Run `job` soon. An exception of it is logged."""
         with self._lock:
             self._jobs.append(job)
             if self._running:
@@ -42,4 +49,7 @@ class SerialThread:
                     self._running = False
                     return
                 job = self._jobs.popleft()
-            job()
+            try:
+                job()
+            except BaseException:  # noqa: BLE001 - it is logged
+                log_failure(log, "job failed thread=%s", self._name)

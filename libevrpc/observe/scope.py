@@ -1,45 +1,80 @@
-"""The call that a handler serves, from which its own calls inherit deadline and metadata."""
+"""The call that a handler serves: its own calls inherit deadline, cancellation and metadata."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
-from threading import get_ident
 from typing import Any
 
-__all__ = ["CallScope", "current_scope"]
+from libevrpc.errors import RpcError
 
-_scope: ContextVar[CallScope | None] = ContextVar("libevrpc_scope", default=None)
-current_scope = _scope.get
+__all__ = ["SCOPE", "CallScope", "current_scope", "detached"]
+
+SCOPE: ContextVar[CallScope | None] = ContextVar("libevrpc_scope", default=None)
+"""Set in the context of each call that a server runs."""
+current_scope = SCOPE.get
+_detached: ContextVar[CallScope | None] = ContextVar("libevrpc_detached", default=None)
 # A child that a handler forks would keep that call's deadline for good.
-os.register_at_fork(after_in_child=lambda: _scope.set(None))
+os.register_at_fork(after_in_child=lambda: SCOPE.set(None))
+
+CancelHook = Callable[[RpcError], object]
+
+
+@contextmanager
+def detached() -> Iterator[None]:
+    """Free the calls in a `with` block from the deadline and cancellation of the handler's call.
+
+    Tasks that are created in the block stay free after it. `pass_metadata` still applies.
+    Outside of a handler it has no effect.
+    """
+    token = _detached.set(current_scope())
+    try:
+        yield
+    finally:
+        _detached.reset(token)
 
 
 class CallScope:
-    """Holds the call of a context, or one call after the other of a thread.
+    """Links the calls that a handler makes to the call that it serves. Thread-safe.
 
-    Setting a context variable for each call would cost a short one 3 % of its time.
+    It has no constructor, since every call makes one and few calls use it.
 
     Attributes:
-        call: a `ServerCall` while its handler runs, else None.
+        call: a `ServerCall`, or only the deadline of a call on the fast path, which has no
+            metadata; None once the handler has returned.
     """
 
-    __slots__ = ("_thread", "call")
+    call: Any = None
+    _cancelled: RpcError | None = None
 
-    def __init__(self) -> None:
-        self.call: Any = None
-        self._thread = 0
+    def inherited(self) -> tuple[float | None, Mapping[str, str]]:
+        """Return the deadline for a call made now, None if it inherits none, and the metadata."""
+        call = self.call
+        follows = _detached.get() is not self
+        if call is None or isinstance(call, float):
+            return call if follows else None, {}
+        return call.deadline_s if follows and call.awaited else None, call.request.user_fields or {}
 
-    def enter(self, *, this_thread_only: bool) -> None:
-        """Become the scope of the present context. That of a thread is not for its copies."""
-        self._thread = get_ident() if this_thread_only else 0
-        _scope.set(self)
+    @property
+    def _hooks(self) -> dict[CancelHook, bool]:
+        hooks: dict[CancelHook, bool] = vars(self).setdefault("hooks", {})  # atomic
+        return hooks
 
-    def served(self) -> Any:
-        """Return `call`, if the caller of this function is part of its handler."""
-        return self.call if self._thread in (0, get_ident()) else None
+    def on_cancel(self, hook: CancelHook) -> None:
+        """Call `hook` with the reason when the served call is cancelled, at once if it has been."""
+        self._hooks[hook] = True
+        if self._cancelled is not None:
+            self.cancel(self._cancelled)
 
-    def inherited(self, call: Any) -> tuple[float, Mapping[str, str]]:
-        """Return deadline and metadata of what `served` has returned."""
-        return call.deadline_s, call.request.user_fields or {}
+    def forget(self, hook: CancelHook) -> None:
+        """Remove a hook of `on_cancel`."""
+        self._hooks.pop(hook, None)
+
+    def cancel(self, reason: RpcError) -> None:
+        """Run each hook once."""
+        self._cancelled = reason
+        for hook in list(self._hooks):
+            if self._hooks.pop(hook, False):
+                hook(reason)

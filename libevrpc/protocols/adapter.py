@@ -159,9 +159,19 @@ class AdapterRequest(Request):
         auth_error: why the server refuses the token; empty: it does not.
         token_name: set by the server, if the token has one.
         extra: what the adapter needs for the reply: a sequence number, headers.
+        grpc_path: as it was sent; empty in other protocols.
+        reply_unread: the caller has made a one-way call, and discards the answer.
     """
 
-    __slots__ = ("auth_error", "extra", "token", "token_name", "writer")
+    __slots__ = (
+        "auth_error",
+        "extra",
+        "grpc_path",
+        "reply_unread",
+        "token",
+        "token_name",
+        "writer",
+    )
 
     def __init__(
         self,
@@ -182,7 +192,8 @@ class AdapterRequest(Request):
         )
         self.writer = writer
         self.token = token
-        self.auth_error = self.token_name = ""
+        self.auth_error = self.token_name = self.grpc_path = ""
+        self.reply_unread = False
         self.extra = extra
 
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from libevrpc.net.tls import AcceptedSocket, ServerTls
     from libevrpc.server.session import Session
 
-__all__ = ["MISSING", "WRONG", "Authenticator", "CheckedEvents", "TlsCheck"]
+__all__ = ["MISSING", "REVOKED", "WRONG", "Authenticator", "CheckedEvents", "TlsCheck"]
 
 log = logging.getLogger(__name__)
 
@@ -32,6 +32,7 @@ MISSING_FROM_ADAPTER = (
     " Authorization: Bearer; mprpc and TinyRPC have no place for one"
 )
 WRONG = "the token that was sent is not one of this server's: token_file names another one"
+REVOKED = "the token that was sent has been removed from this server's token_file"
 _WARN_EVERY_S = 10.0
 """One warning at most in this time, for all clients together."""
 
@@ -45,13 +46,14 @@ class CheckedEvents:
         refused: requests to refuse, with the reason of each.
         authenticated: a valid token was sent, so later requests need none.
         close: a wrong token was sent: close the connection behind the refusals.
-        name: of the valid token.
+        token, name: the last valid token, and its name.
     """
 
     allowed: list[Event] = field(default_factory=list)
     refused: list[tuple[Request | BadRequest, str]] = field(default_factory=list)
     authenticated: bool = False
     close: bool = False
+    token: bytes = field(default=b"", repr=False)
     name: str = ""
 
 
@@ -64,18 +66,19 @@ class Authenticator:
     brpc's with the first request, so only a new connection can bring the right one.
     """
 
-    __slots__ = ("_next_warning_s", "_tokens")
+    __slots__ = ("_next_warning_s", "tokens")
 
     def __init__(self, tokens: Callable[[], Tokens | None]) -> None:
-        self._tokens = tokens
+        self.tokens = tokens
         self._next_warning_s = 0.0
 
     def accepts(self, token: bytes) -> bool:
         """Return True if `token` is one of this server's."""
-        return self._name_of(token) is not None
+        return self.name_of(token) is not None
 
-    def _name_of(self, token: bytes) -> str | None:
-        tokens = self._tokens() if token else None
+    def name_of(self, token: bytes) -> str | None:
+        """Return the name of a token, empty if it has none; None if it is not accepted."""
+        tokens = self.tokens() if token else None
         return tokens.name_of(token) if tokens is not None and tokens.accept(token) else None
 
     def check(self, events: Sequence[Event], peer: str, now_s: float) -> CheckedEvents:
@@ -89,16 +92,16 @@ class Authenticator:
             error = ""
             if isinstance(event, SignedRequest):
                 token = event.authentication_data
-                if not checked.close and (name := self._name_of(token)) is not None:
-                    checked.authenticated, checked.name = True, name
+                if not checked.close and (name := self.name_of(token)) is not None:
+                    checked.authenticated, checked.token, checked.name = True, token, name
                     checked.allowed += events[index:]
                     return checked
                 checked.close = True
                 error = WRONG if token else MISSING
                 checked.refused.append((event, error))
             elif isinstance(event, AdapterRequest):
-                if (name := self._name_of(event.token)) is not None:
-                    event.token_name = name
+                if (name := self.name_of(event.token)) is not None:
+                    checked.token, event.token_name = event.token, name
                 else:
                     error = event.auth_error = WRONG if event.token else MISSING_FROM_ADAPTER
                 checked.allowed.append(event)

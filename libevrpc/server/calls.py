@@ -20,7 +20,8 @@ from libevrpc.errors import (
     status_of,
 )
 from libevrpc.net.pieces import Frame
-from libevrpc.observe.scope import current_scope
+from libevrpc.observe.failures import log_failure
+from libevrpc.observe.scope import SCOPE, CallScope, current_scope
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.adapter import EXPIRED, AdapterRequest
 from libevrpc.protocols.compress import compress, decompress
@@ -32,7 +33,9 @@ from libevrpc.protocols.prpc.codec import (
     encode_usual_reply,
     request_of,
 )
+from libevrpc.protocols.prpc.extensions import is_oneway
 from libevrpc.server.controller import ServerController
+from libevrpc.server.forks import end_child
 from libevrpc.server.methods import FAST_HANDLER_S, Handling, MethodEntry
 
 if TYPE_CHECKING:
@@ -43,6 +46,7 @@ __all__ = [
     "note_duration",
     "observe_no_reply",
     "observe_reply",
+    "run_direct",
     "running_call",
     "too_long",
     "warn_slow",
@@ -90,6 +94,8 @@ class ServerCall:
         started: a thread has begun to run it.
         cancelled: the caller no longer waits for the reply.
         controller: of the handler; None while there is none, and once the call is answered.
+        scope: links the handler's own calls to this one.
+        replied_early: a deferred reply was sent, so the handler may outlive its call.
     """
 
     __slots__ = (
@@ -100,7 +106,9 @@ class ServerCall:
         "decoded",
         "entry",
         "number",
+        "replied_early",
         "returned_s",
+        "scope",
         "session",
         "started",
         "started_s",
@@ -121,7 +129,8 @@ class ServerCall:
         self.arrived_s = arrived_s
         self.started_s = self.returned_s = 0.0
         self.number = 0
-        self.started = self.cancelled = False
+        self.started = self.cancelled = self.replied_early = False
+        self.scope = CallScope()
         self.controller: ServerController | None = None
 
     @property
@@ -132,16 +141,28 @@ class ServerCall:
             decoded = self.decoded = request_of(decoded)
         return decoded
 
+    @property
+    def awaited(self) -> bool:
+        """True unless the call is one-way or its caller has the reply already. Thread-safe."""
+        request = self.request
+        unread = isinstance(request, AdapterRequest) and request.reply_unread
+        return not (self.replied_early or unread or is_oneway(request))
+
     def run(self) -> None:
-        """Call the handler and answer. Worker or pool thread.
+        """Call the handler in a context of its own, and answer. Worker or pool thread.
 
         Never raises: an exception of the handler is logged and becomes an error reply.
         """
+        self.session.context.copy().run(self._run_plain)
+
+    def _run_plain(self) -> None:
         session, decoded, entry = self.session, self.decoded, self.entry
         self.started = True  # before `in_flight` is read: `Session.abort` pops first, then reads
         if self not in session.in_flight:  # its deadline passed before a worker took it
             return
         try:
+            self.scope.call = self
+            SCOPE.set(self.scope)
             self.started_s = started_s = monotonic()
             handler = entry.handler if started_s < entry.times.due_s else entry.times.run
             controller: ServerController | None = None
@@ -156,7 +177,9 @@ class ServerCall:
             else:
                 controller = self.controller = ServerController(self)
                 result = handler(arguments, controller)
-            self.returned_s = monotonic()
+            self.scope.call, self.returned_s = None, monotonic()
+            if session.abandoned:
+                end_child(None)
             if (took_s := self.returned_s - started_s) + 2.0 * entry.mean_s > FAST_HANDLER_S:
                 entry.measured(took_s)  # otherwise it stays fast by a wide margin
             if controller is not None:
@@ -167,10 +190,22 @@ class ServerCall:
             else:
                 self.reply(result, None)
         except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the worker
+            self.scope.call = None
+            if session.abandoned:
+                end_child(exc)
             self.fail_with(exc)
 
     def fail_with(self, exc: BaseException, *, in_reply: bool = False) -> bool:
         """Answer with an exception of the handler, or of encoding its reply; see `fail`."""
+        try:
+            return self._fail_with(exc, in_reply)
+        except BaseException:  # noqa: BLE001 - it is logged
+            log_failure(log, "error cannot be sent method=%s", self.entry.label)
+            self.controller = None  # its metadata may be the cause
+            text = f"the handler has failed with {type(exc).__name__}, which cannot be sent"
+            return self.fail(Errno.INTERNAL, text)
+
+    def _fail_with(self, exc: BaseException, in_reply: bool) -> bool:
         if isinstance(exc, RpcError):
             return self.fail(exc.errno, exc.text, exc.code, exc.details)
         failure = self.controller.failure if self.controller is not None else None
@@ -299,12 +334,13 @@ class ServerCall:
         For the thread that took the call out of `Session.in_flight`.
         """
         self.cancelled = True
-        self.note_end(self.cancel_error())
+        self.note_end(error := self.cancel_error())
+        self.scope.cancel(error)
         controller = self.controller
         if controller is not None:
             controller.run_cancel_hooks()
         if self.request.stream is not None:
-            self.request.stream.end(self.cancel_error(), drop=True)
+            self.request.stream.end(error, drop=True)
 
     def cancel_error(self) -> RpcError:
         """Return why a cancelled call has ended."""
@@ -319,13 +355,44 @@ class ServerCall:
         """Note that a deferred reply was sent. Thread-safe."""
 
 
+def run_direct(
+    session: Session, entry: MethodEntry, request: UsualRequest, started_s: float
+) -> bytes | tuple[BaseException, bool]:
+    """Run an inline handler without a `ServerCall`: no other thread can answer or cancel its call.
+
+    Return the encoded result, or the exception and whether the handler had returned before it.
+    The caller gives it a context of its own.
+    """
+    head, _, payload = request
+    handler = entry.handler if started_s < entry.times.due_s else entry.times.run
+    timeout_s, limit_s = head.timeout_ms / 1000.0, session.settings.call_timeout_max_s
+    scope, returned = CallScope(), False
+    scope.call = started_s + (timeout_s if 0.0 < timeout_s < limit_s else limit_s)
+    SCOPE.set(scope)
+    try:
+        result = handler(entry.decode(payload, head.content_type))
+        if session.abandoned:
+            end_child(None)
+        returned = True
+        payload = entry.encode(result, head.content_type)
+        if len(payload) > session.reply_bytes_max:
+            raise too_long(session, len(payload))
+    except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the thread
+        if session.abandoned:
+            end_child(exc)
+        return exc, returned
+    finally:
+        scope.call = None
+    return payload
+
+
 def running_call() -> ServerCall | None:
     """Return the call whose handler is the caller of this function; None outside of handlers.
 
     Thread-safe.
     """
     scope = current_scope()
-    call = None if scope is None else scope.served()
+    call = None if scope is None else scope.call
     return call if isinstance(call, ServerCall) else None
 
 

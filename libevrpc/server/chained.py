@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any
 
 from libevrpc.errors import RpcError
 from libevrpc.observe.interception import Call
-from libevrpc.observe.scope import CallScope
+from libevrpc.observe.scope import SCOPE
 from libevrpc.protocols.events import Request, UsualRequest
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 from libevrpc.protocols.stream import UNARY, Stream
 from libevrpc.server.calls import ServerCall
 from libevrpc.server.controller import ServerController
+from libevrpc.server.forks import end_child
 from libevrpc.server.methods import END_OF_STREAM, Handling, MethodEntry
 
 if TYPE_CHECKING:
@@ -27,13 +28,27 @@ if TYPE_CHECKING:
 __all__ = ["ChainedCall"]
 
 
+class _AsyncRequests(AsyncIterator[Any]):
+    """The requests of an async handler.
+
+    An async generator would end at its first exception. After a time-out of `asyncio.wait_for`,
+    the rest of the stream would then seem to be empty.
+    """
+
+    def __init__(self, stream: Stream, decode: Callable[[bytes], Any]) -> None:
+        self._stream, self._decode = stream, decode
+
+    async def __anext__(self) -> Any:
+        return self._decode(await anext(self._stream))
+
+
 class ChainedCall(ServerCall):
-    """A call that runs in a context of its own, within the server's interceptors.
+    """A call that runs within the server's interceptors.
 
     It has a place in its method's limiter until `release`.
     """
 
-    __slots__ = ("_admitted_s", "_on_outcome", "_outcome", "_policy", "_scope", "context")
+    __slots__ = ("_admitted_s", "_on_outcome", "_outcome", "_policy", "context")
 
     def __init__(
         self,
@@ -48,13 +63,12 @@ class ChainedCall(ServerCall):
         self.context = policy.context.copy()
         self._policy = policy
         self._admitted_s = monotonic()
-        self._scope = CallScope()
         self._outcome: tuple[Any, RpcError | None] | None = None
         self._on_outcome: list[Callable[[], object]] = []
 
     def release(self, measured: bool = False) -> None:
         """See `ServerCall.release`; `measured`: its duration shows how busy the method is."""
-        self._scope.call = self.controller = None
+        self.scope.call = self.controller = None
         if self.entry.limiter is not None:
             with self._policy.limiter_lock:
                 self.entry.limiter.release(
@@ -83,7 +97,7 @@ class ChainedCall(ServerCall):
                     result = self._handle(handler, call)
                     if call.streams_responses:
                         self._send_all(call, result)
-                    elif call.controller.deferred is not None and not call.controller.failed():
+                    elif self._waits_for_reply(call):
                         return partial(self._end_deferred, call, stack.pop_all())
                     self._take_result(call, result)
         except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the worker
@@ -130,7 +144,7 @@ class ChainedCall(ServerCall):
     async def _handle_async(self, call: Call) -> None:
         try:
             if call.streams_requests:
-                call.request = self._requests(call)
+                call.request = _AsyncRequests(self._stream, partial(self._decode, call))
             result = self._handle(self.entry.handler, call)
             if inspect.isawaitable(result):
                 result = await result
@@ -140,7 +154,7 @@ class ChainedCall(ServerCall):
                 ):
                     async for message in result:
                         await self._stream.send_async(self._encode(call, message))
-            elif call.controller.deferred is not None and not call.controller.failed():
+            elif self._waits_for_reply(call):
                 from libevrpc.net.asyncio_bridge import Waiter
 
                 self._after_outcome((waiter := Waiter()).wake)
@@ -151,10 +165,6 @@ class ChainedCall(ServerCall):
         except BaseException as exc:  # noqa: BLE001 - it is raised again
             raise self._in_place_of(exc) from None
         self._take_result(call, result)
-
-    async def _requests(self, call: Call) -> AsyncIterator[Any]:
-        async for data in self._stream:
-            yield self._decode(call, data)
 
     def _in_place_of(self, exc: BaseException) -> BaseException:
         """Return why the task was cancelled instead of asyncio's CancelledError."""
@@ -171,9 +181,9 @@ class ChainedCall(ServerCall):
         self.started = True  # before `in_flight` is read: `Session.abort` pops first, then reads
         if self not in self.session.in_flight:
             raise self.cancel_error()
-        self._scope.call, self.started_s = self, monotonic()
+        self.scope.call, self.started_s = self, monotonic()
         self.entry.latency.fold()
-        self._scope.enter(this_thread_only=False)
+        SCOPE.set(self.scope)
         entry = self.entry
         controller = self.controller = ServerController(self)
         request = None if entry.streams[0] else self._arguments(self.request)
@@ -202,7 +212,16 @@ class ChainedCall(ServerCall):
         return call.passed(call.on_request, self.entry.decode(data, self.request.content_type))
 
     def _encode(self, call: Call, message: Any) -> bytes:
+        if call.controller.aborted:  # the handler has caught the exception
+            raise call.controller.failure
         return self.entry.encode(call.passed(call.on_response, message), self.request.content_type)
+
+    def _waits_for_reply(self, call: Call) -> bool:
+        """Return True if the handler, which has returned, has deferred its reply."""
+        if call.controller.deferred is None or call.controller.failed() or self.session.abandoned:
+            return False
+        self.scope.call = None
+        return True
 
     def _take_result(self, call: Call, result: Any) -> None:
         if self.cancelled:
@@ -213,15 +232,24 @@ class ChainedCall(ServerCall):
 
     def _end(self, call: Call | None, error: BaseException | None) -> None:
         """Answer, after the release: the caller's next request must find the place free."""
+        if self.session.abandoned:
+            end_child(error)
         controller, self.returned_s = self.controller, monotonic()
+        failure = None if controller is None else controller.failure
+        # An interceptor may replace a failure that it has caught, but only by setting a response.
+        if call is not None and failure and not (call.answered and failure.__traceback__):
+            error = failure
         self.release(measured=error is None)
         self.controller = controller
         if error is not None:
             self.fail_with(error)
         elif call is not None and self._outcome is None:
-            if self.entry.streams != UNARY:
-                self._stream.accept()  # if an interceptor has answered
-            self.reply(END_OF_STREAM if call.streams_responses else call.response, controller)
+            try:
+                if self.entry.streams != UNARY:
+                    self._stream.accept()  # if an interceptor has answered
+                self.reply(END_OF_STREAM if call.streams_responses else call.response, controller)
+            except BaseException as exc:  # noqa: BLE001 - it is logged
+                self.fail_with(exc)
         self.controller = None
 
     # -- deferred replies: interceptors see them after they are sent --------------------

@@ -7,9 +7,13 @@ import math
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextvars import copy_context
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
+from libevrpc.observe.failures import log_failure
+from libevrpc.observe.scope import detached
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 from libevrpc.protocols.stream import Stream
@@ -18,7 +22,7 @@ from libevrpc.server.grpcio_context import GrpcioContext
 if TYPE_CHECKING:
     from libevrpc.server.calls import ServerCall
 
-__all__ = ["Deferred", "EndHooks", "ServerController", "run_hook"]
+__all__ = ["Deferred", "EndHooks", "ServerController"]
 
 log = logging.getLogger(__name__)
 log.addFilter(escape_traceback)
@@ -45,6 +49,7 @@ class ServerController(GrpcioContext):
         self._cancel_event: threading.Event | None = None  # made when needed: it is expensive
         self._cancel_hooks: list[Callable[[], object]] = []
         self._failure: RpcError | None = None
+        self.aborted = False
         self.deferred: Deferred | None = None
         self.response_attachment = b""
         """Raw bytes to send beside the reply."""
@@ -128,8 +133,9 @@ class ServerController(GrpcioContext):
         """Run `hook` once when the call is cancelled, at once if it is already.
 
         Hooks run in the order in which they were set, on a pool thread, and must not block.
+        They see the handler's context variables, and their calls inherit no deadline.
         """
-        self._cancel_hooks.append(hook)
+        self._cancel_hooks.append(_isolated(hook))
         if self._call.cancelled:
             self.run_cancel_hooks()
 
@@ -140,7 +146,7 @@ class ServerController(GrpcioContext):
                 hook = self._cancel_hooks.pop(0)  # atomic: two threads may be here
             except IndexError:
                 return
-            run_hook(hook)
+            hook()
 
     def on_disconnect(self, key: object, hook: Callable[[], object]) -> bool:
         """Run `hook` once when the caller's connection ends, also after this call.
@@ -149,15 +155,15 @@ class ServerController(GrpcioContext):
         of that connection with an equal `key`. Return False, and run no hook, if the connection
         has ended already or has 64 hooks.
         """
-        return self._call.session.end_hooks.add(key, hook)
+        return self._call.session.end_hooks.add(key, _isolated(hook))
 
     # -- the outcome --------------------------------------------------------------------
 
-    def set_failed(self, text: str, code: StatusCode = StatusCode.UNKNOWN) -> None:
+    def set_failed(self, text: str, code: StatusCode | int = StatusCode.UNKNOWN) -> None:
         """Fail the call with `text`; what the handler returns is then ignored."""
-        if code is StatusCode.OK:
+        if (failure := RpcError(code, text)).code is StatusCode.OK:
             raise UsageError("set_failed with OK: pass the code that says what went wrong")
-        self._failure = RpcError(code, text)
+        self._failure = failure
 
     def failed(self) -> bool:
         """Return True once `set_failed` was called."""
@@ -195,7 +201,7 @@ class ServerController(GrpcioContext):
             raise RpcError.from_errno(Errno.BAD_REQUEST, "no stream is offered; use open_stream()")
         stream.accept()
         if response and self.defer().reply(*response):
-            self._call.deadline_s = math.inf  # for the calls that the handler makes from now on
+            self._call.deadline_s = math.inf  # a raw stream has no deadline
         return stream
 
 
@@ -209,16 +215,21 @@ class Deferred:
         self._controller = controller
 
     def reply(self, response: Any) -> bool:
-        """Send `response`; return False if the call was answered or has ended before."""
+        """Send `response`; return False if the call was answered or has ended before.
+
+        After `set_failed`, `set_code` or `abort` of the controller, that failure is sent instead.
+        """
+        if self._controller.failure is not None:
+            return self.fail(self._controller.failure)
         if sent := self._call.reply(response, self._controller):
+            self._call.replied_early = True
             self._call.settled(response, None)
         return sent
 
     def fail(self, error: RpcError) -> bool:
         """Send an error; return False if the call was answered or has ended before."""
-        if sent := self._call.fail(
-            error.errno or Errno.INTERNAL, error.text, error.code, error.details
-        ):
+        if sent := self._call.fail_with(error):
+            self._call.replied_early = True
             self._call.settled(None, error)
         return sent
 
@@ -245,12 +256,17 @@ class EndHooks:
         hooks, self._hooks = self._hooks, None
         for key in list(hooks or ()):
             if hooks and (hook := hooks.pop(key, None)) is not None:
-                run_hook(hook)
+                hook()
 
 
-def run_hook(hook: Callable[[], object]) -> None:
-    """Run a hook that a handler has set; log it if it fails."""
+def _isolated(hook: Callable[[], object]) -> Callable[[], None]:
+    """Return a function that runs a handler's hook in a copy of the present context."""
+    return partial(copy_context().run, _run_hook, hook)
+
+
+def _run_hook(hook: Callable[[], object]) -> None:
     try:
-        hook()
-    except BaseException:  # sys.exit() in it must not end the pool thread
-        log.exception("hook of a call failed hook=%r", hook)
+        with detached():
+            hook()
+    except BaseException:  # noqa: BLE001 - sys.exit() must not end the loop
+        log_failure(log, "hook of a call failed hook=%r", hook)

@@ -24,7 +24,7 @@ class CoroutineRunner:
     def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
         self._loop = loop or _new_loop()
         self._tasks: dict[ChainedCall, asyncio.Task[None]] = {}
-        self._stopped = asyncio.Event()
+        self._stopped = False
         self._thread: threading.Thread | None = None
         if loop is None:
             self._thread = threading.Thread(target=self._run, name="libevrpc-asyncio", daemon=True)
@@ -67,14 +67,17 @@ class CoroutineRunner:
         for call, task in self._tasks.items():
             call.cancelled = True  # so that it is not logged as a failure of its handler
             task.cancel()
-        self._stopped.set()
+        self._stopped = True
+        if self._thread is not None:
+            self._loop.stop()
 
     def _run(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
-            while not self._stopped.is_set():
+            while not self._stopped:
                 # asyncio passes these on from any task, also from one that a handler has made.
+                # A handler may also stop the loop.
                 with contextlib.suppress(SystemExit, KeyboardInterrupt):
-                    runner.run(self._stopped.wait())
+                    runner.get_loop().run_forever()
 
     def _start(self, calls: Sequence[ChainedCall]) -> None:
         for call in calls:

@@ -13,7 +13,6 @@ import logging
 import os
 import signal
 import socket
-import sys
 import threading
 import warnings
 from collections.abc import Callable
@@ -23,6 +22,7 @@ import psutil
 
 from libevrpc.errors import UsageError
 from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.server.forks import exit_now, flush_output
 
 __all__ = ["ForkServer", "require_one_thread"]
 
@@ -167,7 +167,7 @@ def _serve(
 
 def _fork(run: Callable[[], None], unused: socket.socket) -> int:
     """Call `run` in a new process, which never returns into the program; return its id."""
-    _flush_output()  # or both processes would write what is buffered
+    flush_output()  # or both processes would write what is buffered
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # about `_LOG_THREAD`, from 3.12 on
         pid = os.fork()
@@ -184,14 +184,4 @@ def _fork(run: Callable[[], None], unused: socket.socket) -> int:
     except BaseException:
         log.exception("server process failed pid=%d", os.getpid())
     finally:
-        try:
-            logging.shutdown()
-            _flush_output()
-        finally:
-            os._exit(status)
-
-
-def _flush_output() -> None:
-    for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(AttributeError, OSError, ValueError):  # there is none, or closed
-            stream.flush()
+        exit_now(status)

@@ -39,17 +39,21 @@ def _fields(pairs: Pairs) -> dict[str, str]:
 
 
 class GrpcioContext:
-    """The base of `ServerController`; codes may be grpcio's or ours. For calls of any protocol."""
+    """The base of `ServerController`; codes may be grpcio's, ours or numbers. For any protocol."""
 
-    __slots__ = ("_call", "_details", "_failure", "code_is_set", "response_fields")
+    __slots__ = ("_call", "_details", "_failure", "aborted", "code_is_set", "response_fields")
 
     _call: ServerCall
     _failure: RpcError | None
+    aborted: bool
     response_fields: dict[str, str]
 
     def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
-        """Raise the `RpcError` that ends the call."""
-        raise RpcError(code, details, details=_fields(trailing_metadata))
+        """Raise the `RpcError` that fails the call, even if the handler catches it."""
+        self._details, self.aborted, self.code_is_set = details, True, True
+        self._failure = RpcError(code, details)  # in case the metadata is invalid
+        self._failure.details = _fields(trailing_metadata)
+        raise self._failure
 
     def abort_with_status(self, status: Any) -> NoReturn:
         """Abort with a `grpc.Status`."""
@@ -58,7 +62,11 @@ class GrpcioContext:
     def set_code(self, code: Any) -> None:
         """Fail the call with `code` unless that is OK, even if the handler raises afterwards."""
         error = RpcError(code, getattr(self, "_details", ""))
-        self._failure, self.code_is_set = None if error.code is StatusCode.OK else error, True
+        self.code_is_set = True
+        if error.code is not StatusCode.OK:
+            self._failure = error
+        elif not self.aborted:
+            self._failure = None
 
     def set_details(self, details: str) -> None:
         """Set the text for `set_code`."""

@@ -17,10 +17,13 @@ from typing import TYPE_CHECKING, Any
 
 from libevrpc.errors import RpcError
 from libevrpc.net.eventloop import EventLoop
+from libevrpc.observe.failures import log_failure
+from libevrpc.observe.scope import SCOPE, CallScope
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.prpc._plane import Poller
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, encode_reply
 from libevrpc.server.calls import ServerCall, note_duration, too_long, warn_slow
+from libevrpc.server.forks import end_child
 from libevrpc.server.methods import FAST_HANDLER_S, MethodEntry
 from libevrpc.server.session import Session
 from libevrpc.server.workers import WorkerPool
@@ -34,7 +37,7 @@ log = logging.getLogger(__name__)
 log.addFilter(escape_traceback)
 
 
-class _OvertakenError(Exception):
+class _OvertakenError(BaseException):
     """Leaves the turns of a thread that has lost the role; has the outcome of its call."""
 
 
@@ -70,6 +73,7 @@ class PlaneLoop(EventLoop):
                 own.calls_per_connection_max,
             ),
             (own.call_timeout_max_s, own.inline_warn_s, FAST_HANDLER_S),
+            (thread.policy.context, SCOPE, CallScope),
         )
         workers.lent_clocks.append(self._plane.lent_s)
         self._poll = self._serve
@@ -98,7 +102,7 @@ class PlaneLoop(EventLoop):
         return self._ended.wait(timeout_s) and super().stop(timeout_s)
 
     def abandon(self) -> None:
-        """See `EventLoop.abandon`. If a handler has forked, its thread ends when it returns."""
+        """See `EventLoop.abandon`. If a handler has forked, the child ends when that returns."""
         super().abandon()
         self._abandoned = True
         self._plane.abandon()
@@ -109,10 +113,12 @@ class PlaneLoop(EventLoop):
                 super()._run()
             except _OvertakenError as exc:
                 if self._abandoned:
-                    return
+                    end_child(None if exc.args[1] else exc.args[0])
                 has_role = False
                 self._end_overtaken(*exc.args)
             else:
+                if self._abandoned:  # a thread of the parent may have held the poller's mutex
+                    return
                 self._plane.close()
                 if self._other is not None:
                     self._workers.join_at_stop(self._other)
@@ -130,8 +136,8 @@ class PlaneLoop(EventLoop):
         session, transport, decoder, _ = connection
         try:
             session.on_bytes(data)
-        except BaseException:
-            log.exception("loop callback failed loop=%s owner=%r", self.name, session)
+        except BaseException:  # noqa: BLE001 - it is logged
+            log_failure(log, "loop callback failed loop=%s owner=%r", self.name, session)
         if realign:
             transport.read_only(decoder.missing_bytes)
         batch = self._pool_thread.batch
@@ -173,11 +179,10 @@ class PlaneLoop(EventLoop):
         taken = self._plane.stand_by()
         if taken is None:
             return False
-        connection, entry, meta, unsent, unread = taken
+        connection, entry, meta, unsent, unread, scope = taken
         self._thread, self._other = threading.current_thread(), self._thread
-        self._overtaken = self._pool_thread.scope.call = connection[0].adopt(entry, meta, unsent)
-        entry.fast = False
-        self._pool_thread.enter_scope()
+        self._overtaken = scope.call = call = connection[0].adopt(entry, meta, unsent)
+        call.scope, entry.fast = scope, False
         self._moved.set()
         self._enter_thread()
         self.now_s = monotonic()
@@ -191,6 +196,7 @@ class PlaneLoop(EventLoop):
         self._moved.clear()
         call, self._overtaken = self._overtaken, None
         assert call is not None
+        call.scope.call = None
         self._guarded(lambda: _reply(call, outcome, in_reply))
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextvars
 import logging
+import re
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from libevrpc.balancing.limiter import AutoLimiter, Limiter
@@ -27,6 +28,9 @@ __all__ = ["CallPolicy", "patterns_of"]
 log = logging.getLogger(__name__)
 
 ANY = "*"
+_NO_WILDCARDS = "a rule names one service, one method or *; it cannot name a package or a pattern"
+_SIMILARITY_MIN = 0.75
+"""Of a misspelt name, by difflib: one wrong letter in four."""
 _KINDS: Mapping[Streams, str] = {
     UNARY: "no stream",
     (True, False): "a stream of requests",
@@ -39,7 +43,7 @@ class CallPolicy:
     """Decides which calls run, and how. One per server; thread-safe.
 
     Attributes:
-        context: each `ChainedCall` gets a copy; the context variables of the server's start.
+        context: the context variables at the server's start; each call runs in a copy.
         gate: returns an error to refuse a call with; for `libevrpc.testing`.
 
     Raises:
@@ -53,18 +57,42 @@ class CallPolicy:
         self.gate: Callable[[Session, MethodEntry], RpcError | None] | None = None
         self._runner: CoroutineRunner | None = None
         self._allow = _by_pattern("allow", settings.allow, "Stock.count=billing shop")
+        for pattern in self._allow:
+            if pattern != ANY and re.search(r"[*?\[]", pattern):
+                raise ConfigError(f"allow: {pattern}: {_NO_WILDCARDS}")
         self._limits = _by_pattern("concurrency_max", settings.concurrency_max, "Stock.count=8")
         for value in self._limits.values():
             if value.lower() not in ("auto", "") and not (value.isdecimal() and len(value) < 10):
                 raise ConfigError(f"concurrency_max = {value}: must be auto or a whole number")
 
-    def check_rules(self, entries: Iterable[MethodEntry]) -> None:
+    def check_methods(self, entries: Iterable[MethodEntry]) -> None:
         """Raise ConfigError if a misspelt rule would leave a service's method to a wider one."""
         known = [patterns_of(each.service, each.method) for each in entries]
         wider = {pattern for each in known for pattern in each[2:]}
         for pattern in set(self._allow).difference(*known):
             if pattern.rpartition(".")[0] in wider and wider & self._allow.keys():
                 raise ConfigError(f"allow: {pattern} is no method of that service")
+
+    def check_services(
+        self, entries: Collection[MethodEntry], others: Iterable[MethodEntry] = ()
+    ) -> None:
+        """Raise ConfigError if a rule matches nothing, but nearly a method that a wider rule opens.
+
+        Not before the start: the rule may be for a service with a similar name that is added next.
+        """
+        if not self._allow:
+            return
+        known = (patterns_of(each.service, each.method) for each in (*entries, *others))
+        for pattern in sorted(set(self._allow).difference(*known)):
+            for entry in entries:
+                patterns = patterns_of(entry.service, entry.method)
+                wider = next(filter(self._allow.__contains__, patterns), None)
+                if wider in patterns[2:] and not entry.internal and _is_near(pattern, entry, wider):
+                    raise ConfigError(
+                        f"allow: {pattern} matches nothing here, and {entry.label} is left to the"
+                        f" rule {wider}; {_NO_WILDCARDS}. Correct it or, if it is for another"
+                        f" service, give {entry.service if wider == ANY else entry.label} a rule"
+                    )
 
     def apply(self, entry: MethodEntry) -> None:
         """Give a new method its rules.
@@ -145,6 +173,25 @@ def patterns_of(service: str, method: str) -> tuple[str, ...]:
     """Return what a rule may call a method, the most exact first."""
     short = service.rpartition(".")[2]
     return f"{service}.{method}", f"{short}.{method}", service, short, ANY
+
+
+def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:
+    """Return True if `pattern` seems to be meant for a method that the rule `wider` decides."""
+    from difflib import SequenceMatcher  # needed for mistakes only
+
+    def words(name: str) -> list[str]:
+        return [re.sub(r"[\W_]|\Bservice$", "", each) for each in re.split("[.:]+", name.lower())]
+
+    def similar(one: str, other: str) -> bool:
+        return SequenceMatcher(None, one, other).ratio() >= _SIMILARITY_MIN
+
+    given, (*package, service, method) = words(pattern), words(entry.label)
+    of_service = len(given) > 1 and similar(given[-2], service)
+    if given == [method] or (of_service and similar(given[-1], method)):
+        return True
+    return wider == ANY and (
+        of_service or similar(given[-1], service) or set(given) <= set(package)
+    )
 
 
 def _rule_of(rules: Mapping[str, str], entry: MethodEntry) -> str:

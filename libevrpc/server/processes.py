@@ -28,6 +28,7 @@ from libevrpc.errors import ConfigError
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.server.fork_server import ForkServer
+from libevrpc.server.forks import reset_signals_in_children
 from libevrpc.server.handler_times import MethodStatistics
 from libevrpc.server.statistics import ServerStatistics, summed, totals_of
 
@@ -282,17 +283,11 @@ def _stop_aside(server: ChildServer, drain_s: float | None) -> None:
     threading.Thread(target=server.stop, args=(drain_s,), name="libevrpc-stop", daemon=True).start()
 
 
-def _detach(sock: socket.socket) -> None:
-    """Make a process that a handler forks an ordinary one."""
-    if sock.fileno() >= 0:  # else its parent was detached already, and may have its own handlers
-        sock.close()  # or the parent would not notice the end of the child
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        signal.signal(signal.SIGINT, signal.default_int_handler)
-
-
 def _run_child(server: ChildServer, number: int, sock: socket.socket) -> None:
     """Serve and answer the parent until the server has stopped. Main thread of a child."""
-    os.register_at_fork(after_in_child=partial(_detach, sock))
+    # If a handler's child kept the socket, the parent would not notice the end of this process.
+    os.register_at_fork(after_in_child=sock.close)
+    reset_signals_in_children(True)
     sock.settimeout(None)
     stops: list[float | None] = []  # requests to stop, each with its `drain_s`
     signal.signal(signal.SIGTERM, lambda *_: stops.append(None))

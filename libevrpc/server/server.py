@@ -248,7 +248,12 @@ class RpcServer:
         self._add(descriptor.full_name, descriptor, entries)
 
     def add_object(
-        self, target: object, name: str | None = None, *, inline: bool | Iterable[str] = False
+        self,
+        target: object,
+        name: str | None = None,
+        *,
+        inline: bool | Iterable[str] = False,
+        methods: Iterable[str] | None = None,
     ) -> None:
         """Serve the public methods of a plain object, without a .proto file; see `add_service`.
 
@@ -256,12 +261,14 @@ class RpcServer:
             target: the object; a method with a parameter ``controller`` gets the controller there.
             name: service name; the class's name if left out.
             inline: as in `add_service`.
+            methods: names of other callables to serve as well, such as a function that is kept
+                in an attribute. Without this argument, such attributes are skipped with a warning.
 
         Raises:
             UsageError: no public method, or the name is served already.
         """
         service = type(target).__name__ if name is None else name
-        entries = object_entries(target, service, inline=inline)
+        entries = object_entries(target, service, inline=inline, methods=methods)
         self._add(service, (service, signatures_of(target, entries)), entries)
 
     def _add(self, name: str, offer: Offer, entries: list[MethodEntry]) -> None:
@@ -269,7 +276,9 @@ class RpcServer:
             raise UsageError(
                 f"the processes are forked already: add {name} before start() or `with`"
             )
-        self._policy.check_rules(entries)
+        self._policy.check_methods(entries)
+        if self._addresses:
+            self._policy.check_services(entries, self._methods.by_name.values())
         for entry in entries:
             self._policy.apply(entry)
         with self._change_lock:
@@ -360,11 +369,13 @@ class RpcServer:
         """Start serving; return once connections are accepted. Once.
 
         Raises:
-            ConfigError: the server cannot listen on an address, or must not advertise it.
+            ConfigError: the server cannot listen on an address, or must not advertise it; or a rule
+                of `allow` nearly matches a service.
             UsageError: it was started before, or has to fork while other threads run.
         """
         if self._addresses or self._stopped.is_set():
             raise UsageError("start() is for a server that was never started")
+        self._policy.check_services(self._methods.by_name.values())
         if self.settings.processes > 1:
             self._start_processes()
         else:
@@ -438,6 +449,8 @@ class RpcServer:
         Raises:
             UsageError: called on a pool thread, which would have to wait for itself.
         """
+        if sys.is_finalizing():  # the server's threads no longer run, so they cannot be waited for
+            return
         if on_any_loop():
             raise UsageError("stop() waits for the loops: call it on another thread")
         if self._policy.on_runner() and not self._stopped.is_set():

@@ -57,13 +57,13 @@ from libevrpc.protocols.prpc.extensions import (
     read_hello,
 )
 from libevrpc.protocols.prpc.streams import ServerStream, StreamTable
-from libevrpc.server.authentication import Authenticator
+from libevrpc.server.authentication import REVOKED, Authenticator
 from libevrpc.server.calls import (
     ServerCall,
     note_duration,
     observe_no_reply,
     observe_reply,
-    too_long,
+    run_direct,
     warn_slow,
 )
 from libevrpc.server.chained import ChainedCall
@@ -74,7 +74,7 @@ from libevrpc.server.methods import Handling, MethodEntry
 if TYPE_CHECKING:
     from libevrpc.server.thread_pool import PoolThread
 
-__all__ = ["STOPPING", "Session"]
+__all__ = ["STOPPING", "STOP_NOTICE_S", "Session"]
 
 log = logging.getLogger(__name__)
 log.addFilter(escape_traceback)
@@ -113,6 +113,9 @@ class Session:
         settings: of the server.
         peer: the client's address.
         names: of its token and its certificate.
+        token, token_name: the last valid token that the peer has sent.
+        authenticated: that token holds for the whole connection, as in PRPC.
+        revoked_s: when that token was found removed; infinity while it is valid.
         reply_bytes_max: longest payload of a reply.
         in_flight: calls that are not answered yet, oldest first. Popping is atomic: the thread
             that pops a call answers it.
@@ -121,6 +124,8 @@ class Session:
             present one can share its send.
         flush_scheduled: the pool thread sends held replies within a millisecond.
         supports_goaway: the peer closes the connection itself after the notice of a stop.
+        context: see `CallPolicy.context`.
+        abandoned: this is a forked child, and the connection is its parent's.
     """
 
     __slots__ = (
@@ -147,6 +152,9 @@ class Session:
         "_timer_check",
         "_timers",
         "_transport",
+        "abandoned",
+        "authenticated",
+        "context",
         "end_hooks",
         "flush_scheduled",
         "history",
@@ -156,13 +164,16 @@ class Session:
         "names",
         "peer",
         "reply_bytes_max",
+        "revoked_s",
         "settings",
         "supports_goaway",
+        "token",
+        "token_name",
     )
 
     def __init__(self, thread: PoolThread, transport: Transport) -> None:
         self.settings, self.history = thread.settings, thread.history
-        self.peer = transport.peer
+        self.peer, self.context = transport.peer, thread.policy.context
         self.reply_bytes_max = thread.reply_bytes_max
         self.in_flight: dict[ServerCall, bool] = {}
         self.names: tuple[str, ...] = ()
@@ -172,7 +183,8 @@ class Session:
         self.last_queued = self._by_id_calls = 0
         self.last_started = 0
         self.flush_scheduled = False
-        self.supports_goaway = False
+        self.supports_goaway = self.abandoned = self.authenticated = False
+        self.token, self.token_name, self.revoked_s = b"", "", _NEVER_S
         self._thread = thread
         self._transport = transport
         self._decoder = ProtocolSwitch(thread.message_limits, thread.adapters)
@@ -221,7 +233,7 @@ class Session:
         if self._authenticator is not None:
             events = self._authenticate(self._authenticator, events, now_s)
         self._on_events(events, joined)
-        self._joined = self._thread.scope.call = None
+        self._joined = None
         if joined:
             self._send(b"".join(joined))
         if decoder.mid_message and decoder.partial:
@@ -241,13 +253,13 @@ class Session:
                 self._on_event(event, thread.loop.now_s)
                 last_head = None
                 continue
-            head, encoded_id, payload = event
+            head, encoded_id, _ = event
             if head is not last_head:
-                last_head = thread.scope.call = head
+                last_head = head
                 clock_s = 0.0
                 self._timers.message_received = True
                 entry = None if thread.stopping else thread.methods.by_name.get(head.name)
-                if entry is not None and not entry.usual:
+                if entry is not None and (not entry.usual or self.revoked_s < _NEVER_S):
                     entry = None
             if entry is None or len(self.in_flight) >= settings.calls_per_connection_max:
                 self._on_request(request_of(event))
@@ -261,17 +273,11 @@ class Session:
             started_s = clock_s or monotonic()
             if entry.handling is not _REQUEST_ALONE:
                 self._new_call(event, entry, head.timeout_ms, False).run()
-            else:  # no other thread can answer or cancel this call, so it needs no `ServerCall`
-                handler = entry.handler if started_s < entry.times.due_s else entry.times.run
-                decode, encode, returned = entry.decode, entry.encode, False
-                try:
-                    result = handler(decode(payload, head.content_type))
-                    returned = True
-                    payload = encode(result, head.content_type)
-                    if len(payload) > self.reply_bytes_max:
-                        raise too_long(self, len(payload))
-                except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the thread
-                    self._new_call(event, entry, 0, False).fail_with(exc, in_reply=returned)
+            else:
+                payload = self.context.copy().run(run_direct, self, entry, event, started_s)
+                if isinstance(payload, tuple):
+                    call = self._new_call(event, entry, 0, False)
+                    call.fail_with(payload[0], in_reply=payload[1])
                 else:
                     frame = encode_usual_reply(head, encoded_id, payload)
                     if len(payload) > _SHORT_REPLY_BYTES or self._transport.unsent_bytes:
@@ -300,7 +306,7 @@ class Session:
             if request.user_fields:
                 request.user_fields.pop(ONEWAY_FIELD, None)  # each of these has its answer
             if request.auth_error:
-                self._refuse(request, Errno.UNAUTHENTICATED, request.auth_error)
+                self._refuse_token(request)
                 return
             short = short and len(request.payload) <= _ADAPTER_INLINE_BYTES_MAX
         elif request.user_fields is not None and not self.supports_goaway:
@@ -313,7 +319,7 @@ class Session:
             request.stream = ServerStream(
                 self._table(), request.offer, request.correlation_id, limit
             )
-        if isinstance(entry := thread.find_method(request, in_flight), tuple):
+        if isinstance(entry := thread.find_method(request, in_flight, self.revoked_s), tuple):
             self._refuse(request, *entry)
             return
         if (request.stream or not entry.usual) and (
@@ -330,9 +336,8 @@ class Session:
         if entry.is_async:
             thread.add_coroutine(call)
         elif not queued:
-            started_s, thread.scope.call = monotonic(), call
+            started_s = monotonic()
             call.run()
-            thread.scope.call = None
             if monotonic() - started_s > self.settings.inline_warn_s:
                 warn_slow(entry, started_s)
 
@@ -443,20 +448,40 @@ class Session:
                 self._refuse(request, Errno.UNAUTHENTICATED, text)
             else:
                 self._send_error(request.correlation_id, Errno.UNAUTHENTICATED, text)
+        self.token = checked.token or self.token
         if checked.authenticated:
-            self._authenticator = None
+            self._authenticator, self.authenticated, self.token_name = None, True, checked.name
             self.names = (checked.name, *self.names) if checked.name else self.names
             self._decoder.usual = self._thread.observe is None
         if checked.close:
             self._send_output(Out(b"", close=True))
         return checked.allowed
 
+    def _refuse_token(self, request: AdapterRequest) -> None:
+        """Refuse a request of another protocol whose token is missing, wrong or revoked."""
+        if not (self._link and request.token and request.token == self.token):
+            self._refuse(request, Errno.UNAUTHENTICATED, request.auth_error)
+            return
+        # Our gRPC clients read their token once per connection. After GOAWAY and this number they
+        # repeat the call on a new connection; other clients see only the status.
+        self.send_goaway(IDLE)
+        self._send_joined()
+        self._thread.count_refusal(request, self.peer, Errno.UNAUTHENTICATED, REVOKED)
+        error = RpcError(StatusCode.UNAUTHENTICATED, REVOKED, errno=Errno.STOPPING)
+        self._write_adapter_reply(request, error)
+
+    def set_revoked(self, revoked_s: float) -> None:
+        """Set `revoked_s`, and keep the requests of a revoked token from the data plane."""
+        self.revoked_s = revoked_s
+        self._decoder.usual &= revoked_s == _NEVER_S
+
     def _read_hello(self, request: Request) -> None:
         """Answer a hello at once: the call that it came with may take an hour."""
         if read_hello(request.user_fields) is None:
             return
         self.supports_goaway = self._hello_received = True
-        fields = answer_fields(self.settings.client_timeout_s, stopping=self._thread.stopping)
+        ending = self._thread.stopping or self.revoked_s < _NEVER_S
+        fields = answer_fields(self.settings.client_timeout_s, stopping=ending)
         self._put(encode_reply(NOTICE_ID, b"", user_fields=fields))
 
     def expect_heartbeats(self) -> None:
@@ -721,6 +746,12 @@ class Session:
             self._cancel([call])
             observe_no_reply([call], "cancelled by the caller")
 
+    def cancel_with(self, call: ServerCall, errno: int, text: str) -> None:
+        """Cancel a call and answer it with an error, unless it has ended."""
+        if self.in_flight.pop(call, False):
+            self._cancel([call])
+            self._reply_error(call.request, errno, text)
+
     def _cancel(self, calls: list[ServerCall]) -> None:
         self._thread.cancelled += len(calls)
         for call in calls:
@@ -866,6 +897,7 @@ class Session:
 
     def abandon(self) -> None:
         """Leave calls and connection to the parent process. In a forked child."""
+        self.abandoned = True
         self.in_flight.clear()
         self._transport.abandon()
 

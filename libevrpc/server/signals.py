@@ -11,6 +11,7 @@ from types import FrameType, TracebackType
 from typing import Any
 
 from libevrpc.errors import UsageError
+from libevrpc.server.forks import reset_signals_in_children
 
 __all__ = ["StopSignals"]
 
@@ -40,6 +41,7 @@ class StopSignals:
                 "signals can be handled on the main thread only: call run() there, or start(),"
                 " wait() and stop()"
             )
+        reset_signals_in_children(True)
         self._read_fd, self._write_fd = os.pipe()
         os.set_blocking(self._write_fd, False)
         self._wakeup_before = signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
@@ -56,6 +58,7 @@ class StopSignals:
         for number, handler in self._before.items():
             signal.signal(number, handler)
         signal.set_wakeup_fd(self._wakeup_before)
+        reset_signals_in_children(False)
         os.close(self._read_fd)
         os.close(self._write_fd)
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import logging
 import socket
 import threading
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import Errno, RpcError
@@ -15,13 +15,12 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.observer import Observe
-from libevrpc.observe.scope import CallScope
 from libevrpc.protocols.adapter import AdapterRequest, MissingMethod, ProtocolAdapter
-from libevrpc.protocols.events import MessageLimits, Request, RequestHead
+from libevrpc.protocols.events import MessageLimits, Request
 from libevrpc.protocols.prpc import plane
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE, is_oneway
-from libevrpc.server.authentication import Authenticator, TlsCheck
+from libevrpc.server.authentication import REVOKED, Authenticator, TlsCheck
 from libevrpc.server.calls import ServerCall
 from libevrpc.server.chained import ChainedCall
 from libevrpc.server.connection_timers import TimerLimits
@@ -29,7 +28,8 @@ from libevrpc.server.history import CallHistory
 from libevrpc.server.internal import internal_refusal
 from libevrpc.server.methods import MethodEntry, MethodTable
 from libevrpc.server.policy import CallPolicy
-from libevrpc.server.session import STOPPING, Session
+from libevrpc.server.revocation import TokenWatch
+from libevrpc.server.session import STOP_NOTICE_S, STOPPING, Session
 from libevrpc.server.workers import WorkerPool
 
 if TYPE_CHECKING:
@@ -43,24 +43,6 @@ _CHECK_WAITING_S = 0.001
 """How often a loop checks for calls that wait for a worker, and for replies that are held."""
 _CHECK_DRAINED_S = 0.005
 """How often a stopping loop checks whether its last call has ended: workers do not report it."""
-
-
-class _InlineScope(CallScope):
-    """Also takes the head of a request or its deadline, for calls without a `ServerCall`."""
-
-    __slots__ = ("_limit_s", "_loop")
-
-    def __init__(self, loop: EventLoop, limit_s: float) -> None:
-        super().__init__()
-        self._loop, self._limit_s = loop, limit_s
-
-    def inherited(self, call: Any) -> tuple[float, Mapping[str, str]]:
-        if isinstance(call, float):
-            return call, {}
-        if not isinstance(call, RequestHead):
-            return super().inherited(call)
-        timeout_s = call.timeout_ms / 1000.0 if call.timeout_ms > 0 else inf
-        return self._loop.now_s + min(timeout_s, self._limit_s), {}
 
 
 class PoolThread:
@@ -109,7 +91,6 @@ class PoolThread:
         "policy",
         "refused",
         "reply_bytes_max",
-        "scope",
         "sessions",
         "settings",
         "stopping",
@@ -129,7 +110,7 @@ class PoolThread:
         policy: CallPolicy,
         tls: ServerTls | None,
     ) -> None:
-        self.settings = settings
+        self.settings, self.policy, self._tls = settings, policy, tls
         self.plain_connections: dict[int, tuple[object, ...]] = {}
         if plane.IN_USE:
             from libevrpc.server.plane_loop import PlaneLoop
@@ -137,8 +118,6 @@ class PoolThread:
             self.loop: EventLoop = PlaneLoop(name, self, workers)
         else:
             self.loop = EventLoop(name)
-        self.loop.post(self.enter_scope)
-        self.policy, self._tls = policy, tls
         self._coroutines: list[ChainedCall] = []
         self.methods = methods
         self.message_limits = message_limits
@@ -151,6 +130,8 @@ class PoolThread:
             age_s=settings.connection_age_max_s,
         )
         self.authenticator = authenticator
+        if authenticator is not None:
+            self.loop.post(TokenWatch(self, authenticator).check)
         self.adapters = adapters
         self.reply_bytes_max = settings.body_bytes_max - META_ROOM_BYTES
         self.observe: Observe | None = ServerCallLog if settings.log_calls else None
@@ -167,11 +148,6 @@ class PoolThread:
         self._drain_from_s = 0.0
         self._drain_except: ServerCall | None = None
         self._all_closed: threading.Event | None = None
-
-    def enter_scope(self) -> None:
-        """Make the scope of the thread that runs the loop from now on."""
-        self.scope = _InlineScope(self.loop, self.settings.call_timeout_max_s)
-        self.scope.enter(this_thread_only=True)
 
     def add_connection(self, sock: socket.socket, peer: str) -> bool:
         """Take over an accepted socket. Thread-safe; return False if the loop is closed."""
@@ -203,12 +179,24 @@ class PoolThread:
             request_bytes = len(request.payload) + len(request.attachment)
             request.observer.on_request(peer, request_bytes, request.log_id, request.timeout_ms)
 
-    def find_method(self, request: Request, in_flight: int) -> MethodEntry | tuple[int, str]:
+    def find_method(
+        self, request: Request, in_flight: int, revoked_s: float
+    ) -> MethodEntry | tuple[int, str]:
         """Return the method that a request calls, or number and text of its refusal."""
         calls_max = self.settings.calls_per_connection_max
         entry = self.methods.find(request.service, request.method)
+        if revoked_s < inf and not self._outlasts_token(request, revoked_s):
+            return (
+                Errno.STOPPING,
+                REVOKED,
+            )  # not executed, so clients repeat it with their new token
         if isinstance(entry, MissingMethod):
             return entry.errno, entry.text
+        if isinstance(request, AdapterRequest) and request.grpc_path and entry.shape is None:
+            # Proxies match their deny rules against the path, so another spelling would pass them.
+            path = f"/{entry.service}/{entry.method}"
+            if request.grpc_path != path:
+                return Errno.NO_METHOD, f"over gRPC, the path of this method is exactly {path}"
         if entry.internal:
             return internal_refusal(request) or entry
         # Other protocols are still served: their clients do not retry a refused call.
@@ -218,6 +206,16 @@ class PoolThread:
         if in_flight >= calls_max:
             return Errno.LIMIT, f"{calls_max} calls are in flight on this connection already"
         return entry
+
+    def _outlasts_token(self, request: Request, revoked_s: float) -> bool:
+        """Return True for a request that is still served on a connection with a revoked token.
+
+        Running calls need heartbeats and cancels. A one-way call that was sent before the GOAWAY
+        arrived would be lost in a rotation, since its client learns of no refusal.
+        """
+        if request.service == INTERNAL_SERVICE:
+            return request.method in ("Ping", "Cancel")
+        return is_oneway(request) and self.loop.now_s < revoked_s + STOP_NOTICE_S
 
     def count_refusal(self, request: Request, peer: str, errno: int, text: str) -> None:
         """Count a request whose method is not called."""

@@ -17,12 +17,14 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from time import monotonic
 
-from libevrpc.observe.scope import CallScope
+from libevrpc.observe.failures import log_failure
+from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.server.calls import ServerCall
 
 __all__ = ["WorkerPool"]
 
 log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 _HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()
 
@@ -206,8 +208,7 @@ class WorkerPool:
 
     def _work(self) -> None:
         """Run calls until the pool stops. A worker sleeps on a lock of its own."""
-        scope, sleep = CallScope(), threading.Lock()
-        scope.enter(this_thread_only=True)
+        sleep = threading.Lock()
         sleep.acquire()
         while True:
             with self._lock:
@@ -216,8 +217,10 @@ class WorkerPool:
                 self._busy += 1
                 self._busy_s -= monotonic()
             while True:
-                self._run_queued(scope)
-                scope.call = None
+                try:
+                    self._run_queued()
+                except BaseException:  # noqa: BLE001 - it is logged
+                    log_failure(log, "worker failed outside of a handler")
                 with self._lock:
                     if self._jobs:
                         continue
@@ -232,12 +235,12 @@ class WorkerPool:
                     break
             sleep.acquire()
 
-    def _run_queued(self, scope: CallScope) -> None:
+    def _run_queued(self) -> None:
         """Run calls until the queue is empty; fast ones without the lock."""
         jobs = self._jobs
         while jobs:
             try:
-                call = scope.call = jobs.popleft()
+                call = jobs.popleft()
             except IndexError:  # another worker has taken the last one
                 return
             self._progressed = True
@@ -253,6 +256,8 @@ class WorkerPool:
                     self._gates.pop().release()
             if wakeup is not None:
                 wakeup.release()
-            call.run()
-            with self._lock:
-                self._running_fast += 1
+            try:
+                call.run()
+            finally:
+                with self._lock:
+                    self._running_fast += 1

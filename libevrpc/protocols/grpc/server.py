@@ -38,6 +38,7 @@ from libevrpc.protocols.grpc.link import (
     exhausted,
 )
 from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, timeout_ms_of
+from libevrpc.protocols.prpc.extensions import ONEWAY_FIELD
 from libevrpc.protocols.stream import UNARY
 
 WATCH_EVERY_S = 0.5
@@ -128,8 +129,8 @@ class ServerLink(Link[_Call], BodyWriter):
         if timeout_ms is None:
             return RpcError(StatusCode.INTERNAL, "grpc-timeout must be like 1500m")
         call.content_type, call.encoding = kind, encoding
-        path, token = unquote(headers.get(":path", "")), bearer_of(headers) or b""
-        service, _, method = path[1:].rpartition("/")
+        path, token = headers.get(":path", ""), bearer_of(headers) or b""
+        service, _, method = unquote(path)[1:].rpartition("/")
         entry, allowed = context.find_method(service, method), context.token_fits(token)
         # Kubernetes' probes cannot send a token.
         if isinstance(entry, MissingMethod) and path in (
@@ -144,6 +145,7 @@ class ServerLink(Link[_Call], BodyWriter):
             fields.pop("authorization", None)  # handlers may log or pass on their metadata
         request = AdapterRequest(self, service, method, b"", token=token, extra=call)
         request.content_type, request.timeout_ms, request.user_fields = kind, timeout_ms, fields
+        request.grpc_path, request.reply_unread = path, ONEWAY_FIELD in headers
         streams = UNARY if isinstance(entry, MissingMethod) else entry.streams
         call.message_bytes_max = self.limits.body_bytes_max
         request.stream = call.stream = _ServerStream(streams, call.message_bytes_max, call)
@@ -299,6 +301,8 @@ class ServerLink(Link[_Call], BodyWriter):
         self._leave_long(call)
         call.buffer.clear()
         if call.stream is not None:  # its end cancels a handler that still runs
+            # After an early reply, the requests that are dropped must not look like their end.
+            error = error or RpcError(StatusCode.CANCELLED, "the call has ended")
             self.later.append(partial(call.stream.end, error, drop=True))
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection
+from contextvars import Context
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -495,10 +496,10 @@ class HttpSession:
 def _reply_of_page(page: Page, request: HttpRequest) -> HttpReply:
     """Ask a page for its reply; where it fails, that is a 500."""
     try:
-        reply: Any = page(request)
+        reply: Any = Context().run(page, request)  # no variable passes to the next request
         if isinstance(reply, HttpReply):
             return reply
         raise TypeError(f"a page returns an HttpReply, not {type(reply).__name__}")
-    except Exception as exc:
+    except BaseException as exc:
         log.exception("page failed path=%s", request.head.path)
         return refusal(Errno.INTERNAL, f"page failed: {type(exc).__name__}")

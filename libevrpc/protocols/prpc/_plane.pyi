@@ -15,6 +15,7 @@ class Poller:
         epoll_fd: int,
         body_reply_calls_max: tuple[int, int, int],
         longest_warn_fast_s: tuple[float, float, float],
+        context_scope_variable_and_class: tuple[object, object, type],
         /,
     ) -> None: ...
     def poll(self, timeout_s: float, /) -> list[tuple[int, int]] | tuple[Any, bool]:
@@ -22,9 +23,9 @@ class Poller:
 
         A thread that has lost the role gets its call's outcome, and whether the handler returned.
         """
-    def stand_by(self) -> tuple[Any, Any, bytes, bytes, bytes] | None:
+    def stand_by(self) -> tuple[Any, Any, bytes, bytes, bytes, Any] | None:
         """Wait for the role; return connection, method and meta of the overtaken call, the unsent
-        replies and the unread bytes. None after `close`.
+        replies, the unread bytes and the call's scope. None after `close`.
         """
     def is_lent(self) -> bool:
         """Return True within a worker's handler that `poll` has called."""

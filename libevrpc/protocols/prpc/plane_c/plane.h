@@ -24,7 +24,7 @@
   X(decode) X(done) X(down) X(due_s) X(encode) X(error_code) X(error_text) X(fast) X(going_away) \
   X(in_flight) X(last_read_s) X(lent) X(mean_s) X(measured) X(message_received) X(methods) \
   X(mid_message) X(now_s) X(offset) X(on_done) X(payload) X(release) X(reply) X(routes) X(run) \
-  X(scope) X(stage) X(stopping) X(unsent_bytes) X(user_fields) X(usual)
+  X(stage) X(stopping) X(unsent_bytes) X(user_fields) X(usual)
 #define N(name) name_##name
 #define DECLARE(name) extern PyObject *N(name);
 NAMES(DECLARE)

@@ -23,12 +23,13 @@ enum { ENTRY, HANDLER, TIMES, QUICK, INLINE, PARSE, RESULT_CLASS, ROUTE_ITEMS };
 typedef struct {
   PyObject_HEAD
   PyObject *loop, *thread, *workers, *connections;
+  PyObject *context, *scope_variable, *scope_class; /* see `enter_context` */
   int epoll_fd;
   Py_ssize_t body_bytes_max, reply_bytes_max, calls_max;
   double call_s_max, inline_warn_s, fast_s;
 
   /* The read that is being served; of the thread with the polling role. References are borrowed. */
-  PyObject *connection, *route;
+  PyObject *connection, *route, *scope;
   int fd, joined;
   bool python_ran; /* the loop may have new timers, or calls for the workers */
   double now_s;
@@ -170,31 +171,49 @@ static void note_answered(Poller *self, PyObject *route, double began_s, double 
   Py_XDECREF(seconds);
 }
 
+/* Give a call a copy of the server's context, with its scope (observe/scope.py), and return it. */
+static PyObject *enter_context(Poller *self, PyObject *scope) {
+  PyObject *context = PyErr_Occurred() ? NULL : PyContext_Copy(self->context), *token = NULL;
+  if (context && !PyContext_Enter(context) && !(token = PyContextVar_Set(self->scope_variable, scope)))
+    PyContext_Exit(context);
+  if (!token) Py_CLEAR(context);
+  Py_XDECREF(token);
+  return context;
+}
+
 /* Run the call of `self->frame`. If this thread loses the role, return the arguments with which
  * Python answers the call. */
-static PyObject *run_call(Poller *self, PyObject *route, PyObject *scope) {
+static PyObject *run_call(Poller *self, PyObject *route) {
   PyObject *entry = ITEM(route, ENTRY), *payload = bytes_of(self->frame.payload);
   bool lent = ITEM(route, INLINE) != Py_True, returned;
   double began_s = monotonic_s(), limit_s = self->frame.timeout_ms / 1000.0;
   bool sampled = began_s >= number_of(ITEM(route, TIMES), N(due_s));
   if (!limit_s || limit_s > self->call_s_max) limit_s = self->call_s_max;
+  PyObject *scope = PyErr_Occurred() ? NULL : PyObject_CallNoArgs(self->scope_class);
   set_new(scope, N(call), PyFloat_FromDouble(self->now_s + limit_s));
   add_to(entry, N(calls), 1);
   add_to(self->thread, N(calls), 1);
   if (lent) add_to(self->workers, N(lent), 1);
-  if (PyErr_Occurred()) {
+  PyObject *context = enter_context(self, scope);
+  if (!context) {
     Py_XDECREF(payload);
+    Py_XDECREF(scope);
     return NULL;
   }
   self->route = route;
+  self->scope = scope;
   unsigned long number = lent ? begin_lending(self, began_s) : 0;
   PyObject *outcome = invoke(route, payload, self->frame.content_type, sampled, &returned);
+  set(scope, N(call), Py_None);
+  PyContext_Exit(context);
+  Py_DECREF(context); /* before the role is checked: finalizers of the handler's values may block */
   bool overtaken = lent && atomic_exchange(&self->running, 0) != number;
   if (lent) {
     self->lent_thread = 0;
     add_to(self->workers, N(lent), -1);
   }
   Py_DECREF(payload);
+  Py_DECREF(scope);
   double took_s = note_duration(self, entry, lent, began_s);
   PyObject *in_reply = returned ? Py_True : Py_False;
   if (overtaken || self->abandoned) return Py_BuildValue("NO", outcome, in_reply);
@@ -223,7 +242,7 @@ static PyObject *tuple_at(PyObject *table, PyObject *new_key, Py_ssize_t items) 
 /* Run the calls in `self->unread` up to the first unusual frame. Returns as `run_call`. */
 static PyObject *run_calls(Poller *self) {
   PyObject *methods = get(self->thread, N(methods)), *routes = get(methods, N(routes));
-  PyObject *scope = get(self->thread, N(scope)), *route = NULL, *overtaken = NULL;
+  PyObject *route = NULL, *overtaken = NULL;
   Span last = {0};
   while (!overtaken && !PyErr_Occurred() && cut_request(self->unread, self->body_bytes_max, &self->frame)) {
     Span names = self->frame.names;
@@ -232,12 +251,10 @@ static PyObject *run_calls(Poller *self) {
     if (!route || (ITEM(route, INLINE) != Py_True && !may_lend(self, ITEM(route, ENTRY)))) break;
     if (!self->joined && is_true(ITEM(self->connection, TRANSPORT), N(unsent_bytes))) break;
     self->unread.at = self->frame.payload.end;
-    overtaken = run_call(self, route, scope);
+    overtaken = run_call(self, route);
   }
-  set(scope, N(call), Py_None);
   Py_XDECREF(methods);
   Py_XDECREF(routes);
-  Py_XDECREF(scope);
   Py_XDECREF(route);
   return overtaken;
 }
@@ -357,8 +374,8 @@ static PyObject *poller_stand_by(Poller *self, PyObject *Py_UNUSED(ignored)) {
   if (!overdue) Py_RETURN_NONE;
   self->running = 0; /* the role moves here, in one step under the GIL */
   Span unsent = {self->out, self->out + self->out_bytes};
-  return Py_BuildValue("NNNNN", Py_NewRef(self->connection), Py_NewRef(ITEM(self->route, ENTRY)),
-                       bytes_of(self->frame.meta), bytes_of(unsent), bytes_of(self->unread));
+  return Py_BuildValue("NNNNNO", Py_NewRef(self->connection), Py_NewRef(ITEM(self->route, ENTRY)),
+                       bytes_of(self->frame.meta), bytes_of(unsent), bytes_of(self->unread), self->scope);
 }
 
 static PyObject *poller_is_lent(Poller *self, PyObject *Py_UNUSED(ignored)) {
@@ -390,11 +407,11 @@ static PyObject *poller_close(Poller *self, PyObject *Py_UNUSED(ignored)) {
 
 static PyObject *poller_new(PyTypeObject *type, PyObject *arguments, PyObject *Py_UNUSED(named)) {
   Poller *self = (Poller *)type->tp_alloc(type, 0);
-  PyObject *loop, *thread, *workers, *connections;
-  if (!self || !PyArg_ParseTuple(arguments, "OOOO!i(nnn)(ddd)", &loop, &thread, &workers, &PyDict_Type,
+  PyObject *loop, *thread, *workers, *connections, *context, *scope_variable, *scope_class;
+  if (!self || !PyArg_ParseTuple(arguments, "OOOO!i(nnn)(ddd)(OOO)", &loop, &thread, &workers, &PyDict_Type,
                                  &connections, &self->epoll_fd, &self->body_bytes_max,
                                  &self->reply_bytes_max, &self->calls_max, &self->call_s_max,
-                                 &self->inline_warn_s, &self->fast_s)) {
+                                 &self->inline_warn_s, &self->fast_s, &context, &scope_variable, &scope_class)) {
     Py_XDECREF(self);
     return NULL;
   }
@@ -402,6 +419,9 @@ static PyObject *poller_new(PyTypeObject *type, PyObject *arguments, PyObject *P
   self->thread = Py_NewRef(thread);
   self->workers = Py_NewRef(workers);
   self->connections = Py_NewRef(connections);
+  self->context = Py_NewRef(context);
+  self->scope_variable = Py_NewRef(scope_variable);
+  self->scope_class = Py_NewRef(scope_class);
   self->reply_bytes_max = Py_MIN(self->reply_bytes_max, SHORT_REPLY_BYTES);
   pthread_condattr_t monotonic;
   pthread_condattr_init(&monotonic);
@@ -421,6 +441,9 @@ static int poller_traverse(Poller *self, visitproc visit, void *arg) {
   Py_VISIT(self->thread);
   Py_VISIT(self->workers);
   Py_VISIT(self->connections);
+  Py_VISIT(self->context);
+  Py_VISIT(self->scope_variable);
+  Py_VISIT(self->scope_class);
   return 0;
 }
 
@@ -431,6 +454,9 @@ static void poller_dealloc(Poller *self) {
   Py_XDECREF(self->thread);
   Py_XDECREF(self->workers);
   Py_XDECREF(self->connections);
+  Py_XDECREF(self->context);
+  Py_XDECREF(self->scope_variable);
+  Py_XDECREF(self->scope_class);
   PyMem_Free(self->in);
   PyMem_Free(self->out);
   Py_TYPE(self)->tp_free(self);

@@ -1,0 +1,86 @@
+"""End the connections and calls whose token has been removed from the server's file."""
+
+from __future__ import annotations
+
+import logging
+from math import inf
+from typing import TYPE_CHECKING
+
+from libevrpc.config.credentials import Tokens
+from libevrpc.errors import Errno
+from libevrpc.protocols.adapter import AdapterRequest
+from libevrpc.protocols.prpc.extensions import IDLE
+from libevrpc.server.authentication import REVOKED, Authenticator
+from libevrpc.server.calls import ServerCall
+from libevrpc.server.session import STOP_NOTICE_S, Session
+
+if TYPE_CHECKING:
+    from libevrpc.server.thread_pool import PoolThread
+
+__all__ = ["TokenWatch"]
+
+log = logging.getLogger(__name__)
+
+CHECK_EVERY_S = 0.25
+
+
+class TokenWatch:
+    """Compares the connections of a pool thread with the token file after each change.
+
+    A PRPC connection sends its token once, so the whole connection is revoked. Other protocols
+    send one with each request, and a proxy may carry several callers on one connection, so only
+    the calls with that token are revoked. Pool thread only.
+    """
+
+    def __init__(self, thread: PoolThread, authenticator: Authenticator) -> None:
+        self._thread, self._authenticator = thread, authenticator
+        self._seen: Tokens | None = None
+        self._sessions: list[Session] = []
+        self._calls: dict[ServerCall, float] = {}  # with the instant of their revocation
+
+    def check(self) -> None:
+        """Look for a change, end what has had its time, and plan the next check."""
+        loop = self._thread.loop
+        loop.call_at(loop.now_s + CHECK_EVERY_S, self.check)
+        tokens = self._authenticator.tokens()
+        if tokens is not None and tokens is not self._seen:
+            self._find_revoked(tokens, loop.now_s)
+            self._seen = tokens
+        self._end_drained(loop.now_s)
+
+    def _find_revoked(self, tokens: Tokens, now_s: float) -> None:
+        earlier, self._calls, self._sessions = self._calls, {}, []
+
+        def is_revoked(token: bytes, name: str) -> bool:
+            return not tokens.accept(token) or tokens.name_of(token) != name
+
+        for session in list(self._thread.sessions):
+            revoked = session.authenticated and is_revoked(session.token, session.token_name)
+            # A token behind another of its name is being replaced. Clients that reconnect now have
+            # no call on this connection when the token is removed. With the reason IDLE they
+            # reconnect at once, and do not set the server aside.
+            if revoked or (session.token and not tokens.is_first(session.token)):
+                session.send_goaway(IDLE)
+            if revoked:
+                log.info("token revoked peer=%s name=%r", session.peer, session.token_name)
+                self._sessions.append(session)
+            session.set_revoked(min(session.revoked_s, now_s) if revoked else inf)
+            for call in () if session.authenticated else list(session.in_flight):
+                request = call.request
+                if isinstance(request, AdapterRequest) and is_revoked(
+                    request.token, request.token_name
+                ):
+                    self._calls[call] = earlier.get(call, now_s)
+
+    def _end_drained(self, now_s: float) -> None:
+        over_s = now_s - self._thread.settings.drain_s
+        for call in [call for call, since_s in self._calls.items() if since_s <= over_s]:
+            del self._calls[call]
+            call.session.cancel_with(call, Errno.UNAUTHENTICATED, REVOKED)
+        self._sessions = [each for each in self._sessions if each in self._thread.sessions]
+        for session in self._sessions:
+            drained = session.revoked_s <= over_s
+            for call in list(session.in_flight) if drained else ():
+                session.cancel_with(call, Errno.UNAUTHENTICATED, REVOKED)
+            if now_s >= session.revoked_s + STOP_NOTICE_S and (drained or session.is_idle()):
+                session.close(REVOKED)

@@ -1,0 +1,55 @@
+"""Short deadlines of callers do not move the keys of healthy servers; a hanging one loses them."""
+
+import asyncio
+
+import pytest
+
+from libevrpc import RpcClient, StatusCode
+from unit_test.fix_rpc import WAIT_S, wait_until
+
+pytestmark = pytest.mark.live
+
+
+class Back:
+    def __init__(self, number, delays_s):
+        self._number, self._delays_s = number, delays_s
+
+    async def who(self):
+        await asyncio.sleep(self._delays_s[self._number])
+        return self._number
+
+
+class Front:
+    def plain(self):
+        return self.backs.call("Back.who", key="basket")
+
+    async def coroutine(self):
+        return await self.backs.future("Back.who", key="basket")
+
+
+@pytest.fixture(params=["Front.plain", "Front.coroutine"])
+def chain(request, rpc_serve):
+    """Give a function that starts a call through the front, and the delay of each back server."""
+    delays_s, front = [0, 0, 0], Front()
+    target = "list://" + ",".join(rpc_serve(Back(n, delays_s)).address for n in range(3))
+    client = rpc_serve(front).client
+    with RpcClient(target, timeout_s=6 * WAIT_S, set_aside_min_s=30) as front.backs:
+        yield lambda timeout_s: client.future(request.param, timeout_s=timeout_s), delays_s
+
+
+def test_a_healthy_server_keeps_its_keys(chain):
+    call, delays_s = chain
+    delays_s[:] = [0.3] * 3
+    [owner] = {call(WAIT_S).result() for _ in range(2)}
+    for _ in range(20):
+        call(0.02).exception()
+    assert call(WAIT_S).result() == owner
+
+
+def test_a_server_that_hangs_is_set_aside(chain):
+    call, delays_s = chain
+    [owner] = {call(WAIT_S).result() for _ in range(30)}
+    delays_s[owner] = 3600
+    assert call(0.2).exception().code is StatusCode.DEADLINE_EXCEEDED
+    wait_until(lambda: call(0.2).exception() is None)
+    assert call(WAIT_S).result() != owner

@@ -1,0 +1,153 @@
+"""A handler's child is an ordinary process, and a program ends without tracebacks."""
+
+import contextlib
+import subprocess
+import sys
+
+import pytest
+
+from libevrpc import RpcClient
+from unit_test.fix_rpc import WAIT_S
+
+pytestmark = pytest.mark.live
+
+PYTHON = [sys.executable, "-W", "ignore::DeprecationWarning", "-c"]  # about forks, from 3.12 on
+SERVER = """
+import multiprocessing, os, signal, sys, threading
+from libevrpc import EvrpcError, RpcClient, RpcServer, inline
+def forked(leave):
+    if not leave:
+        return None
+    if child := os.fork():
+        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    if leave == "exit":
+        sys.exit(3)
+class Jobs:
+    def terminate(self):
+        child = multiprocessing.get_context("fork").Process(target=signal.pause)
+        child.start()
+        child.terminate()
+        child.join(5)
+        child.kill()
+        return child.exitcode
+    def worker(self, leave):
+        return forked(leave)
+    @inline
+    def inline(self, leave):
+        return forked(leave)
+    async def coroutine(self, leave):
+        return forked(leave)
+    def relay(self, address, wire):
+        with RpcClient(address, wire=wire) as client, client.stream("Feed.watch") as stream:
+            raw = client.open_stream("Feed.raw") if wire == "prpc" else stream
+            future, first = client.future("Feed.wait"), next(stream)
+            if not (child := os.fork()):
+                signal.alarm(5)
+                future.cancel()
+                with raw:
+                    for read in (future.result, stream.__next__, raw.__next__):
+                        try:
+                            read()
+                        except EvrpcError:
+                            continue
+                        os._exit(9)
+                sys.exit(0)
+            status = os.waitpid(child, 0)[1]
+            client.call("Feed.go_on")
+            return status, first, *stream, future.result(), raw is stream or not raw.closed
+server = RpcServer("127.0.0.1:0", processes=int(sys.argv[1]), inline_warn_s=60)
+server.add_object(Jobs())
+server.start()
+def announce():
+    while signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
+        threading.Event().wait(0.01)
+    print(server.address, flush=True)
+threading.Thread(target=announce).start()
+server.run()
+"""
+
+
+class Feed:
+    def __init__(self):
+        self._goes_on = False
+
+    def watch(self, controller):
+        yield 1
+        yield self.wait(controller)
+
+    def wait(self, controller):
+        while not (self._goes_on or controller.wait_cancelled(0.01)):
+            pass
+        return 2
+
+    def raw(self, controller):
+        controller.accept_stream()
+
+    def go_on(self):
+        self._goes_on = True
+
+
+@contextlib.contextmanager
+def jobs(processes=1):
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen([*PYTHON, SERVER, str(processes)], **pipes) as process:
+        try:
+            with RpcClient(process.stdout.readline().strip(), timeout_s=WAIT_S) as client:
+                yield client
+            process.terminate()
+            assert process.communicate(timeout=WAIT_S) == ("", "")
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_child_ends_by_a_signal_that_comes_at_once(processes):
+    with jobs(processes) as client:
+        for _ in range(5):
+            assert client.call("Jobs.terminate") == -15
+
+
+@pytest.mark.parametrize("method", ["worker", "inline", "coroutine"])
+def test_a_child_ends_when_it_leaves_the_handler(method):
+    with jobs() as client:
+        for leave, status in (("exit", 3), ("return", 0)) * 2:
+            assert client.call(f"Jobs.{method}", leave) == status
+            for _ in range(200):  # the next fork is on the fastest path
+                client.call(f"Jobs.{method}", "")
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+def test_a_child_cannot_read_or_end_the_calls_of_its_parent(rpc_serve, wire):
+    with jobs() as client:
+        assert client.call("Jobs.relay", rpc_serve(Feed()).address, wire) == [0, 1, 2, 2, True]
+
+
+HOLDING = """
+def hold():
+    with {} as held:
+        {}
+        yield
+next(holder := hold())
+"""
+AT_EXIT = """
+client = aio.RpcClient(address)
+asyncio.run(client.call("Feed.go_on"))
+atexit.register(lambda: asyncio.run(client.close()))
+atexit.register(lambda: asyncio.run(client.oneway("Feed.go_on")))
+"""
+ENDINGS = {
+    "stream": HOLDING.format("RpcClient(address).stream('Feed.watch')", "next(held)"),
+    "grpc": HOLDING.format("RpcClient(address, wire='grpc').stream('Feed.watch')", "next(held)"),
+    "raw stream": HOLDING.format("RpcClient(address).open_stream('Feed.raw')", "held.send(b'a')"),
+    "client": HOLDING.format("RpcClient(address)", "next(held.stream('Feed.watch'))"),
+    "server": HOLDING.format("RpcServer('127.0.0.1:0')", "pass"),
+    "exit function": AT_EXIT,
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_program_ends_quietly(rpc_serve, ending):
+    program = "import asyncio, atexit\nfrom libevrpc import RpcClient, RpcServer, aio\n"
+    program += f"address = {rpc_serve(Feed()).address!r}\n{ENDINGS[ending]}"
+    done = subprocess.run([*PYTHON, program], capture_output=True, text=True, timeout=2 * WAIT_S)
+    assert (done.returncode, done.stderr) == (0, "")

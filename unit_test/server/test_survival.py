@@ -1,0 +1,98 @@
+"""Workers and loops outlive failures of the library itself, of logging, and of pages."""
+
+import asyncio
+import contextlib
+import contextvars
+import http.client
+import logging
+import sys
+import threading
+import traceback
+
+import pytest
+
+from libevrpc import HttpReply, RpcClient, RpcServer, StatusCode
+from libevrpc.net.eventloop import EventLoop, WakeupPipe
+from libevrpc.net.serial_thread import SerialThread
+from libevrpc.server.calls import ServerCall
+from unit_test.fix_rpc import WAIT_S, request, wait_until
+
+pytestmark = pytest.mark.live
+
+
+def fail(*ignored):
+    raise MemoryError
+
+
+def test_a_worker_survives_a_failure_of_ours(serve, monkeypatch, caplog):
+    echo = serve(workers=1).echo()
+    with monkeypatch.context() as patch:
+        patch.setattr(ServerCall, "fail", fail)
+        echo.future(request("raise"))
+        wait_until(lambda: "worker failed" in caplog.text)
+    assert echo(request("hi")).response == "hi"
+
+
+@pytest.mark.parametrize("inline", [False, True])
+def test_a_call_is_answered_although_logging_fails(serve, monkeypatch, inline):
+    echo = serve(workers=1, inline=inline, inline_warn_s=WAIT_S).echo()
+    monkeypatch.setattr(logging.Logger, "handle", fail)
+    assert echo.future(request("raise")).exception().code is StatusCode.INTERNAL
+    assert echo(request("hi")).response == "hi"
+
+
+def test_a_loop_survives_its_own_failure(monkeypatch, caplog):
+    loop, ran = EventLoop("test"), threading.Event()
+    loop.start()
+    with monkeypatch.context() as patch:
+        patch.setattr(WakeupPipe, "drain", fail)
+        wait_until(lambda: loop.post(int) and "turn of the loop failed" in caplog.text)
+    monkeypatch.setattr(logging.Logger, "handle", fail)
+    loop.post(fail)
+    loop.post(ran.set)
+    assert ran.wait(WAIT_S)
+    loop.stop()
+
+
+def test_a_serial_thread_survives_a_job():
+    thread, ran = SerialThread("test"), threading.Event()
+    thread.run(sys.exit)
+    thread.run(ran.set)
+    assert ran.wait(WAIT_S)
+
+
+def test_an_async_handler_cannot_end_the_servers_loop(rpc_serve):
+    class Careless:
+        async def stop(self):
+            asyncio.get_running_loop().stop()
+
+        async def cancel(self):
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+
+    client = rpc_serve(Careless()).client
+    for method in ("stop", "cancel") * 3:
+        assert client.call(f"Careless.{method}") is None
+
+
+def test_a_page_has_a_context_of_its_own_and_may_exit(serving):
+    user = contextvars.ContextVar("user", default="nobody")
+    serving.server.pages.add("/who", lambda _: (HttpReply.text(200, user.get()), user.set("a"))[0])
+    serving.server.pages.add("/exit", sys.exit)
+    with contextlib.closing(http.client.HTTPConnection(serving.address, timeout=WAIT_S)) as link:
+        for path, words in (("/who", b"nobody"), ("/who", b"nobody"), ("/exit", b"SystemExit")):
+            link.request("GET", path)
+            assert words in link.getresponse().read()
+
+
+def test_a_server_under_test_takes_the_path_of_production(rpc_serve):
+    class Path:
+        def first(self):
+            return [(frame.filename, frame.name) for frame in traceback.extract_stack()]
+
+    served = rpc_serve(Path())
+    with RpcServer("127.0.0.1:0") as server, RpcClient(server.address) as client:
+        server.add_object(Path())
+        assert served.client.call("Path.first") == client.call("Path.first")
+    served.faults.refuse(code=StatusCode.ABORTED)
+    assert served.client.future("Path.first").exception().code is StatusCode.ABORTED

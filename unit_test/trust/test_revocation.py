@@ -1,0 +1,133 @@
+"""A token that is removed from the file stops working on open connections too."""
+
+import contextlib
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from libevrpc import Errno, RpcError, StatusCode
+from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, token_frame
+from unit_test.fix_rpc import ECHO, WAIT_S, body, request, wait_until
+
+pytestmark = pytest.mark.live
+
+OLD, NEW = "old-made-up-for-this-test", "new-made-up-for-this-test"
+WIRES = pytest.mark.parametrize("wire", ["prpc", "grpc"])
+
+
+@pytest.fixture
+def write(tmp_path):
+    def replace(name, *lines):
+        (made := tmp_path / "next").touch(0o600)
+        made.write_text("\n".join(lines))
+        return str(made.replace(tmp_path / name))
+
+    return replace
+
+
+class Fast:
+    def __init__(self):
+        self.numbers = []
+
+    def note(self, number=0):
+        self.numbers.append(number)
+
+    def who(self, controller):
+        return controller.identity
+
+    def stream(self, controller):
+        controller.accept_stream()
+
+
+@pytest.mark.parametrize("inline", [False, True])
+def test_a_peer_that_ignores_goaway_is_refused_and_its_running_call_ends(serve, write, inline):
+    serving = serve(token_file=write("server", OLD), drain_s=3 * WAIT_S)
+    serving.server.add_object(fast := Fast(), inline=inline)
+    raw = serving.raw()
+    raw.send(token_frame(OLD.encode()))
+    raw.reply()
+    hello = {HELLO_FIELD: "version=1;client_timeout_ms=30000"}
+    raw.call("echo.EchoService.Echo", body("hold"), 7, user_fields=hello, timeout_ms=60_000)
+
+    def note():
+        raw.call("Fast.note", b"[]", content_type=1)
+        return raw.reply().error_code
+
+    assert {note() for _ in range(100)} == {0}
+    write("server", NEW)
+    assert GOAWAY_FIELD in raw.next_reply().user_fields
+    assert {note() for _ in range(3)} == {Errno.STOPPING}
+    raw.call("evrpc.Internal.Describe", b"")
+    assert raw.reply().error_code == Errno.STOPPING
+    serving.handler.release.set()
+    assert ((reply := raw.reply()).correlation_id, reply.error_code) == (7, 0)
+    assert raw.closed()
+    assert len(fast.numbers) == 100
+
+
+@WIRES
+def test_running_calls_are_cancelled_after_the_drain_and_others_go_on(serve, write, wire):
+    serving = serve(token_file=write("server", NEW, "# name: billing", OLD), drain_s=0.1)
+    kept, revoked = (serving.echo(wire=wire, token_file=write(each, each)) for each in (NEW, OLD))
+    held = kept.future(request("hold"), timeout_s=WAIT_S)
+    running = revoked.future(request("until cancelled"), timeout_s=WAIT_S)
+    wait_until(lambda: len(serving.handler.calls) == 2)
+    write("server", NEW)
+    assert running.exception().code is StatusCode.UNAUTHENTICATED
+    assert serving.handler.cancelled.wait(WAIT_S)
+    assert revoked.future(request("hi")).exception().code is StatusCode.UNAUTHENTICATED
+    serving.handler.release.set()
+    assert held.result().response == "hold"
+
+
+def test_a_raw_stream_ends_with_its_token(serve, write):
+    serving = serve(token_file=write("server", OLD), drain_s=0)
+    serving.server.add_object(Fast())
+    stream = serving.client(token_file=write("client", OLD)).open_stream("Fast.stream")
+    write("server", NEW)
+    with pytest.raises(RpcError):
+        stream.receive(WAIT_S)
+
+
+def test_a_renamed_token_loses_its_old_identity(serve, write):
+    serving = serve(token_file=write("server", "# name: root", OLD))
+    serving.server.add_object(Fast())
+    client = serving.client(token_file=write("client", OLD))
+    assert client.call("Fast.who") == "root"
+    write("server", "# name: guest", OLD)
+    wait_until(lambda: client.call("Fast.who") == "guest")
+
+
+@WIRES
+@pytest.mark.parametrize("verb", ["call", "oneway"])
+def test_a_rotation_without_pauses_loses_no_call(serve, write, wire, verb):
+    serving = serve(token_file=write("both", OLD))
+    serving.server.add_object(fast := Fast())
+    client = serving.client(wire=wire, token_file=serving.server.settings.token_file)
+    done, sent = threading.Event(), []
+
+    def load():
+        while not done.wait(0.002):
+            getattr(client, verb)("Fast.note", len(sent), timeout_s=WAIT_S)
+            sent.append(len(sent))
+
+    with ThreadPoolExecutor(1) as pool, contextlib.ExitStack() as stack:
+        stack.callback(done.set)
+        running = pool.submit(load)
+        wait_until(lambda: len(fast.numbers) > 10)
+        for lines in ((OLD, NEW), (NEW, OLD), (NEW,)):
+            write("both", *lines)
+        statistics = serving.server.statistics
+        wait_until(lambda: statistics().accepted > statistics().connections == 1)
+    running.result()
+    wait_until(lambda: sorted(fast.numbers) == sent)
+
+
+@WIRES
+def test_connections_move_as_soon_as_their_token_is_no_longer_first(serve, write, wire):
+    serving = serve(token_file=(path := write("both", OLD, NEW)))
+    echo = serving.client(wire=wire, token_file=path, retries_max=0).stub(ECHO).Echo
+    peer = echo(request("peer"))
+    write("both", NEW, OLD)
+    wait_until(lambda: echo(request("peer")) != peer)
