@@ -1,0 +1,172 @@
+"""The calls that a handler makes follow its caller's deadline and cancellation while it waits."""
+
+import contextvars
+import queue
+import threading
+
+import pytest
+
+import libevrpc
+from libevrpc import RpcError, StatusCode
+from unit_test.contract.ways import (
+    OFF_THE_LOOP,
+    WITH_CONTROLLER,
+    WITH_STATUS,
+    WITH_STREAMS,
+    over,
+    response,
+    user,
+)
+from unit_test.fix_rpc import WAIT_S, request
+
+pytestmark = pytest.mark.live
+
+OWN_S = 900
+
+
+@pytest.fixture
+def nested(backend):
+    """Give an object whose `start` makes a call, and whose `inherited` judges its deadline."""
+
+    class Nested(queue.SimpleQueue):
+        def start(self, *ignored):
+            self.put(backend.client.future("Backend.left", timeout_s=OWN_S))
+            return "started"
+
+        def inherited(self):
+            return self.get(timeout=WAIT_S).result() < OWN_S / 2
+
+    return Nested()
+
+
+@over(WITH_STATUS)
+def test_the_deadline_is_inherited_except_in_a_detached_block(way, nested):
+    @way.behave
+    def _(text, controller):
+        with libevrpc.detached():
+            nested.start()
+            copied = contextvars.copy_context()
+        copied.run(nested.start)
+        return nested.start()
+
+    way.call()
+    assert [nested.inherited() for _ in range(3)] == [False, False, True]
+
+
+@over(WITH_STATUS)
+def test_a_copy_of_the_context_inherits_until_the_handler_returns(way, nested):
+    copies = []
+
+    @way.behave
+    def _(text, controller):
+        copies.append(contextvars.copy_context())
+        thread = threading.Thread(target=copies[0].run, args=[nested.start])
+        thread.start()
+        thread.join()
+        return text
+
+    way.call()
+    assert nested.inherited()
+    copies[0].run(nested.start)
+    assert not nested.inherited() or way.handler == "Deferred"  # it replies before it returns
+
+
+@over(WITH_STREAMS, ["BareInline", "BareWorker", "Inline", "Worker", "Async", "Deferred"])
+def test_a_one_way_call_passes_no_deadline_on(way, nested):
+    way.behave(nested.start)
+    way.method.oneway(request("hi"))
+    assert not nested.inherited()
+
+
+@over(WITH_STATUS, ["Inline", "Worker", "Async"])
+def test_no_deadline_is_inherited_after_an_early_answer(way, nested):
+    @way.behave
+    def _(text, controller):
+        controller.defer().fail(RpcError(StatusCode.ABORTED, "early"))
+        nested.start()
+
+    way.fails(StatusCode.ABORTED, "early")
+    assert not nested.inherited()
+    way.behave(lambda text, controller: controller.defer().reply(response(text)) and nested.start())
+    assert way.call() == "hi"
+    assert not nested.inherited()
+
+
+@over(WITH_STREAMS, WITH_CONTROLLER[1:])
+def test_a_cancel_hook_has_its_calls_variables_and_no_deadline(way, nested):
+    entered, users = threading.Event(), []
+
+    def hook():
+        users.append(user.get())
+        user.set("hook")
+        nested.start()
+
+    @way.behave
+    def _(text, controller):
+        user.set("admin")
+        controller.on_cancel(hook)
+        entered.set()
+        controller.wait_cancelled(WAIT_S)
+        controller.on_cancel(hook)  # runs at once, in the handler's thread
+        return text
+
+    call = way.start()
+    assert entered.wait(WAIT_S)
+    call.cancel()
+    assert [nested.inherited(), nested.inherited()] == [False, False]
+    assert users == ["admin", "admin"]
+
+
+@over(["prpc"], ["Worker"])
+def test_the_error_says_when_a_deadline_was_inherited(way, backend, nested):
+    @way.behave
+    def _(text, controller):
+        nested.put(backend.client.future("Backend.left", timeout_s=-WAIT_S))
+        controller.wait_cancelled(WAIT_S)
+        return nested.start()
+
+    way.fails(StatusCode.DEADLINE_EXCEEDED, timeout_s=0.5)
+    own, inherited = (nested.get(timeout=WAIT_S).exception() for _ in range(2))
+    assert own.code is inherited.code is StatusCode.DEADLINE_EXCEEDED
+    assert ("inherited" in own.text, "inherited" in inherited.text) == (False, True)
+
+
+@over(WITH_STREAMS, OFF_THE_LOOP)
+def test_a_cancel_ends_the_streams_of_the_handler(way, backend):
+    seen = queue.SimpleQueue()
+
+    @way.behave
+    def _(text, controller):
+        for _ in ("before the cancel", "after it"):
+            try:
+                for each in backend.client.stream("Backend.watch", timeout_s=3 * WAIT_S):
+                    seen.put(each)
+            except RpcError as error:
+                seen.put(error.code)
+        return text
+
+    call = way.start()
+    assert seen.get(timeout=WAIT_S) == "first"
+    call.cancel()
+    assert [seen.get(timeout=WAIT_S) for _ in range(2)] == [StatusCode.CANCELLED] * 2
+    assert backend.closed.get(timeout=WAIT_S) == "watch"
+
+
+@over(WITH_STREAMS, ["Worker"])
+def test_a_detached_stream_outlives_the_cancel(way, backend):
+    seen = queue.SimpleQueue()
+
+    @way.behave
+    def _(text, controller):
+        with libevrpc.detached():
+            seen.put(backend.client.stream("Backend.watch"))
+        seen.put(controller.wait_cancelled(WAIT_S))
+
+    call = way.start()
+    with seen.get(timeout=WAIT_S) as stream:
+        assert next(stream) == "first"
+        call.cancel()
+        assert seen.get(timeout=WAIT_S)
+        with pytest.raises(queue.Empty):
+            backend.closed.get(timeout=0.05)
+    assert backend.closed.get(timeout=WAIT_S) == "watch"

@@ -1,0 +1,159 @@
+"""A handler's result or failure reaches its caller and the counters alike on every way."""
+
+import asyncio
+import contextlib
+import queue
+import threading
+
+import grpc
+import pytest
+
+from libevrpc import RpcError, StatusCode
+from unit_test.contract.ways import (
+    OFF_THE_LOOP,
+    WITH_CONTROLLER,
+    WITH_STATUS,
+    WITH_STREAMS,
+    WORKERS,
+    echo,
+    over,
+    user,
+)
+from unit_test.fix_rpc import WAIT_S, UnprintableError, request
+
+pytestmark = pytest.mark.live
+
+
+def raising(error):
+    def behaviour(text, controller):
+        raise error.with_traceback(None)
+
+    return behaviour
+
+
+@over()
+def test_a_result_arrives_whole_and_counts_once(way, setup_name):
+    way.behave(lambda text, _: text.upper())
+    way.site.intercepted.clear()
+    with way.site.counting(calls=2):
+        for text in ("gr\u00fcn\n", "long" * 30_000):
+            assert way.call(text) == text.upper()
+    assert way.site.intercepted.count("server") == (2 if setup_name == "interceptor" else 0)
+
+
+@over()
+def test_an_error_keeps_its_status_and_is_not_repeated(way):
+    for code in (StatusCode.NOT_FOUND, StatusCode.RESOURCE_EXHAUSTED, StatusCode.UNAVAILABLE):
+        way.behave(raising(RpcError(code, "as asked")))
+        with way.site.counting(calls=1, failed=1):
+            way.fails(code, "as asked")
+
+
+class HalfMadeError(RpcError):
+    def __init__(self):
+        """Leave out the attributes of an RpcError."""
+
+
+@over()
+def test_no_exception_of_a_handler_stops_the_server(way):
+    unknown = ValueError, SystemExit, KeyboardInterrupt, asyncio.CancelledError, UnprintableError
+    errors = [(kind(), StatusCode.UNKNOWN) for kind in unknown]
+    errors += [(RpcError(5, "a number"), StatusCode.NOT_FOUND)]
+    errors += [(RpcError(None, "no code"), StatusCode.UNKNOWN)]
+    errors += [(RpcError(StatusCode.ABORTED, "no mapping", details=[1]), StatusCode.INTERNAL)]
+    errors += [(HalfMadeError(), StatusCode.INTERNAL)] * WORKERS
+    way.behave(echo)
+    with way.site.counting(calls=len(errors) + 1, failed=len(errors)):
+        for error, code in errors:
+            way.site.behaviour = raising(error)
+            way.fails(code)
+        way.site.behaviour = echo
+        assert way.call() == "hi"
+
+
+@over()
+def test_a_result_that_cannot_be_sent_fails_its_call(way):
+    way.behave(lambda *_: object())
+    with way.site.counting(calls=1, failed=1):
+        way.fails(StatusCode.INTERNAL)
+
+
+@over(handlers=WITH_CONTROLLER)
+def test_a_status_may_be_a_number_or_one_of_grpcio(way):
+    codes = {2: "UNKNOWN", 5: "NOT_FOUND", 99: "UNKNOWN", grpc.StatusCode.ABORTED: "ABORTED"}
+    for given, name in codes.items():
+        way.behave(lambda text, context, given=given: context.set_code(given) or text)
+        way.fails(StatusCode[name])
+    way.behave(lambda text, context: context.set_code(0) or text)
+    assert way.call() == "hi"
+
+
+@over(handlers=WITH_CONTROLLER)
+def test_a_caught_abort_still_fails_the_call(way):
+    @way.behave
+    def _(text, context):
+        with contextlib.suppress(RpcError):
+            context.abort(StatusCode.PERMISSION_DENIED, "no ticket")
+        if text == "raise":
+            raise ValueError
+        if text == "reset":
+            context.set_code(StatusCode.OK)
+        return "private"
+
+    with way.site.counting(calls=3, failed=3):
+        for text in ("return", "raise", "reset"):
+            way.fails(StatusCode.PERMISSION_DENIED, "no ticket", text=text)
+    if "Stream" in way.handler:
+        with pytest.raises(RpcError, match="no ticket"):
+            next(way.start())
+
+
+@over()
+def test_no_context_variable_reaches_the_next_call(way):
+    @way.behave
+    def _(text, controller):
+        before = user.get()
+        user.set(text)
+        return f"{before} {user.get()}"
+
+    assert {way.call("admin") for _ in range(2 * WORKERS)} == {"nobody admin"}
+
+
+@over(WITH_STREAMS, WITH_CONTROLLER)
+def test_metadata_belongs_to_one_call(way):
+    way.behave(lambda _, controller: controller.metadata.get("tenant", "none"))
+    answer = way.method(request("hi"), metadata={"tenant": "blue"})
+    assert (list(answer).pop() if "Stream" in way.handler else answer).response == "blue"
+    assert way.call() == "none"
+
+
+@over(WITH_STATUS, OFF_THE_LOOP)
+def test_a_call_ends_at_its_deadline_and_its_late_result_is_dropped(way):
+    release = threading.Event()
+    way.behave(lambda text, _: text if text == "next" else str(release.wait(WAIT_S)))
+    way.fails(StatusCode.DEADLINE_EXCEEDED, timeout_s=0.03)
+    release.set()
+    assert way.call("next") == "next"
+
+
+@over(WITH_STREAMS, WITH_CONTROLLER[1:])
+def test_a_cancel_reaches_the_handler_and_counts_once(way):
+    seen = queue.SimpleQueue()
+
+    @way.behave
+    def _(text, controller):
+        seen.put("entered")
+        seen.put(controller.wait_cancelled(WAIT_S))
+        return text
+
+    with way.site.counting(calls=1, cancelled=1):
+        call = way.start()
+        assert seen.get(timeout=WAIT_S) == "entered"
+        assert call.cancel()
+        assert seen.get(timeout=2 * WAIT_S) is True
+
+
+@pytest.mark.parametrize("protocol", ["prpc", "grpc", "tinyrpc"])
+def test_an_unknown_method_is_refused(site, protocol):
+    with site.counting(refused=1), pytest.raises(RpcError, match="Missing"):
+        site.client(protocol).call("Values.Missing", "hi")

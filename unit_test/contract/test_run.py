@@ -1,0 +1,40 @@
+"""The suite runs with and without the data plane, and no thread can fail unnoticed."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.live
+
+HERE = Path(__file__).parent
+ROOT = HERE.parent.parent
+
+
+def run(*arguments, **variables):
+    command = [sys.executable, "-m", *map(str, arguments)]
+    return subprocess.run(
+        command, cwd=ROOT, env=os.environ | variables, capture_output=True, text=True
+    )
+
+
+@pytest.mark.slow
+def test_the_rules_hold_without_the_data_plane_too():
+    version = run("libevrpc.cli", "--version")
+    if "data plane: C" not in version.stdout + version.stderr:
+        pytest.skip("this run is on the Python path itself")
+    done = run("pytest", "-qx", HERE, "--ignore", __file__, LIBEVRPC_PURE="1")
+    assert done.returncode == 0, done.stdout
+
+
+def test_an_uncaught_exception_in_a_thread_fails_the_run(tmp_path):
+    (path := tmp_path / "test_thread.py").write_text(
+        "import threading\n"
+        "def test_it():\n"
+        "    (thread := threading.Thread(target=lambda: 1 / 0)).start()\n"
+        "    thread.join()\n"
+    )
+    done = run("pytest", "-c", "setup.cfg", "-p", "no:cacheprovider", path)
+    assert (done.returncode, "ZeroDivisionError" in done.stdout) == (1, True)

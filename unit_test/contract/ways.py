@@ -1,0 +1,235 @@
+"""Every way that a call can take: protocol, kind of handler, and what surrounds the server.
+
+A test gives the handlers a behaviour, a function of the request's text and the controller, and
+makes a call. This folder uses public names only, so it holds for any inner design.
+"""
+
+import contextlib
+import contextvars
+import http.client
+import json
+import ssl
+import threading
+from dataclasses import dataclass
+
+import pytest
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
+
+from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio, inline
+from unit_test.fix_rpc import WAIT_S, echo_pb2, request, wait_until
+
+PROTOCOLS = ("prpc", "grpc", "http", "tinyrpc", "mprpc")
+WITH_STATUS = ("prpc", "grpc", "http")
+"""The protocols that carry a status and a deadline."""
+WITH_STREAMS = ("prpc", "grpc")
+"""The protocols that carry streams and cancellation."""
+BARE = ("BareInline", "BareWorker")
+"""Handlers without a controller, which a server may run on a faster path."""
+WITH_CONTROLLER = ("Inline", "Worker", "Async", "Deferred", "Stream", "AsyncStream")
+HANDLERS = (*BARE, *WITH_CONTROLLER)
+OFF_THE_LOOP = tuple(each for each in HANDLERS if "Inline" not in each)
+SETUPS = ("plain", "interceptor", "tls")
+COUNTERS = ("calls", "failed", "refused", "expired", "cancelled")
+WORKERS = 4
+
+_FILE = FileDescriptorProto(
+    name="contract.proto", package="contract", dependency=[echo_pb2.DESCRIPTOR.name]
+)
+_methods = _FILE.service.add(name="Messages").method
+for _name in (*HANDLERS, "Upload", "AsyncUpload"):
+    _methods.add(
+        name=_name,
+        input_type=".echo.EchoRequest",
+        output_type=".echo.EchoResponse",
+        client_streaming="Upload" in _name,
+        server_streaming="Stream" in _name,
+    )
+MESSAGES = (
+    descriptor_pool.Default()
+    .AddSerializedFile(_FILE.SerializeToString())
+    .services_by_name["Messages"]
+)
+
+
+def response(text):
+    return echo_pb2.EchoResponse(response=text)
+
+
+def echo(text, controller):
+    return text
+
+
+class Handlers:
+    """One method of each kind; all of them return what `run` does."""
+
+    def __init__(self, run):
+        self._run = run
+
+    @inline
+    def BareInline(self, value):
+        return self._run(value, None)
+
+    def BareWorker(self, value):
+        return self._run(value, None)
+
+    @inline
+    def Inline(self, value, controller):
+        return self._run(value, controller)
+
+    def Worker(self, value, controller):
+        return self._run(value, controller)
+
+    async def Async(self, value, controller):
+        return self._run(value, controller)
+
+    def Deferred(self, value, controller):
+        reply = controller.defer().reply
+        threading.Thread(target=reply, args=[self._run(value, controller)]).start()
+
+    def Stream(self, value, controller):
+        yield self._run(value, controller)
+
+    async def AsyncStream(self, value, controller):
+        yield self._run(value, controller)
+
+
+class Site(contextlib.ExitStack):
+    """A server with the handlers as a protobuf service and as a plain object, and its clients."""
+
+    def __init__(self, setup, certificates):
+        super().__init__()
+        self.behaviour = echo
+        self.intercepted = []
+        issuer, own = certificates
+        self.trust = ssl.create_default_context(cafile=issuer) if setup == "tls" else None
+        settings = {"interceptors": [self._intercept]} if setup == "interceptor" else {}
+        self.server = RpcServer(
+            "127.0.0.1:0",
+            workers=WORKERS,
+            drain_s=0,
+            client_timeout_s=3600,  # heartbeats count as calls
+            tls_cert_file=own if self.trust else "",
+            **settings,
+        )
+        self._settings = {"timeout_s": WAIT_S, "tls_ca_file": issuer if self.trust else ""}
+        self._settings |= settings
+        self._clients = {}
+        messages = Handlers(self._run_message)
+        messages.Upload, messages.AsyncUpload = self._upload, self._upload_async
+        self.server.add_service(messages, MESSAGES)
+        self.server.add_object(Handlers(lambda *given: self.behaviour(*given)), "Values")
+        self.enter_context(self.server)
+
+    def _intercept(self, call):
+        self.intercepted.append(call.side)
+        yield
+
+    def _run_message(self, message, controller):
+        result = self.behaviour(message.request, controller)
+        return response(result) if isinstance(result, str) else result
+
+    def _upload(self, requests, controller):
+        return response(self.behaviour(requests, controller))
+
+    async def _upload_async(self, requests, controller):
+        return response(await self.behaviour(requests, controller))
+
+    def client(self, protocol):
+        if protocol not in self._clients:
+            made = RpcClient(self.server.address, wire=protocol, codec="json", **self._settings)
+            self._clients[protocol] = self.enter_context(made)
+        return self._clients[protocol]
+
+    def async_client(self, protocol):
+        return aio.RpcClient(self.server.address, wire=protocol, codec="json", **self._settings)
+
+    def post(self, path, text, timeout_s):
+        if self.trust:
+            link = http.client.HTTPSConnection(self.server.address, timeout=30, context=self.trust)
+        else:
+            link = http.client.HTTPConnection(self.server.address, timeout=30)
+        headers = {"Content-Type": "application/json", "grpc-timeout": f"{timeout_s * 1000:.0f}m"}
+        with contextlib.closing(link):
+            link.request("POST", path, json.dumps({"request": text}), headers)
+            answer = json.load(link.getresponse())
+        if "error" in answer:
+            raise RpcError(StatusCode[answer["error"]["code"]], answer["error"]["text"])
+        return answer.get("response", "")
+
+    def counters(self):
+        """Return the counters; `calls` is the sum of the methods', which omits heartbeats."""
+        found = self.server.statistics()
+        counters = {name: getattr(found, name) for name in COUNTERS}
+        return counters | {"calls": sum(each.calls for each in found.methods)}
+
+    @contextlib.contextmanager
+    def counting(self, **expected):
+        """Require that the block changes these counters by so much, and no others."""
+        wanted = {name: count + expected.get(name, 0) for name, count in self.counters().items()}
+        yield
+        with contextlib.suppress(AssertionError, TimeoutError):  # the next line shows the figures
+            wait_until(lambda: self.counters() == wanted)
+        assert self.counters() == wanted
+
+
+@dataclass
+class Way:
+    """Calls one kind of handler of a site by one protocol."""
+
+    site: Site
+    protocol: str
+    handler: str
+
+    @property
+    def method(self):
+        return getattr(self.site.client(self.protocol).stub(MESSAGES), self.handler)
+
+    def call(self, text="hi", timeout_s=WAIT_S):
+        if self.protocol == "http":
+            return self.site.post(f"/contract.Messages/{self.handler}", text, timeout_s)
+        if self.protocol == "tinyrpc":
+            client = self.site.client(self.protocol)
+            return client.call(f"Values.{self.handler}", text, timeout_s=timeout_s)
+        answer = self.method(request(text), timeout_s=timeout_s)
+        if "Stream" in self.handler:
+            [answer] = answer
+        return answer.response
+
+    def start(self):
+        """Start a call, and return what cancels it."""
+        start = self.method if "Stream" in self.handler else self.method.future
+        return start(request("hi"), timeout_s=10 * WAIT_S)
+
+    def fails(self, code, words="", **options):
+        """Require that a call fails, with as much of this error as its protocol carries."""
+        with pytest.raises(RpcError) as caught:
+            self.call(**options)
+        if self.protocol in WITH_STATUS:
+            assert caught.value.code is code
+        else:
+            assert caught.value.code is not StatusCode.DEADLINE_EXCEEDED
+        assert words in caught.value.text or self.protocol == "mprpc"
+
+    def behave(self, behaviour):
+        """Give the handlers a behaviour, after enough quick calls to reach the fastest path."""
+        if self.protocol == "prpc" and self.handler in BARE:
+            self.site.behaviour = echo
+            for _ in range(150):
+                self.call()
+        self.site.behaviour = behaviour
+        return behaviour
+
+
+def over(protocols=PROTOCOLS, handlers=HANDLERS):
+    """Run a test with the fixture `way` for each combination that exists."""
+    pairs = [
+        (protocol, handler)
+        for protocol in protocols
+        for handler in handlers
+        if protocol in WITH_STREAMS or "Stream" not in handler
+    ]
+    return pytest.mark.parametrize("way", pairs, indirect=True, ids="-".join)
+
+
+user = contextvars.ContextVar("user", default="nobody")
