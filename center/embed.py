@@ -126,7 +126,11 @@ class CenterNode:
         Raises:
             RpcError: it does not answer within `timeout_s`.
         """
-        own = credentials_of(self._config.settings)
+        settings = self._config.settings
+        # The center's own certificate is the trust anchor, whoever has issued it.
+        own: dict[str, Any] = credentials_of(settings) | {"tls_ca_file": settings.tls_cert_file}
+        if settings.tls_client_cert == "optional":  # the port may not accept it from a client
+            own.update(tls_cert_file="", tls_key_file="")
         with RpcClient(self.address, timeout_s=timeout_s, **own) as client:
             found: center_pb2.StatusResponse = client.stub(CENTER).Status(
                 center_pb2.StatusRequest()

@@ -66,7 +66,7 @@ from libevrpc.balancing.endpoints import format_address
 from libevrpc.clock import boottime_s
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.settings import CenterSettings, tls_mode
-from libevrpc.errors import ConfigError, EvrpcError
+from libevrpc.errors import ConfigError, Errno, EvrpcError
 from libevrpc.gen import center_pb2
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
@@ -334,7 +334,8 @@ def ask_for_list(peer: int, address: str, token_file: str, **tls: Any) -> ListAn
             request = center_pb2.StatusRequest()
             status = client.stub(_CENTER).Status(request, timeout_s=ASK_TIMEOUT_S)
     except EvrpcError as exc:  # no answer, or the token file is unreadable by now
-        log.debug("center %d at %s: %s", peer, address, exc)
+        level = logging.WARNING if getattr(exc, "errno", 0) == Errno.TLS else logging.DEBUG
+        log.log(level, "cannot ask center %d at %s for its list: %s", peer, address, exc)
         return ListAnswer(peer, None)
     return ListAnswer(peer, tuple((each.id, each.address) for each in status.centers))
 

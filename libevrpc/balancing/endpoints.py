@@ -93,6 +93,8 @@ class Endpoint:
         limit: most calls that one client may have in flight there, 0..LIMIT_MAX; 0: any number.
         load: utilisation 0..1 that the server reported last; 0: idle, or the registry has no
             loads. It does not count when endpoints are compared.
+        dns_name: the name in a ``dns://`` target, which replaces `host` in TLS and in gRPC's
+            authority; else empty. It is neither compared nor stored.
         address: canonical form of host and port, or of the path. Counters are kept by it, so that
             they outlive a change of weight or tags.
 
@@ -108,6 +110,7 @@ class Endpoint:
     transport: str = ""
     limit: int = 0
     load: float = field(default=0.0, compare=False)
+    dns_name: str = field(default="", compare=False, repr=False)
     address: str = field(init=False, compare=False, repr=False)
 
     def __post_init__(self) -> None:

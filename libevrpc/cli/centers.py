@@ -8,9 +8,10 @@ from contextlib import ExitStack, suppress
 from typing import TypeVar
 
 from libevrpc import RpcClient, Stub
-from libevrpc.cli.arguments import open_client
 from libevrpc.cli.output import ExitStatus, status_of_error
 from libevrpc.cluster.clustermap import ClusterMap
+from libevrpc.config.loading import load_settings
+from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.gen import center_pb2
 from libevrpc.registry.center_link import hint_of
@@ -53,7 +54,7 @@ def ask_others(
     answers = []
     with ExitStack() as clients:
         futures = [
-            clients.enter_context(RpcClient(address, timeout_s=wait_s, token_file=given.token_file))
+            clients.enter_context(_open_center(address, given, wait_s))
             .stub(_CENTER)
             .Status.future(center_pb2.StatusRequest())
             for address in others
@@ -99,6 +100,13 @@ def unknown_service(target: Target, service: str, known: Sequence[str]) -> RpcEr
     return RpcError(StatusCode.UNIMPLEMENTED, text, errno=Errno.NO_SERVICE)
 
 
+def _open_center(address: str, given: argparse.Namespace, timeout_s: float | None) -> RpcClient:
+    """Return a client of one center, for which `registry_tls` decides about TLS."""
+    mode = load_settings(ClientSettings).registry_tls
+    tls = None if mode == "auto" else mode
+    return RpcClient(address, timeout_s=timeout_s, token_file=given.token_file, tls=tls)
+
+
 def _ask_first(target: Target, given: argparse.Namespace, ask: Callable[[Stub], Answer]) -> Answer:
     """Ask one center after the other; return the first answer.
 
@@ -110,7 +118,7 @@ def _ask_first(target: Target, given: argparse.Namespace, ask: Callable[[Stub], 
     for endpoint in target.endpoints:
         address = endpoint.address
         try:
-            with open_client(address, given) as client:
+            with _open_center(address, given, given.timeout) as client:
                 return ask(client.stub(_CENTER))
         except RpcError as exc:
             hint = hint_of(exc.errno, exc.text)

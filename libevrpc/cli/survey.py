@@ -12,7 +12,11 @@ from libevrpc import RpcClient
 from libevrpc.cli.progress import progress
 from libevrpc.client.broadcast import AT_ONCE_MAX
 from libevrpc.clock import monotonic_s
+from libevrpc.config.loading import load_settings
+from libevrpc.config.settings import ClientSettings, tls_mode
 from libevrpc.errors import RpcError
+from libevrpc.registry.dns import identity_of
+from libevrpc.registry.targets import parse_target
 
 __all__ = ["ask_all"]
 
@@ -33,6 +37,9 @@ def ask_all(
                 return address, exc, monotonic_s() - began_s
 
     settings = {"timeout_s": given.timeout, "token_file": given.token_file}
+    loaded = load_settings(ClientSettings, arguments=settings)
+    if tls_mode(loaded) != "off" and not loaded.tls_server_name:
+        settings["tls_server_name"] = identity_of(parse_target(given.target), loaded)
     futures: list[Future[tuple[str, Answer | RpcError, float]]] = []
     bar = progress("servers", lambda: sum(each.done() for each in futures) / len(addresses))
     # The clients close first: after Ctrl-C that ends the calls for which the pool waits.

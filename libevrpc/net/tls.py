@@ -42,7 +42,7 @@ _CAUSES = {
 }
 _HINTS = {
     **dict.fromkeys((18, 19, 20, 21), "; its issuer is unknown: see tls_ca_file"),
-    **dict.fromkeys((62, 64), "; see tls_server_name"),
+    **dict.fromkeys((62, 64), "; see tls_server_name, and for dns:// tls_dns_identity"),
 }
 """By X509_V_ERR_* of OpenSSL's x509_vfy.h."""
 
@@ -239,9 +239,12 @@ class ServerTls:
         self.context = _contexts(settings, given, ssl.PROTOCOL_TLS_SERVER)
         wish = settings.tls_client_cert
         asks = bool(settings.tls_ca_file) if wish == "auto" else wish != "off"
-        if asks and self.context().verify_mode == ssl.CERT_NONE:
-            needed = "tls_ca_file" if given is None else "verify_mode in the ssl_context"
+        least = ssl.CERT_OPTIONAL if wish == "optional" else ssl.CERT_REQUIRED
+        if asks and self.context().verify_mode < least:
+            needed = f"verify_mode in the ssl_context ({least.name})" if given else "tls_ca_file"
             raise ConfigError(f"tls_client_cert = {wish}: needs {needed}, or write off")
+        if not self.required and self.context().verify_mode == ssl.CERT_REQUIRED:
+            log.warning("tls = optional: clients that use plaintext need no certificate")
         self._warned: dict[str, float] = {}
 
     @property
@@ -266,7 +269,7 @@ class ClientTls:
     Args:
         settings: name the files.
         given: a context to use instead.
-        name: that certificates must have; empty: the host that is dialled.
+        name: that certificates must have; empty: the endpoint's `dns_name`, else its host.
 
     Raises:
         ConfigError: a file or the context is wrong.
@@ -280,6 +283,13 @@ class ClientTls:
     ) -> None:
         self._context = _contexts(settings, given, ssl.PROTOCOL_TLS_CLIENT)
         self._name = name
+        if given is not None and settings.tls_ca_file and given.verify_mode == ssl.CERT_NONE:
+            raise ConfigError(
+                f"tls_ca_file = {settings.tls_ca_file}: the ssl_context replaces it and checks no"
+                " certificate; set its verify_mode, or leave one of the two out"
+            )
+        if given is not None and name and not given.check_hostname:  # it still serves for SNI
+            log.warning("tls_server_name is not checked: the ssl_context has check_hostname off")
 
     def __call__(self, sock: socket.socket, endpoint: Endpoint, timeout_s: float) -> socket.socket:
         """Shake hands, and return the socket to use instead. Blocks.
@@ -287,7 +297,7 @@ class ClientTls:
         Raises:
             OSError: 1016, with the cause; the socket is closed.
         """
-        name = (self._name or endpoint.host or "localhost").removesuffix(".")
+        name = (self._name or endpoint.dns_name or endpoint.host or "localhost").removesuffix(".")
         try:
             sock = secured = TlsSocket(sock, self._context(), name)
             secured.shake_hands(monotonic() + timeout_s)
@@ -313,7 +323,8 @@ def _load(settings: ClientSettings | ServerSettings, protocol: Any) -> ssl.SSLCo
     context = ssl.SSLContext(protocol)  # TLS 1.2 or later
     context.options |= ssl.OP_NO_RENEGOTIATION
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        context.set_alpn_protocols(["http/1.1", "h2"])  # browsers offer both, gRPC only the second
+        # Browsers offer the first two, gRPC offers h2, and baidu_std is brpc's name for PRPC.
+        context.set_alpn_protocols(["http/1.1", "h2", "baidu_std"])
     elif getattr(settings, "wire", "") == "grpc":
         context.set_alpn_protocols(["h2"])
     cert, key, issuers = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
@@ -321,6 +332,7 @@ def _load(settings: ClientSettings | ServerSettings, protocol: Any) -> ssl.SSLCo
     try:
         if issuers:
             context.load_verify_locations(issuers)
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an anchor need not be a root
         place = f"tls_cert_file = {cert}" + (f", tls_key_file = {key}" if key else "")
         if cert:
             context.load_cert_chain(cert, key or None, password="")  # never ask at the terminal

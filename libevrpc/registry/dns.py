@@ -13,9 +13,10 @@ import ipaddress
 import random
 import socket
 import threading
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from dataclasses import replace
 
-from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.config.settings import ClientSettings
 from libevrpc.net.dialer import DialTimes, dial
 from libevrpc.registry.session import RegistryError, RetryDelay
@@ -23,7 +24,7 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
 
-__all__ = ["DnsWatchSession", "resolver"]
+__all__ = ["DnsWatchSession", "identity_of", "resolver"]
 
 EVERY_S = 30.0
 """How often the name is looked up."""
@@ -40,13 +41,37 @@ def resolver(target: Target, service: str, settings: ClientSettings) -> SessionR
     """Return the resolver of a `dns://` target. See `open_resolver`."""
     endpoint = target.endpoints[0]
     policy = WatchPolicy(refresh_s=target.seconds("every", EVERY_S), settle_s=0.0)
-    return SessionResolver(
+    made = _NamingResolver(
         target.text,
         service,
         lambda: DnsWatchSession(endpoint.host, endpoint.port, target.query.get("family", "")),
         state_folder(settings.state_dir),
         policy,
     )
+    made.dns_name = identity_of(target, settings)
+    return made
+
+
+def identity_of(target: Target, settings: ClientSettings) -> str:
+    """Return the name that all servers of a target have; empty: each has its own address.
+
+    If an address from DNS were checked, whoever answers DNS could choose among all certificates.
+    """
+    by_name = target.scheme == "dns" and settings.tls_dns_identity == "name"
+    return target.endpoints[0].host if by_name else ""
+
+
+class _NamingResolver(SessionResolver):
+    """Gives the target's name to every endpoint, also to the cached ones."""
+
+    dns_name = ""
+
+    def start(self, on_update: Callable[[EndpointSet], object]) -> None:
+        def pass_on(found: EndpointSet) -> None:
+            named = tuple(replace(each, dns_name=self.dns_name) for each in found.endpoints)
+            on_update(replace(found, endpoints=named))
+
+        super().start(pass_on)
 
 
 def addresses_of(host: str, family: int = socket.AF_UNSPEC) -> list[str]:

@@ -15,7 +15,7 @@ from urllib.parse import quote
 from h2 import events
 from h2.errors import ErrorCodes
 
-from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.balancing.endpoints import Endpoint, format_address
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import HasOffset, Transport
@@ -301,7 +301,8 @@ class GrpcConnection(Connection):
     ) -> None:
         super().__init__(endpoint, loop, replace(options, token=b""), on_down)
         self.needs_hello = False
-        self._link = _ClientLink("localhost" if endpoint.path else endpoint.address, options)
+        authority = format_address(endpoint.dns_name or endpoint.host, endpoint.port)
+        self._link = _ClientLink("localhost" if endpoint.path else authority, options)
         self._decoder = self._link  # type: ignore[assignment]
         self._oneway: set[threading.Event] = set()
 
