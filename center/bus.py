@@ -47,10 +47,12 @@ from center.lookup import Lookup, is_numeric, own_addresses
 from libevrpc.balancing.endpoints import format_address, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, ProtocolError
+from libevrpc.observe.tracebacks import escape_traceback
 
 __all__ = ["BatchReader", "Bus", "BusCounts", "DialSchedule", "host_of", "public_key"]
 
 log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 # When to connect
 RETRY_MIN_S = 0.02

@@ -19,10 +19,12 @@ from center.core.events import DialOutcome, DialResult
 from center.lookup import Names
 from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.errors import ConfigError
+from libevrpc.observe.tracebacks import escape_traceback
 
 __all__ = ["Dials", "dial", "same_host"]
 
 log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 DIAL_THREADS_MAX = 8
 DIAL_TIMEOUT_S = 0.3

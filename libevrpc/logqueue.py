@@ -7,6 +7,7 @@ lines are lost; their number is written to the log as soon as the output works a
 
 from __future__ import annotations
 
+import copy
 import datetime
 import logging
 import os
@@ -20,6 +21,8 @@ from itertools import groupby
 from pathlib import Path
 from types import FrameType
 from typing import Protocol
+
+from libevrpc.observe.tracebacks import escape_traceback
 
 __all__ = ["DailyFiles", "LogLine", "LogQueue", "LogSink", "StreamSink", "install"]
 
@@ -104,6 +107,17 @@ class DailyFiles:
             os.close(fd)
 
 
+class _EscapingFormatter(logging.Formatter):
+    """Applies `escape_traceback` to the records of all loggers: handlers log callers' text too."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        if not record.exc_info and (text := super().format(record)).isprintable():
+            return text
+        record = copy.copy(record)  # other handlers get the same record
+        escape_traceback(record)
+        return super().format(record)
+
+
 class LogQueue(logging.Handler):
     """The handler. Any thread may log. `logging` closes it when the process ends.
 
@@ -121,7 +135,7 @@ class LogQueue(logging.Handler):
         self, sink: LogSink | None = None, *, lines_max: int = LINES_MAX, close_s: float = CLOSE_S
     ) -> None:
         super().__init__()
-        self.setFormatter(logging.Formatter(FORMAT))
+        self.setFormatter(_EscapingFormatter(FORMAT))
         self._sink: LogSink = StreamSink() if sink is None else sink
         self._lines_max = lines_max
         self._close_s = close_s

@@ -48,7 +48,7 @@ class _CallLog:
 
     def on_no_reply(self, reason: str) -> None:
         if reason:
-            self._log.warning("no reply %s: %s", self._name_and_time(), reason)
+            self._log.warning("no reply %s: %s", self._name_and_time(), one_line(reason))
         else:
             self._log.info("sent %s", self._name_and_time())
 

@@ -1,22 +1,48 @@
-"""Make tracebacks that contain text of users and peers safe for logs."""
+"""Make log records that contain text of users and peers safe for logs."""
 
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
+from traceback import TracebackException
+from typing import Any
 
 from libevrpc.observe.oneline import visible
 
 __all__ = ["escape_traceback"]
 
-_FORMATTER = logging.Formatter()
-
 
 def escape_traceback(record: logging.LogRecord) -> bool:
-    """Escape the control characters in a record's traceback. A filter for loggers.
+    """Escape the control characters in a record's message and traceback. A filter for loggers.
 
-    The text of an exception may come from a request, and must not control a terminal.
+    Both may have text from a request, which must neither begin a line nor control a terminal.
+    The filter never raises, since `logging` would pass the exception to the code that logs.
     """
-    if record.exc_info and not record.exc_text:
-        lines = _FORMATTER.formatException(record.exc_info).split("\n")
-        record.exc_text = "\n".join(visible(line.replace("\t", "    ")) for line in lines)
+    with suppress(Exception):  # the handler reports arguments that cannot be formatted
+        if not (message := record.getMessage()).isprintable():
+            record.msg, record.args = visible(message), ()
+    if record.exc_info:
+        try:
+            record.exc_text = _formatted(*record.exc_info)
+        except Exception:  # noqa: BLE001 - the attributes of an exception may raise anything
+            record.exc_text = visible(f"The traceback of {record.exc_info[0]} cannot be printed")
     return True
+
+
+def _formatted(*exc_info: Any) -> str:
+    """Return a traceback in which each exception takes one line, with its text and its notes."""
+    whole = TracebackException(*exc_info, compact=True)
+    waiting: list[Any] = [whole]
+    for each in waiting:
+        waiting += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
+        line = _escaped("".join(each.format_exception_only()).removesuffix("\n")) + "\n"
+        # A subclass would not do: `traceback` makes the objects for causes and members itself.
+        each.format_exception_only = lambda line=line, **_: [line]
+        for frame in each.stack:  # template engines compile code under the name of the template
+            frame.filename, frame.name = visible(frame.filename), visible(frame.name)
+    lines = "".join(whole.format()).removesuffix("\n").split("\n")
+    return "\n".join(map(_escaped, lines))
+
+
+def _escaped(text: str) -> str:
+    return visible(text.replace("\t", "    "))
