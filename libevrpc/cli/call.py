@@ -28,16 +28,18 @@ from libevrpc.cli.descriptions import (
     unknown_method,
 )
 from libevrpc.cli.lookup import FoundService, find_service
-from libevrpc.cli.output import ExitStatus, print_json
+from libevrpc.cli.output import ExitStatus, print_json, print_line
 from libevrpc.client.method import split_method
 from libevrpc.config.textfile import decode_text, read_text
 from libevrpc.errors import Errno, RpcError, UsageError, with_article
-from libevrpc.protocols.protobufs import message_class
+from libevrpc.protocols.objects import BASE64_KEY
+from libevrpc.protocols.protobufs import check_parsed, message_class
 
 __all__ = ["BoundCall", "ObjectCall", "ProtobufCall", "add_arguments", "prepare", "run"]
 
-_OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type")
+_OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type", "result")
 """Keywords that `RpcClient.call` takes for itself: no argument of the method can be named so."""
+_BYTES_NOTE = "libevrpc: bytes are shown in base64, which -d reads only where `bytes` is annotated"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -65,7 +67,17 @@ def run(given: argparse.Namespace) -> ExitStatus:
         prepared = prepare(client, found, given)
         response = prepared.bind(client).wait(controller=controller)
     print_json(prepared.to_json(response), given.json)
+    if sys.stderr is not None and sys.stderr.isatty() and _has_bytes(response):
+        print_line(_BYTES_NOTE, sys.stderr)
     return ExitStatus.OK
+
+
+def _has_bytes(response: Any) -> bool:
+    values = [response]
+    for each in values:
+        if isinstance(each, dict | list | tuple):
+            values += each.items() if isinstance(each, dict) else each
+    return any(isinstance(each, bytes) for each in values)
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +172,10 @@ def prepare(
         known = [each.name for each in described.methods]
         if method not in known:
             raise unknown_method(described.name, method, known)
-        return _object_call(f"{described.name}.{method}", data)
+        call = _object_call(f"{described.name}.{method}", data)
+        if described.methods[known.index(method)].takes_base64:
+            call.named[BASE64_KEY] = True
+        return call
     return _protobuf_call(method_of(described_service(response), method), data)
 
 
@@ -170,6 +185,7 @@ def _protobuf_call(method: MethodDescriptor, data: Any) -> ProtobufCall:
     pool = method.containing_service.file.pool
     try:
         json_format.ParseDict({} if data is None else data, request, descriptor_pool=pool)
+        check_parsed(data, method.input_type)
     except (json_format.ParseError, ValueError, TypeError, AttributeError) as exc:
         raise UsageError(f"-d is not {with_article(name)}: {exc}") from None
     except RecursionError:

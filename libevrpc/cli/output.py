@@ -13,6 +13,7 @@ from typing import Any, TextIO
 
 from libevrpc.errors import Errno, EvrpcError, RpcError, StatusCode, UsageError, errno_of
 from libevrpc.observe.oneline import visible
+from libevrpc.protocols.byte_places import to_base64
 
 __all__ = [
     "ExitStatus",
@@ -95,7 +96,7 @@ def print_line(text: str, file: TextIO | None = None) -> None:
 
 
 def print_json(value: Any, as_json: bool = True) -> None:
-    """Print a value as JSON, on one line with `as_json`, else indented; bytes in hexadecimal."""
+    """Print a value as JSON, on one line with `as_json`, else indented; bytes in base64."""
     indent = None if as_json else 2
     try:
         text = json.dumps(value, indent=indent, ensure_ascii=False, default=_as_text)
@@ -115,7 +116,7 @@ def _printable(found: re.Match[str]) -> str:
 
 
 def _as_text(value: object) -> str:
-    return value.hex() if isinstance(value, bytes) else str(value)
+    return str(to_base64(value))
 
 
 def _with_text_keys(value: Any) -> Any:

@@ -3,7 +3,7 @@
 A request is an array of positional arguments, or a map if there are only keywords. With both, the
 last element of the array is a map with the keywords under the key `**`; so is it if the last
 positional argument itself looks like that. A reply is the bare value. A dataclass is written as
-the map of its fields.
+the map of its fields. In JSON, bytes are base64 where a type hint declares them.
 
 Imported where it is used: protobuf services need neither JSON nor msgpack.
 """
@@ -11,17 +11,27 @@ Imported where it is used: protobuf services need neither JSON nor msgpack.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from inspect import Parameter
 from typing import Any
 
 import msgpack
 
-from libevrpc.errors import Errno, RpcError, with_article
+from libevrpc.errors import Errno, ProtocolError, RpcError, with_article
+from libevrpc.protocols.byte_places import (
+    BytePlaces,
+    from_base64,
+    places_in_class,
+    places_of,
+    to_base64,
+)
 from libevrpc.protocols.protobufs import ContentType
 from libevrpc.protocols.values import BoundError, load_json, load_msgpack
 
 __all__ = [
+    "BASE64_KEY",
     "KEYWORDS_KEY",
+    "ByteArguments",
     "ContentType",
     "decode_arguments",
     "decode_value",
@@ -31,6 +41,57 @@ __all__ = [
 
 KEYWORDS_KEY = "**"
 """Key of the map that carries keywords after positional arguments."""
+BASE64_KEY = "**base64"
+"""A keyword with which arguments in msgpack have their bytes as in JSON. The command line sends it,
+because its requests come from JSON, and its replies may have values that JSON cannot carry."""
+
+
+class ByteArguments:
+    """The places of bytes in the arguments of a method; false if there are none. Immutable.
+
+    Args:
+        parameters: those that callers pass, each with its type hint.
+    """
+
+    def __init__(self, parameters: Iterable[tuple[Parameter, Any]]) -> None:
+        self._positional, self._keywords, self._any = BytePlaces(), BytePlaces(), False
+        for index, (each, hint) in enumerate(parameters):
+            places = places_of(hint)
+            self._any |= places is not None
+            if each.kind is each.VAR_POSITIONAL:
+                self._positional.rest = places
+            if each.kind is each.VAR_KEYWORD:
+                self._keywords.rest = places
+            if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD):
+                self._positional.parts[index] = places
+            if each.kind in (each.KEYWORD_ONLY, each.POSITIONAL_OR_KEYWORD):
+                self._keywords.parts[each.name] = places
+
+    def __bool__(self) -> bool:
+        return self._any
+
+    def decode(self, payload: bytes, content_type: int) -> tuple[list[Any], dict[str, Any]]:
+        """Read the arguments as `decode_arguments` does, then their base64."""
+        positional, keywords = decode_arguments(payload, content_type)
+        if keywords.pop(BASE64_KEY, False) or content_type == ContentType.JSON:
+            return self.from_json(positional, keywords)
+        return positional, keywords
+
+    def from_json(
+        self, positional: list[Any], keywords: dict[str, Any]
+    ) -> tuple[list[Any], dict[str, Any]]:
+        """Return the arguments with bytes in the place of base64.
+
+        Raises:
+            RpcError: 1003, a text is not base64.
+        """
+        try:
+            return (
+                self._positional.converted(positional, from_base64),
+                self._keywords.converted(keywords, from_base64),
+            )
+        except ProtocolError as exc:
+            raise RpcError.from_errno(Errno.BAD_REQUEST, f"argument {exc}") from None
 
 
 def encode_arguments(
@@ -65,13 +126,13 @@ def decode_arguments(payload: bytes, content_type: int) -> tuple[list[Any], dict
     return [], _keywords(body)
 
 
-def encode_value(value: Any, content_type: int) -> bytes:
-    """Write a result.
+def encode_value(value: Any, content_type: int, places: BytePlaces | None = None) -> bytes:
+    """Write a result; `places` are those where its type hint declares bytes.
 
     Raises:
         RpcError: 2002, a value of a type that msgpack or JSON cannot carry.
     """
-    return _pack(value, content_type, Errno.BAD_RESPONSE)
+    return _pack(value, content_type, Errno.BAD_RESPONSE, places)
 
 
 def decode_value(payload: bytes, content_type: int) -> Any:
@@ -107,14 +168,23 @@ def _to_plain(value: Any) -> Any:
     return to_plain(value)
 
 
-def _pack(value: Any, content_type: int, errno: int) -> bytes:
+def _to_plain_json(value: Any) -> Any:
+    """Return the same as `_to_plain`, with base64 for the bytes that a dataclass declares."""
+    if isinstance(value, bytes):  # the receiver could not distinguish them from text
+        raise TypeError("bytes in JSON need an annotation of the result or field; or use msgpack")
+    plain, places = _to_plain(value), places_in_class(type(value))
+    return plain if places is None else places.converted(plain, to_base64)
+
+
+def _pack(value: Any, content_type: int, errno: int, places: BytePlaces | None = None) -> bytes:
     try:
         if content_type == ContentType.MSGPACK:
             return bytes(msgpack.packb(value, default=_to_plain))
         if content_type == ContentType.JSON:
-            text = json.dumps(value, separators=(",", ":"), allow_nan=False, default=_to_plain)
+            value = value if places is None else places.converted(value, to_base64)
+            text = json.dumps(value, separators=(",", ":"), allow_nan=False, default=_to_plain_json)
             return text.encode()
-    except (TypeError, ValueError, OverflowError, RecursionError) as exc:
+    except (TypeError, ValueError, OverflowError, RecursionError, ProtocolError) as exc:
         raise RpcError.from_errno(errno, f"value cannot be sent: {exc}") from None
     raise _unsupported(content_type, errno)
 

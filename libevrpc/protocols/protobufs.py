@@ -5,6 +5,7 @@ Only what is stable from protobuf 5.29 to 7: descriptors and `message_factory`.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
@@ -17,7 +18,15 @@ from google.protobuf.message import DecodeError, Message
 
 from libevrpc.errors import Errno, RpcError, with_article
 
-__all__ = ["ContentType", "JsonRules", "format_text", "message_class", "parse_text", "parser_of"]
+__all__ = [
+    "ContentType",
+    "JsonRules",
+    "check_parsed",
+    "format_text",
+    "message_class",
+    "parse_text",
+    "parser_of",
+]
 
 
 class ContentType(IntEnum):
@@ -53,6 +62,8 @@ _WELL_KNOWN_FILES = frozenset(
     for name in ("any", "duration", "field_mask", "struct", "timestamp", "wrappers")
 )
 """Their messages have JSON forms of their own (protobuf's ProtoJSON format)."""
+_BASE64 = re.compile(r"[\w+/\r\n-]*+[=\r\n]*+", re.ASCII)
+"""ProtoJSON allows both alphabets, with or without padding; many encoders break lines."""
 
 
 def message_class(descriptor: Descriptor) -> type[Message]:
@@ -128,7 +139,7 @@ def parse_text(
             check_json(body)
             text = body.decode("utf-8-sig")
             message = json_format.Parse(text, cls(), ignore_unknown_fields=not rules.refuse_unknown)
-            _check_objects(json.loads(text), cls.DESCRIPTOR)
+            check_parsed(json.loads(text), cls.DESCRIPTOR)
         elif content_type == ContentType.PROTO_TEXT:
             message = text_format.Parse(body, cls())
         else:
@@ -143,33 +154,37 @@ def parse_text(
         ) from None
 
 
-def _check_objects(value: Any, descriptor: Any) -> None:
-    """Raise ValueError where JSON that was parsed has a string or array in place of a message.
+def check_parsed(value: Any, descriptor: Any) -> None:
+    """Raise ValueError where `json_format` has ignored a part of the JSON that it parsed.
 
-    `json_format` takes their characters or items for the names of unknown fields, and ignores them.
+    In bytes (`descriptor` is None) it skips what is not base64. Of a string or array in place of a
+    message, it takes the characters or items for the names of unknown fields.
     Empty ones lose nothing and stay accepted: PHP and Lua write an empty object as [].
     """
+    if descriptor is None or descriptor.full_name == "google.protobuf.BytesValue":
+        if isinstance(value, str) and not _BASE64.fullmatch(value):
+            raise ValueError(f"{value[:60]!r} is no base64")
+        return
     if not value or descriptor.file.name in _WELL_KNOWN_FILES:
         return
     if not isinstance(value, dict):
         raise ValueError(f"{descriptor.name} must be a JSON object")
-    for name, inner, is_map in _message_fields(descriptor):
+    for name, inner, is_map in _checked_fields(descriptor):
         if found := value.get(name):
             for each in found.values() if is_map else found if isinstance(found, list) else [found]:
-                _check_objects(each, inner)
+                check_parsed(each, inner)
 
 
 @lru_cache(maxsize=1024)
-def _message_fields(descriptor: Any) -> list[tuple[str, Any, bool]]:
-    """Return each JSON name of the fields that hold messages, their type, and if it is a map."""
+def _checked_fields(descriptor: Any) -> list[tuple[str, Any, bool]]:
+    """Return each JSON name of fields with messages or bytes, their type, and if it is a map."""
     found = []
     for field in descriptor.fields:
         inner = field.message_type
         is_map = inner is not None and inner.GetOptions().map_entry
-        if is_map:
-            inner = inner.fields_by_name["value"].message_type
-        if inner is not None:
-            found += [(name, inner, is_map) for name in {field.name, field.json_name}]
+        held = inner.fields_by_name["value"] if is_map else field
+        if held.message_type is not None or held.type == held.TYPE_BYTES:
+            found += [(name, held.message_type, is_map) for name in {field.name, field.json_name}]
     return found
 
 

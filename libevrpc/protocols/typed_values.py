@@ -2,19 +2,18 @@
 
 The type hints are those of `libevrpc.protocols.tinyrpc.gob.schema`, so a handler has one signature
 for all protocols. Names that a dataclass lacks are ignored. Fields that are not sent have their
-default, else zero. cattrs is six times as fast, but by default it turns 1.9 into 1 and None into
-"None", and refuses missing fields.
+default; without one they are required. cattrs is six times as fast, but by default it turns 1.9
+into 1 and None into "None".
 """
 
 from __future__ import annotations
 
-import base64
-import binascii
 import dataclasses
 from types import SimpleNamespace
 from typing import Any
 
 from libevrpc.errors import ProtocolError, with_article
+from libevrpc.protocols.byte_places import from_base64, to_base64
 from libevrpc.protocols.tinyrpc.gob.primitives import short_repr
 from libevrpc.protocols.tinyrpc.gob.schema import SELF_ENCODED, Kind, Schema, Typed
 from libevrpc.protocols.values import VALUES_MAX
@@ -33,17 +32,18 @@ _TYPES: dict[Kind, tuple[type, ...]] = {
 }
 
 
-def to_type(value: Any, schema: Schema) -> Any:
+def to_type(value: Any, schema: Schema, *, zeros: bool = False) -> Any:
     """Return a value of JSON or msgpack as the type of a schema.
 
-    Bytes may be a string in base64, as Go writes them in JSON.
+    Bytes may be a string in base64, as Go writes them in JSON. With `zeros`, a required field that
+    was not sent is zero, as the Go peers of TinyRPC and gee-rpc expect.
 
     Raises:
         ProtocolError: it does not fit; the text names the field. Or the fields that were not sent
             are more than VALUES_MAX: an empty map may stand for a dataclass with many.
     """
     try:
-        return _Conversion().to_type(value, schema)
+        return _Conversion(zeros).to_type(value, schema)
     except RecursionError:
         raise ProtocolError(f"{with_article(schema.shown)} that is nested too deeply") from None
 
@@ -51,9 +51,10 @@ def to_type(value: Any, schema: Schema) -> Any:
 class _Conversion:
     """Converts one message, and counts the values created for fields that were not sent."""
 
-    __slots__ = ("_room",)
+    __slots__ = ("_room", "_zeros")
 
-    def __init__(self) -> None:
+    def __init__(self, zeros: bool) -> None:
+        self._zeros = zeros
         self._room = VALUES_MAX
 
     def to_type(self, value: Any, schema: Schema) -> Any:
@@ -81,6 +82,8 @@ class _Conversion:
                     found[field.attribute] = self.to_type(value[field.name], field.schema)
                 except ProtocolError as exc:
                     raise ProtocolError(f"{schema.name}.{field.name}: {exc}") from None
+            elif field.make_default is None and not self._zeros:
+                raise ProtocolError(f"{schema.name}.{field.name}: this required field is missing")
             else:
                 self._room -= field.schema.weight
                 if self._room < 0:
@@ -110,10 +113,13 @@ class _Conversion:
             return {}
         if not isinstance(value, dict):
             raise _unfit(value, schema)
-        return {
+        found = {
             self._key(key, schema.key): self.to_type(item, schema.elem)
             for key, item in value.items()
         }
+        if len(found) < len(value):  # such as "1" and "01"
+            raise ProtocolError(f"two keys are the same {schema.key.shown}")
+        return found
 
     def _key(self, key: Any, schema: Schema) -> Any:
         """Read a key; in JSON every one is a string."""
@@ -128,10 +134,7 @@ class _Conversion:
 def _basic(value: Any, schema: Schema) -> Any:
     kinds = _TYPES.get(schema.kind, ())
     if bytes in kinds and isinstance(value, str):
-        try:
-            return base64.b64decode(value, validate=True)
-        except (binascii.Error, ValueError):
-            raise ProtocolError(f"{short_repr(value)} is no base64") from None
+        return from_base64(value)
     if not isinstance(value, kinds) or (isinstance(value, bool) and schema.kind is not Kind.BOOL):
         raise _unfit(value, schema)
     if isinstance(value, int | float):
@@ -176,4 +179,4 @@ def to_plain_json(value: Any) -> Any:
     Raises:
         TypeError: it is of another type.
     """
-    return base64.b64encode(value).decode() if isinstance(value, bytes) else to_plain(value)
+    return to_base64(value) if isinstance(value, bytes) else to_plain(value)

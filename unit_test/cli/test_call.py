@@ -197,8 +197,8 @@ def test_results_that_json_lacks_are_printed_as_text(run: Any, serving: Any) -> 
             return "\ud800"
 
     serving.server.add_object(Odd())
-    assert run("call", serving.address, "Odd.bytes").json == "00ff"
-    assert run("call", serving.address, "Odd.keys").json == {"6b": [1, {"2": None}], "s": True}
+    assert run("call", serving.address, "Odd.bytes").json == "AP8="
+    assert run("call", serving.address, "Odd.keys").json == {"aw==": [1, {"2": None}], "s": True}
     assert run("call", serving.address, "Odd.surrogate").status == 1
 
 

@@ -66,7 +66,7 @@ class Outer:
     ],
 )
 def test_values_take_the_shape_of_their_hint(value: Any, hint: Any, wanted: Any) -> None:
-    found = to_type(value, schema_of(hint))
+    found = to_type(value, schema_of(hint), zeros=True)
     assert found == wanted
     assert type(found) is type(wanted)
 
@@ -92,7 +92,7 @@ def test_values_take_the_shape_of_their_hint(value: Any, hint: Any, wanted: Any)
         ({"x": 1}, dict[int, int], "'x' is no int"),
         ([1], Inner, "[1] is no Inner"),
         ({"A": "x"}, Inner, "Inner.A: 'x' is no int"),
-        ({"Inners": [{"A": "x"}]}, Outer, "Outer.Inners: Inner.A: 'x' is no int"),
+        ({"Number": 1, "Inners": [{"A": "x"}]}, Outer, "Outer.Inners: Inner.A: 'x' is no int"),
     ],
 )
 def test_values_of_another_shape_are_refused_by_name(value: Any, hint: Any, named: str) -> None:
@@ -130,11 +130,11 @@ def test_fields_that_were_not_sent_are_counted(monkeypatch: pytest.MonkeyPatch) 
     # two of them: the pair, its parts and theirs are seven, then come one, and three
     monkeypatch.setattr(typed_values, "VALUES_MAX", 22)
     schema = schema_of(list[Nine])
-    assert len(to_type([{}, {}], schema)) == 2
+    assert len(to_type([{}, {}], schema, zeros=True)) == 2
     monkeypatch.setattr(typed_values, "VALUES_MAX", 21)
     with pytest.raises(ProtocolError, match="more than 21 values in one message"):
-        to_type([{}, {}], schema)
-    assert len(to_type([{"First": 1}, {}], schema)) == 2
+        to_type([{}, {}], schema, zeros=True)
+    assert len(to_type([{"First": 1}, {}], schema, zeros=True)) == 2
 
 
 def test_a_dataclass_may_refuse_its_fields() -> None:

@@ -258,7 +258,7 @@ class PlainBody:
         value = _loaded(self.data, packed=self.packed)
         if hint is None:
             return value
-        return to_type(value, schema_of(hint))
+        return to_type(value, schema_of(hint), zeros=True)
 
     @property
     def named(self) -> bool:

@@ -26,6 +26,7 @@ from libevrpc.protocols.adapter import (
 from libevrpc.protocols.adapter_context import AdapterContext
 from libevrpc.protocols.events import Broken, Event
 from libevrpc.protocols.http.pages import Upgrade
+from libevrpc.protocols.tinyrpc.bodies import PlainBody
 from libevrpc.protocols.tinyrpc.codec import (
     DIALECTS,
     STOPPING,
@@ -185,9 +186,13 @@ class TinySession:
         except ProtocolError as exc:
             text = f"argument of {call.name}: {exc}"
             raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
-        if not shape.single and call.body.named:
-            return [], value
-        return [value], {}
+        by_name = not shape.single and call.body.named
+        positional = [] if by_name else [value]
+        keywords: dict[str, Any] = value if by_name else {}
+        is_json = isinstance(call.body, PlainBody) and not call.body.packed
+        if is_json and shape.argument is None and shape.byte_arguments:
+            return shape.byte_arguments.from_json(positional, keywords)
+        return positional, keywords
 
     def encode(self, entry: Callee, request: AdapterRequest, result: Any, controller: Any) -> Sized:
         """Encode a result.
