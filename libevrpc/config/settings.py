@@ -239,6 +239,12 @@ class ServerSettings(Settings):
     def _check_together(self) -> None:
         require(bool(self.listen), "listen: at least one address", "listen")
         require(
+            (self.tls, self.tls_client_cert) != ("off", "required"),
+            "tls_client_cert = required: no client has a certificate with tls = off; change one",
+            "tls_client_cert",
+            "tls",
+        )
+        require(
             self.unsent_pause_bytes <= self.unsent_bytes_max,
             f"unsent_pause_bytes = {self.unsent_pause_bytes}: must be at most unsent_bytes_max"
             f" ({self.unsent_bytes_max})",
@@ -617,6 +623,7 @@ def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:
     if settings.tls != "auto":
         return settings.tls
     asks = getattr(settings, "tls_client_cert", "") in ("required", "optional")
+    asks |= getattr(settings, "tls_dns_identity", "") == "address"
     files = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
     return "required" if any((*files, getattr(settings, "tls_server_name", ""), asks)) else "off"
 

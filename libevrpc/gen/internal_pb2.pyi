@@ -51,13 +51,15 @@ class ServiceDescription(_message.Message):
     def __init__(self, name: _Optional[str] = ..., methods: _Optional[_Iterable[_Union[MethodDescription, _Mapping]]] = ..., plain: _Optional[bool] = ...) -> None: ...
 
 class MethodDescription(_message.Message):
-    __slots__ = ("name", "input_type", "output_type", "signature")
+    __slots__ = ("name", "input_type", "output_type", "signature", "takes_base64")
     NAME_FIELD_NUMBER: _ClassVar[int]
     INPUT_TYPE_FIELD_NUMBER: _ClassVar[int]
     OUTPUT_TYPE_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    TAKES_BASE64_FIELD_NUMBER: _ClassVar[int]
     name: str
     input_type: str
     output_type: str
     signature: str
-    def __init__(self, name: _Optional[str] = ..., input_type: _Optional[str] = ..., output_type: _Optional[str] = ..., signature: _Optional[str] = ...) -> None: ...
+    takes_base64: bool
+    def __init__(self, name: _Optional[str] = ..., input_type: _Optional[str] = ..., output_type: _Optional[str] = ..., signature: _Optional[str] = ..., takes_base64: _Optional[bool] = ...) -> None: ...

@@ -26,6 +26,7 @@ from libevrpc.net.dialer import DialTimes, LoopDialer, Outcome
 from libevrpc.net.eventloop import READ, EventLoop
 from libevrpc.net.listener import FREE_PORTS_TRIED_MAX, bind_endpoints, listen_error
 from libevrpc.net.transport import Transport
+from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.client import udp_address
 from libevrpc.server.dispatch_thread import DispatchThread
@@ -33,6 +34,7 @@ from libevrpc.server.dispatch_thread import DispatchThread
 __all__ = ["Connection", "Peer", "TcpClient", "TcpServer", "UdpServer"]
 
 log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 UNSENT_BYTES_MAX = 64 * 2**20
 """What a peer may leave unread; beyond it the connection is closed, since a message is lost."""

@@ -23,6 +23,7 @@ from libevrpc.lars.database import Database, DatabaseError
 from libevrpc.lars.reactor import Connection, TcpServer
 from libevrpc.lars.service import Service, start_thread
 from libevrpc.lars.tagged import TaggedServers
+from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import Module, Route
 from libevrpc.registry.targets import parse_targets
@@ -30,6 +31,7 @@ from libevrpc.registry.targets import parse_targets
 __all__ = ["RouteService"]
 
 log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 REGISTRY_CHECK_S = 0.05
 """How often the lists of a registry are compared with the last ones, in memory."""

@@ -32,6 +32,7 @@ from libevrpc.protocols.events import (
 from libevrpc.protocols.prpc.codec import MAGIC_BYTES, MAGICS, PrpcDecoder
 
 if TYPE_CHECKING:
+    from libevrpc.protocols.objects import ByteArguments
     from libevrpc.protocols.tinyrpc.gob.schema import Schema
 
 __all__ = [
@@ -79,12 +80,14 @@ class ObjectShape:
         single: it takes one value and nothing else.
         argument: the schema of that value, None if it has no type hint.
         result: the schema of what it returns, None if it has no type hint.
+        byte_arguments: where its parameters have bytes; None for a dataclass in `argument`.
     """
 
     names: tuple[str, ...]
     single: bool = False
     argument: Schema | None = None
     result: Schema | None = None
+    byte_arguments: ByteArguments | None = None
 
     @property
     def takes_nothing(self) -> bool:

@@ -9,6 +9,7 @@ library is reported when the client or server is made, and unused libraries are 
 from __future__ import annotations
 
 import importlib
+import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType, ModuleType
@@ -197,6 +198,7 @@ def open_registrar(target: Target, settings: ServerSettings) -> Registrar:
             f"registry = {target.text}: servers cannot be announced there; write"
             " center://host:port,host:port (or zk://, etcd://, consul://, http://)"
         )
+    _warn_of_plaintext(target, settings)
     registrar: Registrar = _adapter(target).registrar(target, settings)
     return registrar
 
@@ -214,8 +216,15 @@ def open_resolver(target: Target, service: str, settings: ClientSettings) -> Res
     """
     if target.scheme in _LISTS:
         return FixedResolver(target.endpoints)
+    _warn_of_plaintext(target, settings)
     resolver: Resolver = _adapter(target).resolver(target, service, settings)
     return resolver
+
+
+def _warn_of_plaintext(target: Target, settings: ServerSettings | ClientSettings) -> None:
+    if settings.registry_tls == "required" and target.scheme not in ("center", "file"):
+        text = "registry_tls = required holds for centers only: %s is reached without TLS"
+        logging.getLogger(__name__).warning(text, target.text)
 
 
 def require_adapter(target: Target) -> None:

@@ -15,6 +15,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_secrets
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
+from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.http.messages import HttpAnswer
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement
@@ -28,6 +29,7 @@ from libevrpc.registry.watcher import SessionResolver
 __all__ = ["ConsulAnnounceSession", "ConsulWatchSession", "registrar", "resolver"]
 
 log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 EXPIRY_S = 10.0
 """The TTL of a check; a target sets it with `expiry`."""

@@ -37,6 +37,7 @@ from libevrpc.balancing.endpoints import UNIX_PREFIX, Endpoint, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, ProtocolError
+from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.etcd_gateway import (
@@ -75,6 +76,7 @@ __all__ = [
 ]
 
 log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 KEYS_MAX = 10_000
 """Most keys of one server."""

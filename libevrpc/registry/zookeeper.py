@@ -38,6 +38,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.observe.oneline import one_line
+from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
@@ -69,6 +70,7 @@ __all__ = [
 ]
 
 log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 NODES_MAX = 10_000
 """Most nodes of one server."""

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, RpcError, UsageError
+from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.registry.http_table import (
     DIALECTS,
@@ -42,6 +43,7 @@ if TYPE_CHECKING:
 __all__ = ["SERVICE", "HttpRegistry"]
 
 log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 SERVICE: Final = "libevrpc.HttpRegistry"
 """The service that answers the pages; it can be called over HTTP alone."""

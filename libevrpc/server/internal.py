@@ -20,8 +20,9 @@ __all__ = ["Offer", "internal_entries", "internal_refusal"]
 _INTERNAL_BYTES_MAX = 4096
 """Longest request of the internal service, whose messages hold a number or a name."""
 
-Offer = ServiceDescriptor | tuple[str, dict[str, str]]
-"""A service for its description: a protobuf service, or a plain object's name and signatures."""
+Offer = ServiceDescriptor | tuple[str, dict[str, str], set[str]]
+"""A service for its description: a protobuf service, or a plain object's name, its signatures, and
+the methods that take base64."""
 
 
 def internal_entries(offers: Callable[[], dict[str, Offer]]) -> list[MethodEntry]:
@@ -88,7 +89,9 @@ def _describe(offers: dict[str, Offer], wanted: str) -> internal_pb2.DescribeRes
         if isinstance(offer, tuple):
             described.plain = True
             for method, signature in offer[1].items():
-                described.methods.add(name=method, signature=signature)
+                described.methods.add(
+                    name=method, signature=signature, takes_base64=method in offer[2]
+                )
             continue
         for each in offer.methods:
             request, result = types_of(each)

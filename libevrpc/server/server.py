@@ -269,7 +269,8 @@ class RpcServer:
         """
         service = type(target).__name__ if name is None else name
         entries = object_entries(target, service, inline=inline, methods=methods)
-        self._add(service, (service, signatures_of(target, entries)), entries)
+        with_bytes = {each.method for each in entries if each.shape and each.shape.byte_arguments}
+        self._add(service, (service, signatures_of(target, entries), with_bytes), entries)
 
     def _add(self, name: str, offer: Offer, entries: list[MethodEntry]) -> None:
         if self._addresses and self.settings.processes > 1:

@@ -179,8 +179,6 @@ def object_entries(
     """
     if not name:
         raise UsageError("a plain object needs a service name, such as name='Foo'")
-    from libevrpc.protocols.objects import encode_value
-
     functions = public_methods(target, name, methods)
     names = _inline_names(inline, functions, name)
     entries = []
@@ -199,7 +197,7 @@ def object_entries(
                 handling=handling,
                 inline=attribute in names or _is_inline(function),
                 decode=_arguments_decoder(shape),
-                encode=encode_value,
+                encode=_result_encoder(function),
                 shape=shape,
                 is_async=is_async(function),
                 streams=(False, _is_generator(function)),
@@ -320,7 +318,26 @@ def _shape_of(function: Callable[..., Any]) -> ObjectShape:
             )
         argument = _schema(annotation)
     takes = names if len(names) == len(parameters) else (*names, "*")
-    return ObjectShape(takes, single, argument, _schema(_annotation(function, "return")[0]))
+    result = _schema(_annotation(function, "return")[0])
+    if argument is not None and argument.is_struct:
+        return ObjectShape(takes, single, argument, result)
+    from libevrpc.protocols.objects import ByteArguments
+
+    hinted = [(each, _annotation(function, each.name)[0]) for each in parameters]
+    return ObjectShape(takes, single, argument, result, ByteArguments(hinted))
+
+
+def _result_encoder(function: Callable[..., Any]) -> Callable[[Any, int], bytes]:
+    """Return the encoder of a method's results, or of the items that it yields."""
+    from libevrpc.protocols.byte_places import places_of
+    from libevrpc.protocols.objects import encode_value
+
+    places = places_of(_annotation(function, "return")[0])
+    if places is not None and _is_generator(function):
+        places = places.rest
+    if places is None:
+        return encode_value
+    return lambda result, content_type: encode_value(result, content_type, places)
 
 
 def _annotation(function: Callable[..., Any], name: str) -> tuple[Any, str]:
@@ -360,7 +377,7 @@ def _arguments_decoder(
 
     schema = shape.argument
     if schema is None or not schema.is_struct:
-        return decode_arguments
+        return shape.byte_arguments.decode if shape.byte_arguments else decode_arguments
     from libevrpc.protocols.typed_values import to_type
 
     [name] = shape.names

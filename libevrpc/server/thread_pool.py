@@ -15,6 +15,7 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.observer import Observe
+from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.adapter import AdapterRequest, MissingMethod, ProtocolAdapter
 from libevrpc.protocols.events import MessageLimits, Request
 from libevrpc.protocols.prpc import plane
@@ -38,6 +39,7 @@ if TYPE_CHECKING:
 __all__ = ["PoolThread"]
 
 log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
 
 _CHECK_WAITING_S = 0.001
 """How often a loop checks for calls that wait for a worker, and for replies that are held."""
