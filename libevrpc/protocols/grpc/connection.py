@@ -33,7 +33,7 @@ from libevrpc.protocols.grpc.headers import (
 from libevrpc.protocols.grpc.link import STREAM_ID_MAX, Compressed, GrpcCall, GrpcStream, Link
 from libevrpc.protocols.http.call_mapping import compression_of
 from libevrpc.protocols.prpc.connection import Connection
-from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, IDLE, OWN_PREFIX
+from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, IDLE, ONEWAY_FIELD, OWN_PREFIX
 from libevrpc.protocols.stream import Streams
 
 _ENCODINGS: Mapping[int, str] = {
@@ -90,7 +90,7 @@ class GrpcRequest(GrpcCall):
                 text = f"metadata {key!r}: gRPC takes keys of [0-9a-z_.-] that are not its own,"
                 text += " and printable ASCII, or base64 where the key ends with -bin"
                 raise RpcError.from_errno(Errno.BAD_REQUEST, text)
-            self.head += written
+            self.head += [(key, value)] if key == ONEWAY_FIELD else written
 
 
 class GrpcClientStream(GrpcStream):
@@ -178,8 +178,8 @@ class _ClientLink(Link[GrpcRequest]):
             head = [(":method", "POST"), (":scheme", self.scheme), (":authority", self._authority)]
             timeout = f"{left_ms}m" if left_ms < 10**8 else f"{left_ms // 60_000}M"  # 8 digits
             head += [*request.head, ("grpc-timeout", timeout)]
-            if self._options.token:
-                head.append(("authorization", f"Bearer {self._options.token.decode()}"))
+            if token := self._options.renewed().token:  # the server checks it for each call
+                head.append(("authorization", f"Bearer {token.decode()}"))
             if request.sender is not None and (transport := self._transport) is not None:
                 # The messages of a stream cannot be sent again, so it counts as sent.
                 request.sender.offset = -1 if request.stream else transport.bytes_out
