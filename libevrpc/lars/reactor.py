@@ -13,6 +13,7 @@ import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from contextvars import Context
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -95,7 +96,7 @@ class _Reactor(Service, Generic[AnyPeer]):
         if loop is not None and not 0 <= loop < len(self._messages):
             raise UsageError(f"loop {loop}: must be 0 to {len(self._messages) - 1}")
         chosen = [each for each in enumerate(self.loops) if loop in (None, each[0])]
-        return sum(each.post(partial(task, number)) for number, each in chosen) > 0
+        return sum(each.post(partial(Context().run, task, number)) for number, each in chosen) > 0
 
     def statistics(self) -> Counter[str]:
         """See `Service.statistics`."""
@@ -109,11 +110,11 @@ class _Reactor(Service, Generic[AnyPeer]):
             self.counters.fault("unknown_id", f"message {message_id} from {peer.address}")
             return
         try:
-            handler(peer, body)
+            Context().run(handler, peer, body)
         except DecodeError:
             self.counters.fault("bad_body", f"message {message_id} from {peer.address}")
-        except Exception as exc:  # noqa: BLE001 - logged with its traceback
-            self.counters.fault(f"handler_{message_id}_failed", repr(exc), trace=True)
+        except BaseException as exc:  # noqa: BLE001 - else the rest of this read would be lost
+            self.counters.fault(f"handler_{message_id}_failed", type(exc).__name__, trace=True)
 
     def _start_loops(self, resources: ExitStack) -> None:
         for number in range(len(self._messages)):
@@ -226,9 +227,9 @@ class _TcpLoop:
     def _call(self, name: str, hook: Hook | None, connection: Connection) -> None:
         try:
             if hook is not None:
-                hook(connection)
-        except Exception as exc:  # noqa: BLE001 - logged with its traceback
-            self.reactor.counters.fault(f"{name}_failed", repr(exc), trace=True)
+                Context().run(hook, connection)
+        except BaseException as exc:  # noqa: BLE001 - logged with its traceback
+            self.reactor.counters.fault(f"{name}_failed", type(exc).__name__, trace=True)
 
     def close_all(self) -> None:
         for connection in self.connections:

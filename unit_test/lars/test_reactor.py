@@ -1,11 +1,15 @@
 """Message servers over TCP and UDP."""
 
+import asyncio
 import queue
+import socket
+from contextvars import ContextVar
 
 import pytest
 
 from libevrpc import ConfigError, RpcError, UsageError
 from libevrpc.lars import LarsClient, TcpClient, TcpServer, UdpServer, reactor
+from libevrpc.protocols.lars import codec
 from unit_test.fix_net import dead_address
 from unit_test.fix_rpc import WAIT_S, wait_until
 
@@ -133,3 +137,47 @@ def test_hooks_that_raise_are_counted_and_logged_once(site, caplog):
         site.connect(server).close()
     wait_until(lambda: server.statistics() == {"on_open_failed": 3, "on_close_failed": 3})
     assert len(caplog.records) == 2
+
+
+class UnprintableError(Exception):
+    def __repr__(self):
+        raise ValueError
+
+
+@pytest.mark.parametrize(
+    "error", [SystemExit, KeyboardInterrupt, asyncio.CancelledError, UnprintableError]
+)
+def test_no_exception_of_a_callback_loses_the_next_message(site, error):
+    def fail(*_):
+        raise error
+
+    server = site.enter_context(TcpServer(FREE, on_open=fail, on_close=fail))
+    server.add_handler(1, fail)
+    server.add_handler(2, lambda peer, body: peer.send(2, body))
+    server.post(fail)
+    peer = site.connect(server)
+    peer.sock.sendall(codec.encode_frame(1, b"first") + codec.encode_frame(2, b"second"))
+    assert peer.receive() == (2, b"second")
+    server.stop()
+    failed = ("on_open_failed", "handler_1_failed", "on_close_failed")
+    assert server.counters.snapshot() == dict.fromkeys(failed, 1)
+
+
+def test_each_callback_has_context_variables_of_its_own(site):
+    user, seen = ContextVar("user", default=None), queue.SimpleQueue()
+
+    def note(*_):
+        seen.put(user.get())
+        user.set("ann")
+
+    for server, kind, callbacks in (
+        (TcpServer(FREE, on_open=note, on_close=note), socket.SOCK_STREAM, 8),
+        (UdpServer(FREE), socket.SOCK_DGRAM, 4),
+    ):
+        site.enter_context(server).add_handler(1, note)
+        for _ in range(2):
+            server.post(note)
+            with socket.socket(type=kind) as sock:
+                sock.connect(("127.0.0.1", int(server.address.rpartition(":")[2])))
+                sock.send(codec.encode_frame(1, b"x"))
+        assert {seen.get(timeout=WAIT_S) for _ in range(callbacks)} == {None}
