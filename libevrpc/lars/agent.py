@@ -36,6 +36,8 @@ HEARTBEATS = 3
 """Requests that a route service leaves unanswered within `routes_timeout_s`."""
 COUNT_MAX = 2**32 - 1
 """Of a count in a report, which grows while no reporter is reachable."""
+TOTAL_MAX = 2**31 - 1
+"""Of a running total: the original reporter puts it in a signed column (base/sql/lars_dns.sql)."""
 
 
 class _ModuleState:
@@ -45,6 +47,7 @@ class _ModuleState:
         known: a route service has sent its route.
         waiting: answers to send when it does; None once `route_wait_s` is over.
         unreported: host -> successes and errors that no reporter has yet.
+        totals: host -> successes and errors of its last report, if reports have running totals.
         pulled_s: when the route was last asked for.
         timer, due_s: for the next report or the next end of a window.
     """
@@ -56,6 +59,7 @@ class _ModuleState:
         self.known = False
         self.waiting: list[Callable[[], object]] | None = []
         self.unreported: dict[int, list[int]] = {}
+        self.totals: dict[int, tuple[int, int]] = {}
         self.pulled_s = -inf
         self.timer: Timer | None = None
         self.due_s = inf
@@ -147,7 +151,7 @@ class Agent(Service):
         state = self._use(peer, (modid, cmdid))
         if state is None:
             response.retcode = codec.SYSTEM_ERROR
-            peer.send(codec.HOST, response.SerializeToString())
+            peer.send(codec.HOST, codec.encode_body(response))
         elif state.waiting is not None and len(state.waiting) < WAITING_MAX:
             state.waiting.append(partial(self._send_host, peer, state, response))
         else:
@@ -163,7 +167,7 @@ class Agent(Service):
         else:
             response.retcode = codec.OVERLOADED if state.queues.states else codec.NO_MODULE
             response.pending = not state.known
-        peer.send(codec.HOST, response.SerializeToString())
+        peer.send(codec.HOST, codec.encode_body(response))
 
     def _on_get_route(self, peer: Peer, body: bytes) -> None:
         request = lars_pb2.GetRouteRequest.FromString(body)
@@ -256,14 +260,21 @@ class Agent(Service):
         if not state.unreported or link is None or link.unsent_bytes > UNSENT_PAUSE_BYTES:
             return
         caller = codec.parse_host(self.settings.caller or link.local_ip, 1) or 0
-        report = lars_pb2.ReportStatusRequest(ts=unix_s(), incremental=True)
+        incremental = self.settings.report_counts == "increments"
+        most = COUNT_MAX if incremental else TOTAL_MAX
+        report = lars_pb2.ReportStatusRequest(ts=unix_s(), incremental=incremental)
         report.modid, report.cmdid = state.module
         report.caller, _ = codec.encode_host(caller)
         for host, (successes, errors) in state.unreported.items():
-            result = report.results.add(succ=min(successes, COUNT_MAX), err=min(errors, COUNT_MAX))
+            result, before = report.results.add(), state.totals.get(host, (0, 0))
+            result.succ = min(before[0] + successes, most)
+            result.err = min(before[1] + errors, most)
             result.ip, result.port = codec.encode_host(host)
             result.overload = state.queues.states[host].overloaded
-        if link.send(codec.REPORT_STATUS, report.SerializeToString()):
+        if link.send(codec.REPORT_STATUS, codec.encode_body(report)):
+            if not incremental:
+                for host, result in zip(state.unreported, report.results, strict=True):
+                    state.totals[host] = result.succ, result.err
             state.unreported.clear()
 
     def _send_last_report(self, state: _ModuleState, hosts: set[int] | None = None) -> None:
@@ -278,7 +289,7 @@ class Agent(Service):
 
     def _pull(self, state: _ModuleState) -> None:
         request = lars_pb2.GetRouteRequest(modid=state.module[0], cmdid=state.module[1])
-        self._routes.send(codec.GET_ROUTE, request.SerializeToString())
+        self._routes.send(codec.GET_ROUTE, codec.encode_body(request))
 
     def _subscribe(self, connection: Connection) -> None:
         self._unanswered = 0
@@ -294,7 +305,7 @@ class Agent(Service):
             connection.close(f"no answer within {timeout_s:g} s")
             return
         self._unanswered += 1
-        connection.send(codec.GET_ROUTE, b"")
+        connection.send(codec.GET_ROUTE, codec.encode_body(lars_pb2.GetRouteRequest()))
         loop.call_at(loop.now_s + timeout_s / HEARTBEATS, partial(self._heartbeat, connection))
 
     def _on_route(self, connection: Connection, body: bytes) -> None:
@@ -314,6 +325,8 @@ class Agent(Service):
             return
         if removed := state.unreported.keys() - hosts:
             self._send_last_report(state, removed)
+        for host in state.totals.keys() - hosts:
+            del state.totals[host]
         state.queues.update(hosts)
         state.known = True
         state.end_wait()

@@ -1,12 +1,13 @@
 """The tables of Lars in SQLite, MariaDB or MySQL, and every statement on them.
 
 Six tables have the names and columns of Lars (base/sql/lars_dns.sql there), so that its database
-and its scripts can be used. RouteAudit and ServerCallHistory are additions.
+and its scripts can be used. RouteAudit and ServerCallHistory are additions, and may be missing.
 """
 
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import re
 import threading
@@ -29,6 +30,8 @@ except ImportError:
     raise ConfigError(_INSTALL.format("SQLAlchemy")) from None
 
 __all__ = ["Database", "DatabaseError", "Row"]
+
+log = logging.getLogger(__name__)
 
 CONNECT_S = 2
 STATEMENT_S = 30
@@ -138,7 +141,7 @@ class Database:
             raise ConfigError(_INSTALL.format(exc.name)) from None
         self._lock = threading.Lock()
         self._prepared = False
-        self._count_max = 0
+        self._missing: set[str] = set()
 
     def close(self) -> None:
         """Close the connections."""
@@ -172,6 +175,14 @@ class Database:
             driver: Any = connection.connection.driver_connection
             driver.text_factory = lambda data: data.decode(errors="replace")
         return connection
+
+    def _has(self, connection: sa.Connection, table: sa.Table) -> bool:
+        """Return whether one of the additional tables exists; log its absence once."""
+        present = table in _present_tables(connection)
+        if not present and table.name not in self._missing:
+            self._missing.add(table.name)
+            log.warning("database %s has no table %s; going on without it", self.name, table.name)
+        return present
 
     def _rows(self, query: sa.Select[Any], table: sa.Table, ids: Sequence[int]) -> list[Row]:
         with self._transaction() as connection:
@@ -214,18 +225,31 @@ class Database:
                     routes[int(modid), int(cmdid)] = tuple(sorted(map(int, hosts)))
         return routes, left_out
 
+    def delete_status(self, hosts: Sequence[tuple[Module, int]]) -> None:
+        """Delete the rows of hosts in the status, for all callers."""
+        names = "modid", "cmdid", "ip", "port"
+        statement = STATUS.delete().filter_by(**{name: sa.bindparam(name) for name in names})
+        # Sorted, since reporters lock the rows in that order.
+        keys = [(*module, *divmod(host, 65536)) for module, host in sorted(hosts)]
+        if keys:
+            with self._transaction() as connection:
+                connection.execute(statement, [dict(zip(names, key, strict=True)) for key in keys])
+
     # -- the reporter -------------------------------------------------------------------
 
     def store_counts(self, batch_id: str, batch: Sequence[CallCounts]) -> None:
         """Add rows to the status and the history; do nothing if the history has `batch_id`.
 
         After a commit whose answer was lost, only the id shows whether the rows were added. If that
-        commit is still under way, the history's primary key fails this transaction.
+        commit is still under way, the history's primary key fails this transaction. Without a
+        history, a repeated batch is added again.
         """
         with self._transaction() as connection:
-            if connection.execute(HISTORY.select().filter_by(batch=batch_id, line=0)).first():
+            has_history = self._has(connection, HISTORY)
+            stored = HISTORY.select().filter_by(batch=batch_id, line=0)
+            if has_history and connection.execute(stored).first():
                 return
-            most = self._count_max = self._count_max or self._widest_count(connection)
+            most = self._widest_count(connection)  # each time: a restore may replace the table
             history, now_s = [], unix_s()
             status: dict[bool, list[Row]] = {}
             for line, each in enumerate(batch):
@@ -234,9 +258,10 @@ class Database:
                 history.append(row | {"batch": batch_id, "line": line, "ts": now_s})
                 row |= {"succ_cnt": min(each.succ_cnt, most), "err_cnt": min(each.err_cnt, most)}
                 status.setdefault(each.incremental, []).append(row)
-            connection.execute(HISTORY.insert(), history)
+            if has_history:
+                connection.execute(HISTORY.insert(), history)
             for incremental, rows in status.items():
-                connection.execute(self._upsert(incremental), rows)
+                connection.execute(self._upsert(incremental, most), rows)
 
     def _widest_count(self, connection: sa.Connection) -> int:
         """Return where counts stop: a table that Lars has made has 32 bits for them."""
@@ -246,13 +271,13 @@ class Database:
         kinds = [each["type"] for each in columns if each["name"].endswith("_cnt")]
         return 2**62 if all(isinstance(each, sa.BigInteger) for each in kinds) else 2**31 - 1
 
-    def _upsert(self, incremental: bool) -> sa.Insert:
+    def _upsert(self, incremental: bool, count_max: int) -> sa.Insert:
         insert = sqlite.insert(STATUS) if self._is_sqlite else mysql.insert(STATUS)
         new = insert.excluded if isinstance(insert, sqlite.Insert) else insert.inserted
         values: Row = {name: new[name] for name in ("succ_cnt", "err_cnt", "ts", "overload")}
         if incremental:
             # No parameter: PyMySQL's executemany does not fill in those after VALUES.
-            most = sa.literal_column(str(self._count_max), sa.BigInteger)
+            most = sa.literal_column(str(count_max), sa.BigInteger)
             for name in ("succ_cnt", "err_cnt"):
                 total = STATUS.c[name] + new[name]
                 values[name] = sa.case((total > most, most), else_=total)
@@ -263,6 +288,8 @@ class Database:
     def prune_history(self, before_s: int) -> None:
         """Delete the history of calls up to a time; of a backlog, only its oldest PRUNED_S."""
         with self._transaction() as connection:
+            if not self._has(connection, HISTORY):
+                return
             oldest_s = connection.scalar(sa.select(sa.func.min(HISTORY.c.ts)))
             if isinstance(oldest_s, int):
                 end_s = min(before_s, oldest_s + PRUNED_S)
@@ -305,6 +332,8 @@ class Database:
     ) -> int:
         """Change a module, its version and the audit trail together; return the version.
 
+        Deleted hosts then leave the status.
+
         Args:
             module, author: for the audit row.
             delete: hosts; None: all rows of the module, invalid ones too.
@@ -323,7 +352,7 @@ class Database:
         ids = dict(zip(NAMES, module, strict=True))
         with self._transaction() as connection:
             version = _next_version(connection)
-            actions = _change_hosts(connection, module, delete, add)
+            actions, deleted = _change_hosts(connection, module, delete, add)
             for (column, table), name in zip(NAMES.items(), names, strict=True):
                 if name is not None:
                     connection.execute(table.delete().where(table.c[column] == ids[column]))
@@ -331,7 +360,12 @@ class Database:
                     actions.append(f"name {column} {name}")
             connection.execute(CHANGES.insert(), {**ids, "version": version})
             audit = {**ids, "version": version, "ts": unix_s(), "author": author}
-            connection.execute(AUDIT.insert(), [audit | {"action": each} for each in actions])
+            if self._has(connection, AUDIT):
+                connection.execute(AUDIT.insert(), [audit | {"action": each} for each in actions])
+        try:
+            self.delete_status([(module, host) for host in deleted])
+        except DatabaseError as exc:  # the account may have rights for the routes only
+            log.warning("%s; the deleted hosts stay in the status", exc.text)
         return version
 
 
@@ -350,13 +384,13 @@ def _next_version(connection: sa.Connection) -> int:
 
 def _change_hosts(
     connection: sa.Connection, module: Module, delete: Sequence[int] | None, add: Sequence[int]
-) -> list[str]:
-    """Delete and add hosts; return the actions for the audit trail. See `Database.change`."""
+) -> tuple[list[str], set[int]]:
+    """Delete and add hosts; return the actions for the audit trail, and the hosts that are gone."""
     name, rows = f"module {module[0]}.{module[1]}", _of(ROUTES, module)
     hosts = set(connection.scalars(sa.select(_HOST).where(*rows)))
     if not hosts and not add:
         raise RpcError(StatusCode.NOT_FOUND, f"{name} has no host in the database")
-    actions = []
+    actions, before = [], set(filter(None, hosts))
     for host in sorted(hosts, key=lambda each: each or 0) if delete is None else delete:
         text = "invalid rows" if host is None else codec.format_host(host)
         if host not in hosts:
@@ -380,7 +414,13 @@ def _change_hosts(
         row = {"modid": module[0], "cmdid": module[1], "serverip": ip, "serverport": port}
         connection.execute(ROUTES.insert(), row)
         actions.append(f"add {codec.format_host(host)}")
-    return actions
+    return actions, before - hosts
+
+
+def _present_tables(connection: sa.Connection) -> set[sa.Table]:
+    """Return the tables that exist; with lower_case_table_names=1 their names are in lower case."""
+    names = {name.lower() for name in sa.inspect(connection).get_table_names()}
+    return {table for name, table in _TABLES.tables.items() if name.lower() in names}
 
 
 def _create_tables(connection: sa.Connection) -> None:
@@ -399,13 +439,13 @@ def _create_tables(connection: sa.Connection) -> None:
                 raise
             connection.rollback()
 
-    present = sa.inspect(connection).get_table_names()
-    if VERSION.name in present:  # created after RouteData, so that is missing only for a restore
-        present.append(ROUTES.name)
+    present = _present_tables(connection)
+    if VERSION in present:  # created after RouteData, so that is missing only for a restore
+        present.add(ROUTES)
     for table in _TABLES.sorted_tables:
-        if table.name not in present:
+        if table not in present:
             attempt(partial(table.create, connection))
-    if VERSION.name not in present:
+    if VERSION not in present:
         attempt(partial(connection.execute, VERSION.insert(), {"id": 1, "version": 0}))
     connection.commit()
 

@@ -39,6 +39,11 @@ VERSION_STEP_S = 1.0
 """Operators write the time in seconds as version: a further change may have the same one."""
 PUSHES_PER_TURN = 100
 """Modules that a loop pushes before it answers requests again."""
+STATUS_DELAYS_S = (5.0, 60.0)
+"""When a host that has left is deleted in the status: after the last reports about it are stored,
+and again for late ones."""
+DEPARTED_MAX = 10_000
+"""Hosts that wait for that deletion; further ones stay in the status."""
 
 
 class RouteService(Service):
@@ -81,6 +86,7 @@ class RouteService(Service):
         self._tables: dict[str, dict[Module, Route]] = {}  # by source; replaced, never changed
         self._complete = threading.Event()
         self._deleted: set[Module] = set()  # from a source, while another one is missing
+        self._departed: dict[tuple[Module, int], list[float]] = {}  # when its deletions are due
         self._subscribers: list[dict[Module, set[Connection]]] = [{} for _ in range(own.threads)]
 
     def statistics(self) -> Counter[str]:
@@ -123,6 +129,7 @@ class RouteService(Service):
                     self._publish(self._database.name, table)
                     self.counters.add("reloads")
                     loaded, reload_at_s, bad_rows = stamp, due_s, bad
+                self._clean_status()
                 if failing:
                     log.info("database %s answers again", self._database.name)
                 failing = False
@@ -142,6 +149,31 @@ class RouteService(Service):
                 table.pop(module, None)
             self._publish(self._database.name, table | found)
 
+    def _clean_status(self) -> None:
+        """Delete the status of hosts that have left, unless a source has them now."""
+        now_s = monotonic_s()
+        with self._lock:
+            due = [key for key, times in self._departed.items() if times[0] <= now_s]
+            for key in due:
+                if later := self._departed.pop(key)[1:]:
+                    self._departed[key] = later
+        tables = self._tables.values()
+        gone = [
+            (module, host)
+            for module, host in due
+            if not any(host in table.get(module, ()) for table in tables)
+        ]
+        try:
+            self._database.delete_status(gone)
+        except DatabaseError as exc:  # an account that may only read still serves routes
+            self.counters.fault("stale_status", exc.text, len(gone))
+
+    def _note_departure(self, module: Module, host: int) -> None:
+        if len(self._departed) < DEPARTED_MAX:
+            self._departed[module, host] = [monotonic_s() + each for each in STATUS_DELAYS_S]
+        else:
+            self.counters.fault("stale_status", f"more than {DEPARTED_MAX} hosts have left at once")
+
     def _follow_registry(self, name: str) -> None:
         reload_at_s = 0.0
         while not self._stopping.wait(REGISTRY_CHECK_S):
@@ -155,6 +187,10 @@ class RouteService(Service):
         """Replace the table of a source, and push the differences."""
         with self._lock:
             old = self._tables.get(source, {})
+            changed = [each for each in old | table if old.get(each) != table.get(each)]
+            for module in changed:
+                for host in set(old.get(module, ())).difference(table.get(module, ())):
+                    self._note_departure(module, host)
             if not self._complete.is_set():
                 self._deleted |= old.keys() - table.keys()
             self._tables = {**self._tables, source: table}
@@ -163,7 +199,7 @@ class RouteService(Service):
                 self._complete.set()
         if completed:  # requests for modules without hosts have waited for this
             self._server.post(lambda loop: self._push(list(self._subscribers[loop]), loop))
-        elif changed := [each for each in old | table if old.get(each) != table.get(each)]:
+        elif changed:
             self._server.post(lambda loop: self._push(changed.copy(), loop))
 
     # -- the loops ----------------------------------------------------------------------

@@ -45,7 +45,8 @@ def test_a_module_is_created_overloaded_deleted_and_created_again(site):
         with pytest.raises(RpcError, match="RESOURCE_EXHAUSTED"):
             client.get_host(1, 1)
         site.change(delete=[1])
-        wait_until(lambda times=times: site.counts() == {1: (0, 10 * times)})
+        errors = "SELECT SUM(err_cnt) FROM ServerCallHistory"
+        wait_until(lambda times=times, errors=errors: site.sql(errors) == [(10 * times,)])
         client.report(1, 1, LOCAL, 1, 0)
     wait_until(lambda: agent.statistics()["unknown_host"] == 2)
 

@@ -221,3 +221,48 @@ def test_the_last_host_is_deleted_while_a_registry_is_missing(site, tmp_path):
     site.change(delete=[1])
     wait_until(lambda: peer.next_ports() == [])
     assert site.connect(service).ask(1, 1) == []
+
+
+def report(site, batch, *ports, cmdid=1):
+    rows = [codec.CallCounts(1, cmdid, LOCAL, port, LOCAL, 1, 0, 0, True, True) for port in ports]
+    site.database.store_counts(batch, rows)
+
+
+def test_a_deleted_host_leaves_the_status_of_its_module(each_site):
+    each_site.change([1, 2, 3])
+    report(each_site, "a", 1, 2, 3, 4)  # a registry may have the host with port 4
+    report(each_site, "b", 1, cmdid=2)
+    for line, left in (
+        ("delete 1.1 127.0.0.1:1", [2, 3, 4, 1]),
+        ("edit 1.1 127.0.0.1:2 127.0.0.1:5", [3, 4, 1]),
+        ("delete 1.1 --all", [4, 1]),
+    ):
+        assert main(["routes", *line.split(), "--database", each_site.location]) == 0
+        assert [row["port"] for row in each_site.database.status()] == left
+    assert len(each_site.database.call_history((), 9)) == 5
+
+
+def test_a_host_leaves_the_status_when_no_source_has_it(site, tmp_path, monkeypatch):
+    delays_s = [each / 10 for each in range(600)]
+    monkeypatch.setattr("libevrpc.lars.routes.STATUS_DELAYS_S", delays_s, raising=False)
+    listed = tmp_path / "servers"
+    listed.write_text("127.0.0.1:2;tags=lars=1.1\n")
+    site.change([1, 2])
+    site.routes(registry=f"file://{listed}", reload_s=0.02)
+    site.sql("DELETE FROM RouteData")
+    for count in (1, 2):  # the second report is a late one
+        report(site, str(count), 1, 2)
+        wait_until(lambda count=count: site.counts() == {2: (count, 0)})
+    listed.write_text("127.0.0.1:33;tags=lars=1.1\n")
+    wait_until(lambda: not site.counts())
+
+
+def test_a_status_that_cannot_be_cleaned_stops_no_change(site, monkeypatch):
+    monkeypatch.setattr("libevrpc.lars.routes.STATUS_DELAYS_S", [0])
+    monkeypatch.setattr("libevrpc.lars.routes.DEPARTED_MAX", 1)
+    site.change([1, 2, 3])
+    service = site.routes()
+    site.sql("DROP TABLE ServerCallStatus")
+    site.change(delete=[1, 2])
+    wait_until(lambda: service.statistics()["stale_status"] == 2)
+    assert site.connect(service).ask(1, 1) == [3]

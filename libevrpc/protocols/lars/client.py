@@ -86,7 +86,7 @@ class LarsClient:
                 UNAVAILABLE, no agent runs, or it has no route yet; DEADLINE_EXCEEDED.
         """
         index, seq = _port_index(modid, cmdid), next(self._sequence) & 0xFFFFFFFF
-        body = lars_pb2.GetHostRequest(seq=seq, modid=modid, cmdid=cmdid).SerializeToString()
+        body = codec.encode_body(lars_pb2.GetHostRequest(seq=seq, modid=modid, cmdid=cmdid))
         response = self._ask(index, codec.GET_HOST, body, lars_pb2.GetHostResponse, timeout_s)
         if response.retcode:
             other = StatusCode.INTERNAL, f"agent {self._agent} returns code {response.retcode}"
@@ -103,9 +103,13 @@ class LarsClient:
             RpcError: UNAVAILABLE, no agent runs, or it has no route yet; DEADLINE_EXCEEDED.
         """
         index = _port_index(modid, cmdid)
-        body = lars_pb2.GetRouteRequest(modid=modid, cmdid=cmdid).SerializeToString()
+        body = codec.encode_body(lars_pb2.GetRouteRequest(modid=modid, cmdid=cmdid))
         response = self._ask(index, codec.API_GET_ROUTE, body, lars_pb2.GetRouteResponse, timeout_s)
-        return [self._address_of(each) for each in response.host]
+        # The original agent lists freed memory for a deleted host (load_balance.cpp, update).
+        valid = [
+            each for each in response.host if codec.decode_host(each.ip, each.port, self._swapped)
+        ]
+        return [self._address_of(each) for each in valid or response.host]
 
     def report(self, modid: int, cmdid: int, ip: str, port: int, retcode: int) -> None:
         """Send the result of a call: 0 for a success. Without an agent the report is lost.
@@ -219,4 +223,4 @@ def _report_frame(modid: int, cmdid: int, ip: str, port: int, failed: bool, swap
         raise UsageError(f"{ip}:{port} is not an IPv4 address and a port")
     request = lars_pb2.ReportRequest(modid=modid, cmdid=cmdid, retcode=int(failed))
     request.host.ip, request.host.port = codec.encode_host(host, swapped)
-    return codec.encode_frame(codec.REPORT, request.SerializeToString())
+    return codec.encode_frame(codec.REPORT, codec.encode_body(request))

@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
+from google.protobuf.message import Message
+
 from libevrpc.errors import ProtocolError, UsageError
 from libevrpc.gen import lars_pb2
 
@@ -65,6 +67,15 @@ def encode_frame(message_id: int, body: bytes) -> bytes:
     if len(body) > BODY_BYTES_MAX:
         raise UsageError(f"a message of {len(body)} bytes; at most {BODY_BYTES_MAX} are possible")
     return _HEADER.pack(message_id, len(body)) + body
+
+
+def encode_body(message: Message) -> bytes:
+    """Return the body of a message of lars.proto, which is never empty.
+
+    An original server aborts if a read ends with an empty body (lars_reactor/src/tcp_conn.cpp,
+    do_read). Protobuf omits zeros, so field 1, a number in every message, is then written as 0.
+    """
+    return message.SerializeToString() or b"\x08\x00"
 
 
 def decode_datagram(data: bytes) -> tuple[int, bytes]:
@@ -149,7 +160,7 @@ def encode_route(module: Module, hosts: Iterable[int] | None, swapped: bool = Fa
     for host in hosts or ():
         each = message.host.add()
         each.ip, each.port = encode_host(host, swapped)
-    return message.SerializeToString()
+    return encode_body(message)
 
 
 def decode_counts(report: lars_pb2.ReportStatusRequest) -> list[CallCounts]:
