@@ -13,13 +13,20 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
+from math import inf
 
 from libevrpc.balancing.backoff import Backoff, BackoffPolicy, Randomness
 from libevrpc.clock import monotonic_s
 from libevrpc.observe.oneline import one_line
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.registry.base import Announcement, LoadSample
-from libevrpc.registry.session import AnnounceSession, RegistryError, RetryDelay, SessionLost
+from libevrpc.registry.session import (
+    AnnounceSession,
+    EntryRefusedError,
+    RegistryError,
+    RetryDelay,
+    SessionLost,
+)
 
 __all__ = ["AnnounceMachine", "AnnounceStep", "Change", "SessionRegistrar"]
 
@@ -94,6 +101,8 @@ class AnnounceMachine:
         """The entries are in the registry, as far as is known."""
         self.may_have_entries = False
         """Entries may be in the registry: writing them was tried in the present session."""
+        self.put_again_s = inf
+        """When refused entries are written again; until then heartbeats keep the others alive."""
 
     def leave(self, by_s: float) -> None:
         """Do nothing from now on but delete the entries, until `by_s` at the latest."""
@@ -114,7 +123,7 @@ class AnnounceMachine:
             return AnnouncePlan(AnnounceStep.WAIT, self._due_s - now_s)
         if not self._open:
             return AnnouncePlan(AnnounceStep.OPEN)
-        if not self._put or not current:
+        if not self._put or not current or now_s >= self.put_again_s:
             return AnnouncePlan(AnnounceStep.PUT)
         return AnnouncePlan(AnnounceStep.HEARTBEAT)
 
@@ -129,6 +138,7 @@ class AnnounceMachine:
         """Note that a step begins: a PUT may take effect even if it is reported as failed."""
         if step is AnnounceStep.PUT:
             self.may_have_entries = True
+            self.put_again_s = inf
 
     def succeeded(self, step: AnnounceStep) -> Change:
         """Note that a step succeeded."""
@@ -139,6 +149,8 @@ class AnnounceMachine:
             self.may_have_entries = False
             return Change.NONE
         self._put = True
+        if self.put_again_s < inf:
+            return Change.NONE
         if step is AnnounceStep.HEARTBEAT:
             self._backoff.succeeded()
             self._heartbeat_needed = False
@@ -159,6 +171,15 @@ class AnnounceMachine:
         self._heartbeat_needed = self._heartbeat_needed or self._put
         if lost:
             self._open = self._put = self.may_have_entries = False
+        return self._not_announced()
+
+    def refused(self, now_s: float) -> Change:
+        """Note that a PUT or a HEARTBEAT succeeded except for entries that the registry refuses."""
+        self._put = self._heartbeat_needed = True
+        self.put_again_s = min(self.put_again_s, now_s + self._backoff.failed())
+        return self._not_announced()
+
+    def _not_announced(self) -> Change:
         change = Change.NONE if self._failing else Change.FAILING
         self.announced, self._failing = False, True
         return change
@@ -264,16 +285,21 @@ class SessionRegistrar:
     def _try(self, step: AnnounceStep, wanted: Announcement | None) -> None:
         """Carry out a step and report its result to the machine."""
         self._machine.started(step)
+        announcing = step in (AnnounceStep.PUT, AnnounceStep.HEARTBEAT)
         try:
             self._carry_out(step, wanted)
         except RegistryError as exc:
-            self._failed(step, str(exc), isinstance(exc, SessionLost))
+            if announcing and isinstance(exc, EntryRefusedError):
+                self._put = wanted
+                self._log_failure(self._machine.refused(monotonic_s()), str(exc))
+            else:
+                self._failed(step, str(exc), isinstance(exc, SessionLost))
         except Exception as exc:
             log.debug("%s failed", step.name, exc_info=True)
             self._failed(step, f"{type(exc).__name__}: {exc}", lost=True)
         else:
             change = self._machine.succeeded(step)
-            if step in (AnnounceStep.PUT, AnnounceStep.HEARTBEAT):
+            if announcing:
                 self._log_success(change)
 
     def _carry_out(self, step: AnnounceStep, wanted: Announcement | None) -> None:
@@ -292,7 +318,8 @@ class SessionRegistrar:
             session.put(wanted)
             self._put = wanted
         elif step is AnnounceStep.HEARTBEAT:
-            session.heartbeat(self._heartbeat_s)
+            left_s = max(0.0, self._machine.put_again_s - monotonic_s())
+            session.heartbeat(min(self._heartbeat_s, left_s))
         else:
             session.remove()
 
@@ -300,7 +327,9 @@ class SessionRegistrar:
         lost = lost or step is AnnounceStep.OPEN
         if lost:
             self._drop_session()
-        change = self._machine.failed(lost, monotonic_s())
+        self._log_failure(self._machine.failed(lost, monotonic_s()), reason)
+
+    def _log_failure(self, change: Change, reason: str) -> None:
         if change is Change.FAILING and not self._ending and self._leave_by_s is None:
             assert self._wanted is not None
             log.warning(

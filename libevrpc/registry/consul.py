@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
+from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -21,7 +22,7 @@ from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.http import ASK_S, HEARTBEATS_PER_EXPIRY, WAIT_MAX_S, WARNED_MAX, HttpLink
 from libevrpc.registry.record import announcement_of, endpoint_of
-from libevrpc.registry.session import RegistryError, RetryDelay
+from libevrpc.registry.session import EntryRefusedError, RegistryError, RetryDelay, attempt_all
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver
@@ -60,9 +61,9 @@ class ConsulAnnounceSession:
         """See `AnnounceSession.put`."""
         names = (self._name or each for each in announcement.services)
         self._wanted = dict(self._define(name, announcement) for name in names)
-        for service_id in self._wanted:
-            self._register(service_id)
-        self._deregister(self._registered - self._wanted.keys())
+        steps = [partial(self._register, each) for each in self._wanted]
+        unwanted = sorted(self._registered - self._wanted.keys())
+        attempt_all(steps + [partial(self._deregister, each) for each in unwanted])
 
     def heartbeat(self, wait_s: float) -> None:
         """See `AnnounceSession.heartbeat`."""
@@ -70,12 +71,13 @@ class ConsulAnnounceSession:
         if now_s < self._due_s:
             self._delay.wait(min(wait_s, self._due_s - now_s))
             return
-        for service_id in self._wanted:
-            # "TTL Check Pass" names no status for an unknown check, so any refusal may mean that.
-            if self._pass(service_id).status != 200:
-                self._register(service_id)
-                log.info("announced again after the agent lost the entry: %s", service_id)
         self._due_s = now_s + self._expiry_s / HEARTBEATS_PER_EXPIRY
+        try:
+            attempt_all(partial(self._renew, each) for each in self._wanted)
+        except RegistryError as exc:
+            if not isinstance(exc, EntryRefusedError):
+                self._due_s = now_s  # the agent has not answered, so the renewal is still due
+            raise
 
     def standby_for(self) -> str:
         """See `AnnounceSession.standby_for`: any number of servers can offer a service."""
@@ -83,7 +85,7 @@ class ConsulAnnounceSession:
 
     def remove(self) -> None:
         """See `AnnounceSession.remove`."""
-        self._deregister(self._registered)
+        attempt_all(partial(self._deregister, each) for each in sorted(self._registered))
 
     def close(self) -> None:
         """See `AnnounceSession.close`."""
@@ -122,22 +124,33 @@ class ConsulAnnounceSession:
         finally:
             if link.may_have_arrived:
                 self._registered.add(service_id)
-        link.require_success(answer)
+        self._require_success(service_id, answer)
         self._registered.add(service_id)
         # `Status` is only the initial one ("Register Check"): an expired check may stay critical.
-        link.require_success(self._pass(service_id))
+        self._require_success(service_id, self._pass(service_id))
+
+    def _renew(self, service_id: str) -> None:
+        # "TTL Check Pass" names no status for an unknown check, so any refusal may mean that.
+        if self._pass(service_id).status != 200:
+            self._register(service_id)
+            log.info("announced again after the agent lost the entry: %s", service_id)
 
     def _pass(self, service_id: str) -> HttpAnswer:
         return self._link.ask("PUT", {}, below=f"check/pass/{quote(service_id)}")
 
-    def _deregister(self, service_ids: set[str]) -> None:
-        """Remove services, and with them their checks ("Deregister Service")."""
-        for service_id in sorted(service_ids):
-            answer = self._link.ask("PUT", {}, below=f"service/deregister/{quote(service_id)}")
-            # With ACLs, Consul 1.7 answers 500 for a service that is gone already.
-            if answer.status != 404 and b"Unknown service" not in answer.body:
-                self._link.require_success(answer)
-            self._registered.remove(service_id)
+    def _deregister(self, service_id: str) -> None:
+        """Remove a service, and with it its check ("Deregister Service")."""
+        answer = self._link.ask("PUT", {}, below=f"service/deregister/{quote(service_id)}")
+        # With ACLs, Consul 1.7 answers 500 for a service that is gone already.
+        if answer.status != 404 and b"Unknown service" not in answer.body:
+            self._require_success(service_id, answer)
+        self._registered.remove(service_id)
+
+    def _require_success(self, service_id: str, answer: HttpAnswer) -> None:
+        try:
+            self._link.require_success(answer)
+        except RegistryError as exc:
+            raise EntryRefusedError(f"{exc} (service {service_id})") from None
 
 
 class ConsulWatchSession:

@@ -31,6 +31,7 @@ import logging
 import math
 import select
 import socket
+from functools import partial
 from typing import Any, Protocol
 
 from libevrpc.balancing.endpoints import UNIX_PREFIX, Endpoint, parse_endpoint
@@ -42,6 +43,7 @@ from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.etcd_gateway import (
     NOT_FOUND,
+    PERMISSION_DENIED,
     Change,
     EtcdGateway,
     EtcdOptions,
@@ -58,7 +60,13 @@ from libevrpc.registry.etcd_gateway import (
     revision_of,
 )
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
-from libevrpc.registry.session import RegistryError, RetryDelay, SessionLost
+from libevrpc.registry.session import (
+    EntryRefusedError,
+    RegistryError,
+    RetryDelay,
+    SessionLost,
+    attempt_all,
+)
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver
@@ -305,17 +313,9 @@ class EtcdAnnounceSession:
         wanted = self._layout.keys(announcement)
         fresh = {key: value for key, value in wanted.items() if self._written.get(key) != value}
         overwritten: dict[bytes, KeyValue] = {}
-        try:
-            for part in _transactions(fresh):
-                self._written.update(dict.fromkeys(part, b""))  # they may be written unanswered
-                overwritten.update(self._write(part))
-                self._written.update(part)
-        except RefusedError as exc:
-            raise SessionLost(f"{exc}") if exc.code == NOT_FOUND else exc from None
-        for key in [each for each in self._written if each not in wanted]:
-            self._delete(key, self._lease)
-            del self._written[key]
-        self._delete_predecessors(overwritten, wanted)
+        steps = [partial(self._write_allowed, part, overwritten) for part in _transactions(fresh)]
+        steps += [partial(self._delete_own, key) for key in self._written if key not in wanted]
+        attempt_all([*steps, partial(self._delete_predecessors, overwritten, wanted)])
 
     def heartbeat(self, wait_s: float) -> None:
         """See `AnnounceSession.heartbeat`: the lease is renewed three times in its life or more."""
@@ -463,11 +463,37 @@ class EtcdAnnounceSession:
         except ProtocolError as exc:
             raise self._gateway.invalid_answer(exc) from None
 
+    def _write_allowed(self, part: dict[bytes, bytes], overwritten: dict[bytes, KeyValue]) -> None:
+        """Write the keys that etcd allows; add those that existed to `overwritten`."""
+        new = part.keys() - self._written.keys()
+        self._written.update(dict.fromkeys(part, b""))  # they may be written unanswered
+        try:
+            overwritten.update(self._write(part))
+            self._written.update(part)
+        except RefusedError as exc:
+            if exc.code == NOT_FOUND:
+                raise SessionLost(f"{exc}") from None
+            if exc.code != PERMISSION_DENIED:
+                raise EntryRefusedError(f"{exc}") from None
+            for key in new:  # their deletion would be refused, too
+                del self._written[key]
+            if len(part) == 1:
+                raise EntryRefusedError(f"{exc} (key {min(part).decode()})") from None
+            # One forbidden key fails the whole transaction.
+            attempt_all(partial(self._write_allowed, {key: part[key]}, overwritten) for key in part)
+
+    def _delete_own(self, key: bytes) -> None:
+        self._delete(key, self._lease)
+        del self._written[key]
+
     def _delete(self, key: bytes, lease: int) -> None:
         """Delete a key if it is still attached to `lease`, else it belongs to another server."""
         operation = {"request_delete_range": {"key": base64_of(key)}}
         body = {"compare": [_attached_to(lease, key)], "success": [operation]}
-        self._gateway.ask("/v3/kv/txn", body)
+        try:
+            self._gateway.ask("/v3/kv/txn", body)
+        except RefusedError as exc:
+            raise EntryRefusedError(f"{exc} (key {key.decode()})") from None
 
     def _delete_predecessors(
         self, overwritten: dict[bytes, KeyValue], wanted: dict[bytes, bytes]

@@ -63,6 +63,7 @@ SHOWN_CHARS = 120
 """How much of an unexpected answer is shown in an error text."""
 
 NOT_FOUND = 5
+PERMISSION_DENIED = 7
 UNAUTHENTICATED = 16
 _ASK_ANOTHER = (0, 1, 2, 4, 13, 14)
 """gRPC codes after which another member may succeed: none given, cancelled, unknown, deadline

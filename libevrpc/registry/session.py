@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
 from libevrpc.balancing.endpoints import Endpoint
@@ -27,10 +27,12 @@ from libevrpc.registry.base import Announcement
 __all__ = [
     "AnnounceSession",
     "DeadlineSocket",
+    "EntryRefusedError",
     "RegistryError",
     "RetryDelay",
     "SessionLost",
     "WatchSession",
+    "attempt_all",
     "dial_by",
 ]
 
@@ -41,6 +43,26 @@ class RegistryError(EvrpcError):
 
 class SessionLost(RegistryError):  # noqa: N818 - the name that ZooKeeper's users know
     """The session has ended with everything written in it; a new one is needed."""
+
+
+class EntryRefusedError(RegistryError):
+    """The registry refuses one entry of a server; the other entries still need heartbeats."""
+
+
+def attempt_all(steps: Iterable[Callable[[], object]]) -> None:
+    """Run every step, even if the entry of an earlier one is refused.
+
+    Raises:
+        EntryRefusedError: the first refusal, after the last step.
+    """
+    first = None
+    for step in steps:
+        try:
+            step()
+        except EntryRefusedError as exc:
+            first = first or exc
+    if first is not None:
+        raise first
 
 
 class AnnounceSession(Protocol):
@@ -54,6 +76,9 @@ class AnnounceSession(Protocol):
         """Make the server's entries match `announcement`: add, change and delete. Repeatable.
 
         Entries that an earlier process left under the same address are taken over.
+
+        Raises:
+            EntryRefusedError: after the other entries were written.
         """
         ...
 

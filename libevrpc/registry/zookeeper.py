@@ -30,6 +30,7 @@ import contextlib
 import ipaddress
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple, Protocol
 from urllib.parse import quote, unquote
 
@@ -42,7 +43,7 @@ from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
-from libevrpc.registry.session import RegistryError, RetryDelay
+from libevrpc.registry.session import EntryRefusedError, RegistryError, RetryDelay, attempt_all
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import ENDPOINTS_MAX, SessionResolver
@@ -328,8 +329,8 @@ class ZooKeeperAnnounceSession:
         self._wanted = self._layout.nodes(announcement)
         for path in [each for each in self._standby if each not in self._wanted]:
             del self._standby[path]
-        self._delete([each for each in self._written if each not in self._wanted])
-        self._check_all()
+        unwanted = [each for each in self._written if each not in self._wanted]
+        attempt_all([partial(self._delete, unwanted), self._check_all])
 
     def heartbeat(self, wait_s: float) -> None:
         """See `AnnounceSession.heartbeat`. kazoo keeps the session alive; this checks the nodes."""
@@ -428,9 +429,11 @@ class ZooKeeperAnnounceSession:
                     self._write(path)
                 else:
                     self._standby.pop(path, None)
-        except RegistryError:
+        except RegistryError as exc:
             self._all_changed = True
-            raise
+            if not isinstance(exc, EntryRefusedError):
+                raise
+            attempt_all(partial(self._write, path) for path in wanted)
 
     def _write(self, path: str) -> None:
         """Create or change a wanted node, unless it belongs to another server."""

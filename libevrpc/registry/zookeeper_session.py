@@ -31,7 +31,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import read_secrets
 from libevrpc.errors import ConfigError
 from libevrpc.observe.tracebacks import escape_traceback
-from libevrpc.registry.session import RegistryError
+from libevrpc.registry.session import EntryRefusedError, RegistryError
 
 __all__ = [
     "Listener",
@@ -382,6 +382,8 @@ class SharedSession:
             self.renew(client)
             hosts = self._options.hosts
             raise RegistryError(f"no answer from ZooKeeper {hosts}: {what}") from None
+        except (refusals.NoAuthError, refusals.QuotaExceededError) as exc:
+            raise EntryRefusedError(f"{what}: {_reason_of(exc)}") from None
         except refusals.KazooException as exc:
             raise RegistryError(f"{what}: {_reason_of(exc)}") from None
 
@@ -484,7 +486,7 @@ class SharedSession:
         refused = [each for each in results if isinstance(each, Exception)]
         for each in refused:
             if isinstance(each, refusals.NoAuthError):
-                raise RegistryError(f"replace {path}: {_reason_of(each)}")
+                raise EntryRefusedError(f"replace {path}: {_reason_of(each)}")
         return not refused
 
 

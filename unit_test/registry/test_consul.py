@@ -145,6 +145,36 @@ def test_a_refused_token_is_reported_and_can_be_replaced(
     assert "outdated-secret" not in caplog.text
 
 
+def test_a_refused_service_does_not_affect_the_others(
+    harness: ConsulHarness, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    def policy(*names: str) -> dict[str, str]:
+        rules = (f'service "{name}" {{ policy = "write" }}' for name in names)
+        return {"Name": "some", "Rules": " ".join(rules)}
+
+    def passing() -> set[str]:
+        checks = ask("GET", "agent/checks").values()
+        return {each["ServiceName"] for each in checks if each["Status"] == "passing"}
+
+    ask = harness.agent.ask
+    path = "acl/policy/" + ask("PUT", "acl/policy", policy("b.Stock"))["ID"]
+    token = ask("PUT", "acl/token", {"Policies": [{"Name": "some"}]})
+    harness.auth_file.write_text(token["SecretID"])
+    server = Announcement(harness.new_address(), ("b.Audit", "b.Stock"))
+    with announced(harness, server, tmp_path):
+        for _ in range(3):
+            wait_until(lambda: "b.Stock" in passing())
+            ask("PUT", f"agent/check/fail/b.Stock@{server.address}")
+        ask("PUT", path, policy("b.Audit", "b.Stock"))
+        wait_until(lambda: passing() >= {"b.Audit", "b.Stock"})
+        assert caplog.text.count("403 Permission denied (service b.Audit@") == 1
+        ask("PUT", path, policy("b.Stock"))
+        ask("PUT", f"agent/check/fail/b.Stock@{server.address}")
+        wait_until(lambda: "b.Stock" in passing())
+    assert f"b.Stock@{server.address}" not in ask("GET", "agent/services")
+    harness.lose_sessions()
+
+
 def test_a_forgotten_server_can_leave(harness: ConsulHarness) -> None:
     session = ConsulAnnounceSession(harness.parsed(), ShownToken(str(harness.auth_file)))
     session.put(server_of(harness, new_service()))

@@ -6,16 +6,20 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from launch.etcd import EtcdCluster
 
-from libevrpc.registry.base import Announcement
+from libevrpc.config.settings import ServerSettings
+from libevrpc.registry.base import Announcement, open_registrar
 from libevrpc.registry.etcd import EtcdAnnounceSession, EtcdWatchSession, options_of
 from libevrpc.registry.etcd_gateway import EtcdGateway
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import Target
+from unit_test.fix_rpc import wait_until
 from unit_test.fix_services import require
+from unit_test.registry.contract.harness import load
 from unit_test.registry.etcd.plain import ask, spelled
 from unit_test.registry.etcd.relay import target_for
 
@@ -38,7 +42,7 @@ class GuardedEtcd(EtcdCluster):
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Give the address of an etcd where `bob` (pw) can read and write below /bob, `wil` only
-    write there, and root can do everything.
+    write there, and root can do everything. Below /one, `bob` has only the service a.Foo.
     """
     from launch import etcd as kind
 
@@ -52,6 +56,10 @@ def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
         for name, what in (("bob", "READWRITE"), ("wil", "WRITE")):
             below = {"permType": what, "key": spelled("/bob/"), "range_end": spelled("/bob0")}
             ask(address, "/v3/auth/role/grant", {"name": name, "perm": below})
+        one = {"key": spelled("/one/a.Foo/"), "range_end": spelled("/one/a.Foo0")}
+        ask(
+            address, "/v3/auth/role/grant", {"name": "bob", "perm": one | {"permType": "READWRITE"}}
+        )
         ask(address, "/v3/auth/enable", {})
         yield address
 
@@ -147,3 +155,22 @@ def test_a_refused_user_gets_the_reason(
             announce(session)
         with pytest.raises(RegistryError, match=f"etcd {guarded} refuses: .*{error}"):
             view.open()
+
+
+def test_a_refused_service_does_not_affect_the_others(
+    guarded: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "libevrpc")
+    wanted = target(guarded, tmp_path, "bob:pw", "/one", expiry=4)
+    with (
+        mock.patch.object(EtcdGateway, "ask", autospec=True, side_effect=EtcdGateway.ask) as asked,
+        closing(open_registrar(wanted, ServerSettings())) as registrar,
+        closing(EtcdWatchSession(wanted, "a.Foo")) as view,
+    ):
+        registrar.start(replace(SERVER, services=("a.Audit", "a.Foo")), load)
+        wait_until(lambda: "/v3/lease/keepalive" in str(asked.call_args_list))
+        view.open()
+        assert [each.address for each in view.fetch()] == [SERVER.address]
+        assert caplog.text.count("permission denied (key /one/a.Audit/") == 1
+        registrar.update(SERVER)
+        wait_until(lambda: any(each.startswith("announced") for each in caplog.messages))

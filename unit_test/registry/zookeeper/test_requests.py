@@ -133,6 +133,20 @@ def test_a_missing_permission_is_reported(zookeeper: ZooKeeperCluster) -> None:
             shared.delete_all({f"{path}/node": 0})
 
 
+def test_a_refused_service_does_not_affect_the_others(zookeeper: ZooKeeperCluster) -> None:
+    root = f"/{new_name('partly')}"
+    target = target_of(zookeeper.hosts(), root=root)
+    with (
+        plain_client(zookeeper.hosts()) as plain,
+        announcing(target, Announcement("127.0.0.1:1", ("a.Stock",))) as server,
+    ):
+        plain.create(f"{root}/a.Audit", acl=READ_ACL_UNSAFE)
+        plain.delete(f"{root}/a.Stock/127.0.0.1:1")
+        with pytest.raises(RegistryError, match="a.Audit.*no permission"):
+            server.put(Announcement("127.0.0.1:1", ("a.Audit", "a.Stock")))
+        assert plain.get_children(f"{root}/a.Stock") == ["127.0.0.1:1"]
+
+
 def ask_twice(shared: SharedSession) -> None:
     """Send two requests: the refusal may arrive after the first one."""
     for _ in range(2):
