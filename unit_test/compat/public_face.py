@@ -3,7 +3,8 @@
 python unit_test/compat/public_face.py [FOLDER]
 
 One line of JSON for each thing. Names are those that users import, wherever the code behind them
-lives. `promised.json` was made so of commit 6495a93; what it names keeps working.
+lives. `promised.json` was made so of commit 6495a93, and `promised_e0184ad.json` of that commit;
+what they name keeps working.
 """
 
 from __future__ import annotations
@@ -36,11 +37,15 @@ MODULES = {
     "center.centers_list": (),
     "center.embed": (),
     "libevrpc": (),
+    "libevrpc.aio": (),
     "libevrpc.core.gob": (),
+    "libevrpc.interceptors": (),
+    "libevrpc.lars": (),
     "libevrpc.logqueue": (),
     "libevrpc.mprpc": (),
     "libevrpc.server.pages": ("MethodPage",),
     "libevrpc.settings": (),
+    "libevrpc.testing": (),
     "libevrpc.tinyrpc": (),
 }
 """Module -> the names that users are shown; none: all of `__all__`."""
@@ -55,33 +60,54 @@ REACHED = {
 
 MADE_BY_US = {
     "libevrpc": "CallFuture Deferred EndpointState ServerController ServerStatistics Stub"
-    " StubMethod",
+    " StubMethod BidiStreamingMethod ClientStreamingMethod ServerStreamingMethod Call"
+    " MethodStatistics Stream StreamCall",
+    "libevrpc.aio": "BidiStreamingMethod ClientStreamingMethod ServerStreamingMethod StreamCall"
+    " Stub StubMethod",
+    "libevrpc.lars": "Connection Peer",
     "libevrpc.core.gob": "EncodedValue RawValue Schema",
     "libevrpc.logqueue": "LogSink",
     "libevrpc.mprpc": "MprpcApplication",
     "libevrpc.settings": "CenterSettings ClientSettings ServerSettings",
+    "libevrpc.testing": "Faults Served",
 }
 """Classes that programs receive but never construct: their constructors may change."""
 
 INTERNAL = {
     "libevrpc.Balancer": "claim_probe finished limit_reached next_probe_s on_error pick"
-    " probe_by_calls probed set_aside started states update",
-    "libevrpc.CallFuture": "run set_exception set_result start",
-    "libevrpc.ClientController": "note_error note_reply",
-    "libevrpc.EndpointState": "add_latency add_wait breaker update",
+    " probe_by_calls probed set_aside started states update all_fail aside_share_max compare"
+    " counts_every_call eject_outliers faults prefer_tags",
+    "libevrpc.Call": "passed",
+    "libevrpc.CallFuture": "avoid_servers_of run run_after servers set_exception set_result start",
+    "libevrpc.ClientController": "note_error note_reply take_outcome",
+    "libevrpc.EndpointState": "add_latency add_wait breaker forget_latency results tier update",
     "libevrpc.HttpRegistry": "answer",
     "libevrpc.RpcClient": "after_fork call_options client_protocol new_call new_future"
     " new_oneway route",
     "libevrpc.RpcServer": "after_fork",
-    "libevrpc.RpcServer.pages": "add_upgrade routes stopping upgrades",
-    "libevrpc.ServerController": "deferred tell_cancelled",
-    "libevrpc.StubMethod": "spec",
+    "libevrpc.RpcServer.pages": "add_upgrade menu metrics monitors probes routes stopping upgrades",
+    "libevrpc.ServerController": "code_is_set deferred run_cancel_hooks tell_cancelled",
+    "libevrpc.Stream": "accept end notify on_end streams",
+    **{
+        f"{module}.{kind}Method": "encode options spec"
+        for module in ("libevrpc", "libevrpc.aio")
+        for kind in ("Stub", "BidiStreaming", "ClientStreaming", "ServerStreaming")
+    },
+    "libevrpc.aio.RpcClient": "after_fork call_options client_protocol route",
+    "libevrpc.core.gob.GobReader": "table",
     "libevrpc.core.gob.EncodedValue": "data inner",
     "libevrpc.core.gob.RawValue": "data pos table type_id",
     "libevrpc.core.gob.Schema": "definition elem fields head is_struct key kind length make name"
     " needs shown type_id weight zero",
+    "libevrpc.lars.Connection": "on_bytes on_eof on_shut",
+    "libevrpc.lars.LarsClient": "after_fork",
+    "libevrpc.lars.TcpClient": "dispatch loops",
+    "libevrpc.lars.TcpServer": "dispatch loops",
+    "libevrpc.lars.UdpServer": "dispatch loops",
     "libevrpc.logqueue.LogQueue": "after_fork",
     "libevrpc.mprpc.MprpcController": "set_call",
+    "libevrpc.testing.Controller": "code_is_set deferred run_cancel_hooks",
+    "libevrpc.testing.Faults": "take",
     "libevrpc.tinyrpc.MultiServersDiscovery": "add_client remove_client",
     "libevrpc.tinyrpc.XClient": "set_servers",
 }
@@ -231,7 +257,7 @@ def settings() -> Iterator[tuple[str, Entry]]:
     """Yield every setting of each role: default, variable, and which values it takes."""
     module = importlib.import_module("libevrpc.settings")
     refusal = importlib.import_module("libevrpc").ConfigError
-    for kind in (module.ServerSettings, module.ClientSettings, module.CenterSettings):
+    for kind in importlib.import_module("libevrpc.config.settings").KINDS.values():
         for field in dataclasses.fields(kind):
             rule = field.metadata["rule"]
             variable = f"LIBEVRPC_{kind.SECTION}_{field.name}".upper()

@@ -1,4 +1,4 @@
-"""What programs could use of commit 6495a93 is still there, and is used in the same way."""
+"""What programs could use of commits 6495a93 and e0184ad is still there, and is used alike."""
 
 from __future__ import annotations
 
@@ -125,17 +125,19 @@ def signature(entry: Entry) -> Signature:
 
 @pytest.mark.live
 @pytest.mark.slow
-def test_programs_of_commit_6495a93_miss_nothing() -> None:
+def test_programs_of_earlier_commits_miss_nothing() -> None:
     done = subprocess.run(
         [sys.executable, str(HERE / "public_face.py"), str(ROOT)],
         stdout=subprocess.PIPE,
         check=True,
     )
-    promised = json.loads((HERE / "promised.json").read_text())
-    assert len(promised) > 600
-    lines = [*broken(promised, json.loads(done.stdout))]
+    lines = []
+    for commit, name in (("6495a93", "promised.json"), ("e0184ad", "promised_e0184ad.json")):
+        promised = json.loads((HERE / name).read_text())
+        assert len(promised) > 600
+        lines += [f"{commit}: {line}" for line in broken(promised, json.loads(done.stdout))]
     if lines:
-        pytest.fail("\n".join(["programs of commit 6495a93 would miss:", *lines]), pytrace=False)
+        pytest.fail("\n".join(["programs of earlier commits would miss:", *lines]), pytrace=False)
 
 
 def method(*arguments: str, by_name: Sequence[str] = ()) -> Entry:

@@ -1,4 +1,4 @@
-"""Data that commit 6495a93 stored still opens; `write_stored.py` wrote it."""
+"""Data that commits 6495a93 and e0184ad stored still opens; `write_stored.py` wrote it."""
 
 from __future__ import annotations
 
@@ -15,20 +15,28 @@ import pytest
 
 from center.embed import CenterNode
 from libevrpc import HttpRegistry, RpcClient, RpcServer
-from unit_test.compat.write_stored import CENTERS, REGISTRY, REGISTRY_TARGET, SERVER, Foo
+from libevrpc.cli.main import main
+from unit_test.compat.write_stored import (
+    CENTERS,
+    REGISTRY,
+    REGISTRY_TARGET,
+    SERVER,
+    Foo,
+    call_through_lars,
+)
 from unit_test.fix_rpc import WAIT_S, wait_until
 from unit_test.registry.fake_center import FakeCenter
 
 pytestmark = pytest.mark.live
 
-STORED = Path(__file__).resolve().parent / "stored"
+HERE = Path(__file__).resolve().parent
 CENTERS_TARGET = f"center://{CENTERS[0]}"
 
 
-@pytest.fixture
-def stored(tmp_path: Path) -> Iterator[Path]:
+@pytest.fixture(params=["stored", "stored_e0184ad"])
+def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
     """Give a copy of what is stored, while its addresses belong to this test alone."""
-    shutil.copytree(STORED, tmp_path, dirs_exist_ok=True)
+    shutil.copytree(HERE / request.param, tmp_path, dirs_exist_ok=True)
     with Path(tempfile.gettempdir(), "libevrpc-test-stored.lock").open("w") as turn:
         fcntl.flock(turn, fcntl.LOCK_EX)  # other checkouts have the same addresses
         yield tmp_path
@@ -108,3 +116,19 @@ def test_an_http_registry_lists_the_servers_that_it_kept(stored: Path, server: R
         assert registry.addresses == [f"tcp@{SERVER}"]
         assert client.call("Foo.add", 1, 2) == 3
         assert_found(client)
+
+
+def test_lars_goes_on_with_its_database(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    database = str(shutil.copy(HERE / "stored_e0184ad/lars.db", tmp_path))
+
+    def shown(line: str, *columns: str) -> list[object]:
+        assert main(["routes", *line.split(), "--json", "--database", database]) == 0
+        (rows,) = json.loads(capsys.readouterr().out).values()
+        return [row[column] for column in columns for row in rows]
+
+    assert shown("list", "host", "mod_name", "cmd_name") == [SERVER, "Foo", "add"]
+    assert shown("history --calls", "host", "successes") == [SERVER, 1]
+    call_through_lars(database)
+    assert shown("status", "host", "successes") == [SERVER, 2]
+    shown("delete 1.2 --all --author bob")
+    assert shown("history", "author") == ["ann", "ann", "ann", "bob"]

@@ -2,8 +2,9 @@
 
 python unit_test/compat/write_stored.py FOLDER
 
-`stored/` was written so by the packages of commit 6495a93 (`PYTHONPATH` at its checkout). The
-addresses are part of what is stored; they are loopback addresses that no other test uses.
+`stored/` was written so by the packages of commit 6495a93, which had no Lars, and `stored_e0184ad/`
+by those of that commit (`PYTHONPATH` at its checkout). The addresses are part of what is stored;
+they are loopback addresses that no other test uses.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ import threading
 from pathlib import Path
 
 from center.embed import CenterNode
-from libevrpc import HttpRegistry, RpcClient, RpcServer
+from libevrpc import HttpRegistry, RpcClient, RpcServer, lars
+from libevrpc.cli.main import main
 
 HOSTS = ("127.64.95.93", "127.64.95.94")
 CENTERS = [f"{host}:8899" for host in HOSTS]
@@ -77,6 +79,22 @@ def write(folder: Path) -> dict[str, object]:
     return {"cluster_id": status.cluster_id, "epoch": status.epoch, "version": status.version}
 
 
+def call_through_lars(database: str) -> None:
+    """Ask for a host of module 1.2, and wait until one successful call to it is stored."""
+    free, pause = "127.0.0.1:0", threading.Event()
+    with (
+        lars.RouteService(free, database=database) as routes,
+        lars.Reporter(free, database=database, flush_s=0.02) as reporter,
+        lars.Agent(
+            free, routes=routes.address, reporter=reporter.address, report_s=0.02, route_wait_s=30
+        ) as agent,
+        lars.LarsClient(agent.address, timeout_s=30) as client,
+    ):
+        client.report(1, 2, *client.get_host(1, 2), 0)
+        while not reporter.statistics()["written_rows"]:
+            pause.wait(0.02)
+
+
 def wait_for_files(folder: Path) -> None:
     pause = threading.Event()
     for pattern, address in FILES.items():
@@ -88,6 +106,9 @@ if __name__ == "__main__":
     made = Path(sys.argv[1])
     made.mkdir()
     facts = write(made)
+    names = ["--mod-name", "Foo", "--cmd-name", "add", "--author", "ann"]
+    assert main(["routes", "add", "1.2", SERVER, *names, "--database", str(made / "lars.db")]) == 0
+    call_through_lars(str(made / "lars.db"))
     (made / "status.json").write_text(json.dumps(facts) + "\n")
     for path in made.rglob("*"):
         if path.name.endswith(("lock", ".new")):
