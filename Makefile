@@ -89,7 +89,8 @@ test-all: $(STAMP)
 # Unlike test-all, this includes tests with sockets and processes: those use the dependencies.
 test-old: $(STAMP)
 	@RELEASES=oldest tools/test_on.sh '$(or $(PYTHONS),python3.11)' -m 'not sim and not slow' \
-	  $(or $(ARGS),$(addprefix unit_test/,balancing center center_core cli client cluster config protocols registry server trust))
+	  $(or $(ARGS),$(addprefix unit_test/,balancing calls center center_core cli client cluster config \
+	    grpc_wire lars observe protocols registry server trust))
 
 check: $(STAMP)
 	$(BIN)/ruff format --check $(RUFF_PATHS)
