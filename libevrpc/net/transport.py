@@ -7,8 +7,10 @@ answers a call without waking the loop. While the loop does not read, one other 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import socket
 import sys
+import termios
 import threading
 import time
 from collections import deque
@@ -224,6 +226,25 @@ class Transport:
         """
         return offset < self.bytes_out
 
+    def acknowledged_bytes(self) -> int:
+        """Return how many of `bytes_out` the peer's machine has received, at least. Any thread.
+
+        The kernel's queue (SIOCOUTQ, tcp(7)) includes the overhead of TLS and of Unix sockets, so
+        the number is exact only when that queue is empty. It is 0 once the socket is shut.
+        """
+        with self._send_lock:
+            if self._ended:
+                return 0
+            queued = bytearray(4)
+            with contextlib.suppress(OSError):  # some sandboxes do not support the request
+                fcntl.ioctl(self._sock, termios.TIOCOUTQ, queued)
+            return self.bytes_out - int.from_bytes(queued, sys.byteorder)
+
+    def is_delivering(self) -> bool:
+        """Return True while accepted bytes are on their way to the peer's machine. Any thread."""
+        on_their_way = self.unsent_bytes > 0 or self.acknowledged_bytes() < self.bytes_out
+        return on_their_way and not self._ended
+
     def hold(self, data: bytes, pieces_max: int) -> bool:
         """Keep `data` until the next `send` or `flush`, to share its system call. Any thread.
 
@@ -312,12 +333,12 @@ class Transport:
                 self._resets = False
                 self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_RESET)
 
-    def finish(self, reason: str) -> None:
+    def finish(self, reason: str, extra_s: float = 0.0) -> None:
         """Accept nothing more, send what is unsent, then close. Loop thread only.
 
-        The peer reads the end of the stream behind the last byte. Then it has `LINGER_S` to close
-        the connection; what it still sends is discarded. Closing at once would reset a connection
-        that has unread bytes, and the peer could lose what it has not read yet.
+        The peer reads the end of the stream behind the last byte. Then it has `LINGER_S` and
+        `extra_s` to close the connection; what it still sends is discarded. Closing at once would
+        reset a connection that has unread bytes, and the peer could lose what it has not read yet.
         """
         self.loop.assert_on_loop()
         with self._send_lock:
@@ -330,7 +351,7 @@ class Transport:
                 return
             self._closed = True
             assert self._owner is not None
-            self._owner = self._finishing = _Finisher(self, self._owner, reason)
+            self._owner = self._finishing = _Finisher(self, self._owner, reason, LINGER_S + extra_s)
             self._reading = True
             if not self._unsent:
                 self._end_sending()
@@ -554,18 +575,21 @@ class Transport:
 class _Finisher:
     """Takes the owner's place after `finish`, until the socket is closed. Loop thread only."""
 
-    __slots__ = ("_owner", "_reason", "_timer", "_transport")
+    __slots__ = ("_linger_s", "_owner", "_reason", "_timer", "_transport")
 
-    def __init__(self, transport: Transport, owner: TransportOwner, reason: str) -> None:
+    def __init__(
+        self, transport: Transport, owner: TransportOwner, reason: str, linger_s: float
+    ) -> None:
+        self._linger_s = linger_s
         self._transport = transport
         self._owner = owner
         self._reason = reason
         self._timer: Timer | None = None
 
     def wait(self) -> None:
-        """Give the peer `LINGER_S` to close the connection: all is sent."""
+        """Give the peer its time to close the connection: all is sent."""
         loop = self._transport.loop
-        self._timer = loop.call_at(loop.now_s + LINGER_S, self.on_eof)
+        self._timer = loop.call_at(loop.now_s + self._linger_s, self.on_eof)
 
     def on_bytes(self, data: bytes) -> None:
         """Discard what still arrives."""
