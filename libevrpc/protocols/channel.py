@@ -107,10 +107,10 @@ class Channel:
         return made
 
     def drain_oneway(self, timeout_s: float) -> None:
-        """Wait until the server has read all one-way requests. Blocks: no loop thread."""
-        connection = self._connection
-        if connection is not None:
-            connection.drain_oneway(timeout_s)
+        """Wait until the server has read all one-way requests and raw streams. Blocks."""
+        until_s = monotonic_s() + timeout_s
+        for connection in filter(None, [self._connection, *self._retired]):
+            connection.drain_oneway(until_s - monotonic_s())
 
     def close(self, text: str) -> None:
         """End all connections, for good; calls in flight and later ones fail with `text`."""

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Any, Protocol
 
 from libevrpc.balancing.endpoints import Endpoint
-from libevrpc.errors import Errno
+from libevrpc.errors import Errno, RpcError
 from libevrpc.net.dialer import DialTimes
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import UNSENT
@@ -146,6 +146,7 @@ class ConnectionOptions:
     Attributes:
         token: authenticates the client; empty: there is none.
         read_token: returns the token for a new connection, where it may change.
+        on_stream_lost: gets the error of a raw stream that has failed after it was closed.
     """
 
     limits: MessageLimits
@@ -154,6 +155,8 @@ class ConnectionOptions:
     token: bytes = field(default=b"", repr=False)
     read_token: Callable[[], bytes] | None = field(default=None, repr=False)
     keep_freed_bytes: int = 0
+    stream_buffer_bytes_max: int = 64 * 2**20
+    on_stream_lost: Callable[[RpcError], object] | None = field(default=None, repr=False)
 
     def renewed(self) -> ConnectionOptions:
         """Return the options for a new connection. Any thread."""
@@ -206,7 +209,8 @@ class ClientConnection(Protocol):
     def drain_oneway(self, timeout_s: float) -> None:
         """Wait until the server has read all one-way requests. Blocks: no loop thread.
 
-        The connection may take no calls afterwards.
+        The time in which bytes still travel to the server may be added to `timeout_s`. Raw streams
+        end, and are waited for too. The connection may take no calls afterwards.
         """
 
     def end(self, failure: CallFailure) -> None:

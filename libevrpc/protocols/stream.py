@@ -45,6 +45,7 @@ class Stream(ABC):
         self._inbox: deque[bytes] = deque()
         self._received_all = self._sent_all = self._ended = False
         self._error: RpcError | None = None
+        self._error_known = False  # the program has got `_error`, or has caused it
         self._steps = 0
 
     @property
@@ -79,7 +80,14 @@ class Stream(ABC):
         return await self._when(self._readable, self._take)
 
     def close(self) -> None:
-        """End both directions; the peer still gets what was sent. Any number of times."""
+        """End both directions; the peer still gets what was sent. Any number of times.
+
+        It does not wait; closing the client does. A `with` block that is left by an exception
+        resets the stream instead, so that the peer's reader gets an error after the messages.
+
+        Raises:
+            RpcError: a client has sent on a stream that has failed, and has not got that error yet.
+        """
         self.end(None, drop=True)
 
     def __iter__(self) -> Self:
@@ -101,8 +109,11 @@ class Stream(ABC):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *exception: object) -> None:
-        self.close()
+    def __exit__(self, kind: object, *exception: object) -> None:
+        if kind is None:
+            self.close()
+        else:
+            self._reset()
 
     # -- for connections and calls ------------------------------------------------------
 
@@ -149,6 +160,15 @@ class Stream(ABC):
 
     # -- inside -------------------------------------------------------------------------
 
+    def _reset(self) -> None:
+        self._error_known = True
+        self.end(RpcError(StatusCode.ABORTED, "an exception has ended the stream"), drop=True)
+
+    def _raise_error(self) -> None:
+        if self._error is not None:
+            self._error_known = True
+            raise copy(self._error)  # the stream must not keep the frames of its readers
+
     def _writable(self) -> bool:
         return self._ended or self._sent_all or self._has_room()
 
@@ -157,8 +177,8 @@ class Stream(ABC):
 
     def _put(self, data: bytes) -> None:
         if self._ended or self._sent_all:
-            text = "the stream takes no more messages"
-            raise copy(self._error) or RpcError(StatusCode.FAILED_PRECONDITION, text)
+            self._raise_error()
+            raise RpcError(StatusCode.FAILED_PRECONDITION, "the stream takes no more messages")
         data = b"".join((data,))  # copies what its owner could change, and refuses text
         if len(data) > self._message_bytes_max:
             text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
@@ -167,8 +187,7 @@ class Stream(ABC):
 
     def _take(self) -> bytes | None:
         if not self._inbox:
-            if self._error is not None:
-                raise copy(self._error)  # the stream must not keep the frames of its readers
+            self._raise_error()
             return None
         data = self._inbox.popleft()
         if not self._ended:

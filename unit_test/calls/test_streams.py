@@ -219,7 +219,8 @@ def test_brpc_as_the_client(rpc_serve):
                 )
             },
             ECHO,
-        )
+        ),
+        stream_buffer_bytes_max=8 * 2**20,
     )
     with closing(Raw(served.address)) as peer:
         peer.send(OPEN)
@@ -235,7 +236,7 @@ def test_brpc_as_the_client(rpc_serve):
         peer.send(frame(b"STRM", DATA, BLOCK) * 131)  # over 8 MiB that are not consumed
         assert [read(peer.sock)[0] for _ in range(2)] == ["0800 1000 1801", "0800 1801"]
         with pytest.raises(RpcError, match="RESOURCE_EXHAUSTED"):
-            accepted[0].receive()
+            list(accepted[0])
 
 
 @pytest.mark.parametrize("right", [True, False])
@@ -259,6 +260,8 @@ def test_brpc_as_the_server(right):
                 assert stream.response.response == "ok"
                 stream.send(b"abc")
             assert [read(sock), read(sock)] == [("0800 1001 1803", b"abc"), ("0800 1001 1802", b"")]
+            sock.sendall(frame(b"STRM", "0801 1000 1802"))
+            assert b"Ping".hex() in read(sock)[0].replace(" ", "")
 
 
 def test_random_frames_harm_no_other_call(served, caplog):

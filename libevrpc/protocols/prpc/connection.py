@@ -28,7 +28,7 @@ from libevrpc.protocols.client_connection import (
     send_failure,
 )
 from libevrpc.protocols.events import Broken, Reply, StreamFrame
-from libevrpc.protocols.prpc import plane
+from libevrpc.protocols.prpc import closing, plane
 from libevrpc.protocols.prpc.codec import PrpcDecoder
 from libevrpc.protocols.prpc.extensions import (
     GOAWAY_FIELD,
@@ -41,8 +41,7 @@ from libevrpc.protocols.prpc.extensions import (
     read_hello,
     token_frame,
 )
-from libevrpc.protocols.prpc.streams import StreamTable
-from libevrpc.protocols.stream import Stream
+from libevrpc.protocols.prpc.streams import FIRST_FEEDBACK_S, SPARE_BYTES, ClientStream, StreamTable
 
 __all__ = ["Connection"]
 
@@ -57,8 +56,6 @@ _WAKE_S = 0.5
 """How often a reader checks whether another thread has ended its call."""
 _IDLE_S = 0.05
 """A connection without new calls for this long is read by the loop."""
-_DRAIN_POLL_S = 0.005
-"""How often `drain_oneway` checks whether the server has closed the connection."""
 _NEVER_S = float("inf")
 # A global is read several times as fast as a member of an Enum.
 _RUNNING, _READING, _FINISHED = CallStage.RUNNING, CallStage.READING, CallStage.FINISHED
@@ -167,7 +164,7 @@ class Connection:
         self.open = self.going_away = self.stale = False
         self.needs_hello = True
         self.extended = False
-        self.streams = StreamTable()
+        self.streams = StreamTable(options.stream_buffer_bytes_max, options.on_stream_lost)
         self._endpoint = endpoint
         self._loop = loop
         self._options = options
@@ -257,20 +254,25 @@ class Connection:
         self._sent_oneway = True
         return None if self._send(None, frame) else self._send_failure()
 
-    def keep_open_for(self, stream: Stream) -> None:
+    def keep_open_for(self, stream: ClientStream) -> None:
         """Count a raw stream as a future in flight, so that it is read and drained. The reader."""
 
         def on_done(call: ClientCall) -> None:
             text = "unexpected reply" if call.failure is None else call.failure.text
             stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, text))
+            self.streams.settle(stream.id, None if call.failure is None else text)
 
         def release(_: object) -> None:
+            if stream.id in self.streams.closing:  # any reply shows that the server has read it all
+                self.streams.transport.send(ping_frame(call_id), None, SPARE_BYTES)
+                return
             self._pending.pop(call_id, None)
             self._futures.pop(call_id, None)
             self._close_if_drained()
 
         call_id, self._sent_oneway = self.next_id(), True  # its messages have no replies either
-        self._futures[call_id] = self._pending[call_id] = ClientCall(call_id, _NEVER_S, on_done)
+        self._futures[call_id] = self._pending[call_id] = OnewayCall(call_id, _NEVER_S, on_done)
+        stream.feedback_wait_s = 0.0 if self.extended else FIRST_FEEDBACK_S
         stream.on_end.append(release)
 
     def probe(self, call: ClientCall) -> None:
@@ -307,15 +309,23 @@ class Connection:
         if any(call is None or type(call) is OnewayCall for call, _ in list(self._queued)):
             self._opened.wait(max(0.0, timeout_s))
         transport = self._transport
-        others = any(type(call) is not OnewayCall for call in list(self._pending.values()))
-        if transport is None or not self._sent_oneway or others:
+        if transport is None or not self._sent_oneway:
             return
-        # The server closes the connection behind the last byte. If we closed it first, anything
-        # that the server sends, such as a hello, would reset the connection, and the server would
-        # lose what it has not read yet.
-        self._loop.post(lambda: transport.finish("client is closed"))
-        while self.down is None and time.monotonic() < until_s:
-            threading.Event().wait(_DRAIN_POLL_S)
+        began_s = time.monotonic()
+        self.streams.leave_raw("client is closed")
+        if closing.deliver(transport, self.streams):
+            # The slower the delivery was, the longer the server needs for what its machine holds.
+            took_s = time.monotonic() - began_s
+            last = ClientCall(self.next_id(), _NEVER_S, lambda _: None)
+            if any(type(call) is not OnewayCall for call in list(self._pending.values())):
+                self.probe(last)  # if the connection ended now, these calls could be repeated
+            else:  # the server closes the connection behind the last byte
+                self._loop.post(lambda: transport.finish("client is closed", took_s))
+            wait_s = max(until_s - began_s, _IDLE_S) + took_s
+            if closing.wait_for(lambda: last.done or self.down is not None, wait_s):
+                return
+        if self.down is None or self.down.errno != Errno.STOPPING:  # see `_close_if_drained`
+            closing.warn_unread(self.peer)
 
     def close(self, text: str) -> None:
         """End the connection; calls in flight fail with `text`. Any number of times."""
@@ -612,7 +622,7 @@ class Connection:
         """End a connection that takes no more calls and has none in flight."""
         if self.going_away and not self._pending:
             transport = self._transport
-            if self._sent_oneway and transport is not None and transport.unsent_bytes:
+            if self._sent_oneway and transport is not None and transport.is_delivering():
                 loop = self._loop  # closing now would drop one-way requests
                 loop.post(lambda: loop.call_at(loop.now_s + _IDLE_S, self._close_if_drained))
                 return
@@ -630,6 +640,7 @@ class Connection:
         self._opened.set()
         if transport is not None:
             transport.close(failure.text)  # first: what has not been sent by now never will be
+        self.streams.settle_all(failure.text)
         while self._pending:
             try:
                 _, call = self._pending.popitem()

@@ -3,11 +3,16 @@
 A request offers a stream, and the first DATA frame from the server holds a reply that accepts it.
 For a raw stream that is the reply of the call. A streaming method accepts at once with an empty
 reply, and its call stays in flight until a CLOSE frame brings the real one.
+
+A raw stream has no reply that would show that its last messages have arrived. So one that is closed
+with unconfirmed bytes stays in `StreamTable.closing` until the peer confirms them.
 """
 
 from __future__ import annotations
 
 import itertools
+import logging
+import threading
 from collections.abc import Callable
 from typing import Any
 
@@ -27,14 +32,17 @@ from libevrpc.protocols.stream import UNARY, Stream, Streams
 
 __all__ = ["ClientStream", "ServerStream", "StreamTable"]
 
+log = logging.getLogger(__name__)
+
 RST, CLOSE, DATA, FEEDBACK = range(1, 5)
 NO_ID = -1
 WINDOW_BYTES = 2**20
 """A sender waits while the peer has not consumed this much."""
 UNCONSUMED_BYTES_MAX = 8 * 2**20
-"""A stream that gets a message while it holds more is reset: the connection is always read."""
+"""A stream that gets a message while it holds more is reset: the connection is always read.
+Raw streams have `stream_buffer_bytes_max` instead, since each brpc sender chooses its window."""
 MESSAGES_MAX = 2**21
-"""Likewise, since empty messages of raw streams count nothing. brpc's window has as many bytes."""
+"""Likewise, since empty messages of raw streams count nothing."""
 MESSAGE_COST_BYTES = 64
 """Added to each message of a streaming method, for the memory that it takes beside its bytes."""
 CROWDED_BYTES = 2**20
@@ -42,23 +50,40 @@ CROWDED_BYTES = 2**20
 CROWDED_CHECK_S = 0.002
 SPARE_BYTES = 2**30
 """Beyond `unsent_bytes_max`: each stream may add one message at the same moment."""
+FIRST_FEEDBACK_S = 0.25
+"""See `ClientStream._has_room`."""
+CLOSING_MAX = 64
+"""Closed streams that a server keeps for a connection: not every client confirms them."""
 
 
 class StreamTable:
-    """The open streams of one connection. Thread-safe; one thread at a time calls `receive`."""
+    """The open streams of one connection. Thread-safe; one thread at a time calls `receive`.
+
+    Attributes:
+        buffer_bytes_max: how much each raw stream may hold unconsumed.
+        closing: raw streams that this end has closed, whose last messages may be on their way.
+    """
 
     transport: Transport
     """Set before the first frame is received or sent."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        buffer_bytes_max: int = UNCONSUMED_BYTES_MAX,
+        on_lost: Callable[[RpcError], object] | None = None,
+    ) -> None:
+        self.buffer_bytes_max = buffer_bytes_max
         self.open: dict[int, _StrmStream] = {}
+        self.closing: dict[int, _StrmStream] = {}
+        self._on_lost = on_lost
+        self._settle_lock = threading.Lock()
         self.ids = itertools.count()
         self._watching = False
 
     def receive(self, frame: StreamFrame) -> Reply | None:
         """Pass a frame to its stream; on a client, return the reply that ends a call."""
         meta = frame.meta
-        stream = self.open.get(meta.stream_id)
+        stream = self.open.get(meta.stream_id) or self.closing.get(meta.stream_id)
         if stream is not None:
             return stream.on_frame(meta, frame.data)
         if meta.frame_type == DATA and meta.HasField("source_stream_id"):
@@ -89,6 +114,35 @@ class StreamTable:
         for stream in list(self.open.values()):
             stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, reason))
 
+    def leave_raw(self, reason: str) -> None:
+        """End the raw streams that the program has left open; their messages must still arrive."""
+        for stream in list(self.open.values()):
+            if stream.connected and stream.streams == UNARY:
+                stream.leave(RpcError.from_errno(Errno.FAILED_SOCKET, reason))
+
+    def unfinished(self) -> int:
+        """Count the streams that the end of the connection would cut short."""
+        return len(self.open) + len(self.closing)
+
+    def unconfirmed_bytes(self) -> int:
+        """Count the bytes of closed streams that may not have arrived."""
+        with self._settle_lock:  # a stream that has left `closing` must be reported by now
+            return sum(stream.unconfirmed_bytes for stream in list(self.closing.values()))
+
+    def settle(self, stream_id: int, failure: str | None = None) -> None:
+        """Stop waiting for a closed stream; with a `failure`, report its messages as lost."""
+        with self._settle_lock:
+            if not (self.closing.pop(stream_id, None) and failure and self._on_lost):
+                return
+            text = f"the last messages of a stream to {self.transport.peer} may be lost: {failure}"
+            self._on_lost(RpcError(StatusCode.DATA_LOSS, text))
+        log.warning("%s", text)
+
+    def settle_all(self, failure: str) -> None:
+        """Report the messages of all closed streams as lost that the peer has not confirmed."""
+        for stream_id in list(self.closing):
+            self.settle(stream_id, failure)
+
 
 class _StrmStream(Stream):
     """What both ends have in common.
@@ -106,36 +160,57 @@ class _StrmStream(Stream):
         self._peer_ended = False
         self._cost = 0 if streams == UNARY else MESSAGE_COST_BYTES
         self._part = bytearray()  # of a message that goes on in the next frame
+        self._window_bytes = WINDOW_BYTES
+        self._left = False
         self._sent = self._confirmed = 0
         self._received = self._taken = self._reported = 0
 
+    @property
+    def unconfirmed_bytes(self) -> int:
+        """Number of sent bytes for which there is no feedback."""
+        return max(0, self._sent - self._confirmed)
+
+    def leave(self, error: RpcError) -> None:
+        """Reset the stream, and wait for the peer's confirmation as after `close`."""
+        self._left = self._error_known = True
+        self.end(error)
+
     def on_frame(self, meta: StreamFrameMeta, data: bytes) -> Reply | None:
         """See `StreamTable.receive`."""
-        if meta.frame_type in (RST, CLOSE):
-            self._peer_ended = True
-            clean = meta.frame_type == CLOSE and self.streams == UNARY
-            self.end(
-                None if clean else RpcError(StatusCode.ABORTED, "the peer has reset the stream")
-            )
+        if meta.frame_type == CLOSE and self.streams == UNARY:
+            self._confirmed = self._sent  # the peer has all messages, or reads no more of them
+            self.end(None)  # answers with CLOSE, as brpc does (Stream::OnFailed)
+            self._table.settle(self._id)
+        elif meta.frame_type in (RST, CLOSE):
+            self._peer_ended, text = True, "the peer has reset the stream"
+            self.end(RpcError(StatusCode.ABORTED, text))
+            self._table.settle(self._id, text)
         elif meta.frame_type == FEEDBACK:
-            self._confirmed = max(self._confirmed, meta.feedback.consumed_size)
-            self.notify()
-        elif meta.frame_type == DATA and not self._add(meta, data):
-            text = "the peer ignores the stream's window, or sends too long a message"
-            self.end(RpcError(StatusCode.RESOURCE_EXHAUSTED, text), drop=True)
+            with self._changed:
+                self._confirmed = max(self._confirmed, meta.feedback.consumed_size)
+                self._window_bytes = WINDOW_BYTES
+                self.notify()
+            if self._ended and not self.unconfirmed_bytes:
+                self._table.settle(self._id)
+        elif meta.frame_type == DATA and (text := self._add(meta, data)):
+            self.end(RpcError(StatusCode.RESOURCE_EXHAUSTED, text))
         return None
 
-    def _add(self, meta: StreamFrameMeta, data: bytes) -> bool:
-        """Keep what a DATA frame brings; return False if that is too much."""
+    def _add(self, meta: StreamFrameMeta, data: bytes) -> str:
+        """Keep what a DATA frame brings; if that is too much, return the reason."""
         with self._changed:
+            unread, limit = self._received - self._taken, self._table.buffer_bytes_max
             if meta.half_close or self._received_all or self._ended:
                 self._received_all = True
-            elif (
-                self._received - self._taken > UNCONSUMED_BYTES_MAX
-                or len(self._inbox) > MESSAGES_MAX
-                or len(self._part) + len(data) > self._message_bytes_max
-            ):
-                return False
+            elif self._cost and unread > UNCONSUMED_BYTES_MAX:
+                return "the peer ignores the stream's window"
+            elif not self._cost and unread > limit:
+                right = "stream_buffer_bytes_max must be at least the sender's window"
+                return f"over {limit} bytes of the stream are not read: {right}"
+            elif len(self._inbox) > MESSAGES_MAX:
+                return f"over {MESSAGES_MAX} messages of the stream are not read"
+            elif len(self._part) + len(data) > self._message_bytes_max:
+                return f"message of over {self._message_bytes_max} bytes (body_bytes_max)"
             elif meta.has_continuation:
                 self._part += data
             else:
@@ -144,7 +219,7 @@ class _StrmStream(Stream):
                 self._inbox.append(data)
                 self._received += len(data) + self._cost
             self.notify()
-        return True
+        return ""
 
     def _join(self, table: StreamTable, own_id: int) -> None:
         self._table, self._id = table, own_id
@@ -168,7 +243,7 @@ class _StrmStream(Stream):
             transport.close("too much waits for the peer to read")
 
     def _has_room(self) -> bool:
-        return self._sent - self._confirmed < WINDOW_BYTES and not self._table.is_crowded()
+        return self._sent - self._confirmed < self._window_bytes and not self._table.is_crowded()
 
     def _write(self, data: bytes) -> None:
         self._sent += len(data) + self._cost
@@ -183,6 +258,9 @@ class _StrmStream(Stream):
             self._emit(FEEDBACK, feedback={"consumed_size": self._taken})
 
     def _release(self) -> None:
+        must_arrive = self.streams == UNARY and (self._error is None or self._left)
+        if self.connected and must_arrive and self.unconfirmed_bytes:
+            self._table.closing[self._id] = self
         if self.connected and not self._peer_ended:
             self._emit(CLOSE if self._error is None else RST)
         self._table.open.pop(self._id, None)
@@ -192,6 +270,20 @@ class ClientStream(_StrmStream):
     """The client's end. It exists before a server is chosen; senders wait until one accepts."""
 
     on_connect: Callable[[], object] | None = None
+    feedback_wait_s = 0.0
+    """How long a full window waits for the first feedback; 0: the server never omits that."""
+    _widening = False
+
+    @property
+    def id(self) -> int:
+        """The stream's key in its table."""
+        return self._id
+
+    def close(self) -> None:
+        """See `Stream.close`."""
+        super().close()
+        if not self._error_known and self._sent and (self.unconfirmed_bytes or self._peer_ended):
+            self._raise_error()
 
     def offer(self, table: StreamTable, call_id: int, request: Frame) -> bytes:
         """Move to the connection of a new try; return its request with the offer."""
@@ -240,7 +332,21 @@ class ClientStream(_StrmStream):
         self.notify()
 
     def _has_room(self) -> bool:
+        # A brpc server sends no feedback for what it consumes between its reply and
+        # Stream::SetConnected, until more bytes arrive (Stream::Consume). So one more message may
+        # pass after a wait. The wait doubles, so a server that does not read gets only a few.
+        full = not self._confirmed and self._sent >= self._window_bytes
+        if full and self.feedback_wait_s and not self._widening:
+            self._widening, loop = True, self._table.transport.loop
+            loop.post(lambda: loop.call_at(loop.now_s + self.feedback_wait_s, self._widen))
         return self.connected and super()._has_room()
+
+    def _widen(self) -> None:
+        with self._changed:
+            if not self._confirmed:
+                self._window_bytes, self._widening = self._sent + 1, False
+                self.feedback_wait_s *= 2
+                self.notify()
 
 
 class ServerStream(_StrmStream):
@@ -262,6 +368,11 @@ class ServerStream(_StrmStream):
             self._join(self._table, next(self._table.ids))
             if self.streams != UNARY:
                 self._connect(encode_reply(self._call_id, b""))
+
+    def on_handler_error(self) -> None:
+        """Reset a raw stream: the reply, which would carry the error, may have been sent."""
+        if self.streams == UNARY:
+            self._reset()
 
     def reply(self, frame: Frame, failed: bool) -> None:
         """Send the reply of the call; end the stream unless it is a raw one that begins now."""
@@ -297,3 +408,5 @@ class ServerStream(_StrmStream):
         overflowed = self._error is not None and self._error.code is StatusCode.RESOURCE_EXHAUSTED
         self._peer_ended |= self.streams != UNARY and not overflowed
         super()._release()
+        for stream_id in list(self._table.closing)[:-CLOSING_MAX]:
+            self._table.settle(stream_id)

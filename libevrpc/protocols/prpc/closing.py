@@ -1,0 +1,81 @@
+"""How a closing client waits for bytes that have no reply: raw streams and one-way requests.
+
+The kernel goes on sending after a close, but only until the server sends something, such as a
+feedback or a hello. That resets the connection, and the server loses what it has not read yet.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterable
+from time import monotonic
+
+from libevrpc.net.eventloop import on_any_loop
+from libevrpc.net.transport import Transport
+from libevrpc.protocols.prpc.streams import StreamTable
+
+__all__ = ["deliver", "wait_for", "wait_while_sending", "warn_unread"]
+
+log = logging.getLogger(__name__)
+
+STALL_S = 5.0
+"""How long a closing client waits for a server that neither takes nor confirms any bytes."""
+_PROGRESS_S = 1.0
+"""How much longer `wait_while_sending` waits whenever a server has taken further bytes."""
+_POLL_S = 0.005
+
+
+def wait_for(ready: Callable[[], bool], timeout_s: float) -> bool:
+    """Wait until `ready` returns True; return False after the time-out, on a loop at once."""
+    until_s = monotonic() + timeout_s
+    while not ready():
+        if monotonic() >= until_s or on_any_loop():
+            return False
+        threading.Event().wait(_POLL_S)
+    return True
+
+
+def deliver(transport: Transport, streams: StreamTable) -> bool:
+    """Wait while what was sent so far makes progress; return True if all of it has arrived."""
+    end = transport.bytes_out + transport.unsent_bytes  # other threads may go on sending
+
+    def missing() -> tuple[int, int]:
+        return max(0, end - transport.acknowledged_bytes()), streams.unconfirmed_bytes()
+
+    def has_changed() -> bool:
+        return transport.closed or missing() != before
+
+    while any(before := missing()):
+        if transport.closed or not wait_for(has_changed, STALL_S):
+            streams.settle_all("the server has not confirmed them before the client was closed")
+            return False
+    return True
+
+
+def wait_while_sending(
+    ended: Callable[[], bool],
+    transports: Callable[[], Iterable[Transport | None]],
+    timeout_s: float,
+) -> None:
+    """Wait until one-way calls have `ended`; beyond `timeout_s` while their bytes make progress.
+
+    For protocols in which the end of the connection cancels these calls.
+    """
+
+    def progress() -> dict[Transport, int]:
+        return {each: each.acknowledged_bytes() for each in transports() if each is not None}
+
+    before = progress()
+    while not wait_for(ended, timeout_s):
+        now = progress()
+        if on_any_loop() or all(now[each] <= before.get(each, 0) for each in now):
+            for peer in {each.peer for each in now}:
+                warn_unread(peer)
+            return
+        before, timeout_s = now, _PROGRESS_S
+
+
+def warn_unread(peer: str) -> None:
+    """Log that a client closes without knowing that the server has read everything."""
+    log.warning("one-way calls or stream messages may be lost at close peer=%s", peer)
