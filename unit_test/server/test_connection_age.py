@@ -1,0 +1,67 @@
+"""`connection_age_max_s` closes no connection on which a request could be on its way."""
+
+import http.client
+from contextlib import closing
+
+import pytest
+
+from libevrpc import RpcClient
+from unit_test.calls.test_brpc_streams import NAMES
+from unit_test.calls.test_streams import frame
+from unit_test.fix_rpc import ECHO, WAIT_S, Raw, echo_pb2, wait_until
+
+pytestmark = pytest.mark.live
+
+
+class Foo:
+    def same(self, number: int) -> int:
+        return number
+
+
+@pytest.fixture
+def served(rpc_serve):
+    echo = {"Echo": lambda _: echo_pb2.EchoResponse()}, ECHO
+    return rpc_serve(Foo(), echo, connection_age_max_s=0.2)
+
+
+def wait_for_age(served):
+    """Wait until younger connections without a request have been closed for their age."""
+    for _ in range(2):
+        with closing(Raw(served.address)) as silent:
+            assert silent.closed()
+
+
+def test_a_brpc_client_keeps_its_connection(served):
+    call = frame(b"PRPC", NAMES + "1800 208280808010 5000 5800 6200")
+    with closing(Raw(served.address)) as peer:
+        peer.send(call)
+        wait_for_age(served)
+        peer.send(call)
+        assert [peer.reply().error_code for _ in range(2)] == [0, 0]
+
+
+def test_a_go_client_keeps_its_connection(served):
+    with closing(Raw(served.address)) as peer:
+        peer.send(b'{"MagicNumber":3927900,"CodecType":"application/json"}\n')
+        wait_for_age(served)
+        peer.send(b'{"ServiceMethod":"Foo.same","Seq":1,"Error":""}\n7\n')
+        with peer.sock.makefile("rb") as lines:
+            assert b"7\n" in lines
+
+
+def test_an_http_client_is_notified_in_its_next_answer(served):
+    def post():
+        peer.request("POST", "/Foo/same", "[1]", {"Content-Type": "application/json"})
+        answer = peer.getresponse()
+        assert answer.read().strip() == b"1"
+        return answer.getheader("Connection")
+
+    with closing(http.client.HTTPConnection(served.address, timeout=WAIT_S)) as peer:
+        wait_until(lambda: post() != "close")
+        wait_for_age(served)
+        assert post() == "close"
+
+
+def test_our_tinyrpc_client_moves_without_a_retry(served):
+    with RpcClient(served.address, wire="tinyrpc", retries_max=0) as client:
+        wait_until(lambda: client.call("Foo.same", 1) and served.server.statistics().accepted > 4)
