@@ -65,7 +65,7 @@ def test_an_offer_of_several_streams_is_refused(offer):
 def test_a_server_takes_a_window_of_16_mib(offer):
     served = offer(OFFER)
     served.peer.send(frame(b"STRM", DATA, BLOCK) * 256 + frame(b"STRM", "0800 1000 1802"))
-    assert read(served.peer.sock)[0] == "0800 1000 1802"
+    wait_until(lambda: served.accepted[0].closed)
     assert len(list(served.accepted[0])) == 256
 
 
@@ -74,6 +74,7 @@ def test_a_client_takes_a_window_of_16_mib():
         sock.sendall(frame(b"STRM", TO_CLIENT, BLOCK) * 256 + frame(b"STRM", "0801 1000 1802"))
         wait_until(lambda: stream.closed)
         assert len(list(stream)) == 256
+        assert read(sock)[0] == "0800 1001 1802"
 
 
 def test_the_limit_is_a_setting_and_earlier_messages_are_kept(offer):

@@ -150,15 +150,16 @@ def test_a_closing_asyncio_client_delivers_a_stream(rpc_serve, slow_link):
 
 
 @pytest.mark.parametrize("wire", ["prpc", "tinyrpc"])
-def test_a_closing_client_delivers_oneway_calls(rpc_serve, slow_link, wire):
+def test_a_closing_client_delivers_oneway_calls(rpc_serve, slow_link, monkeypatch, wire):
+    monkeypatch.setattr("libevrpc.client.client._DRAIN_S", 0.5)
     served = rpc_serve(files := Files())
     with slow_link(served) as address, RpcClient(address, wire=wire, timeout_s=WAIT_S) as client:
         client.call("Files.take", BLOCK)
-        for _ in range(16):
+        for _ in range(32):
             client.oneway("Files.take", BLOCK)
             if wire == "prpc":  # its reply would reset a closed connection; TinyRPC always replies
                 client.future("Files.missing")
-    assert [files.seen.get(timeout=WAIT_S) for _ in range(17)] == [len(BLOCK)] * 17
+    assert [files.seen.get(timeout=WAIT_S) for _ in range(33)] == [len(BLOCK)] * 33
 
 
 @pytest.mark.parametrize("wire", ["grpc", "mprpc"])

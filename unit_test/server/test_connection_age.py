@@ -1,6 +1,7 @@
 """`connection_age_max_s` closes no connection on which a request could be on its way."""
 
 import http.client
+import threading
 from contextlib import closing
 
 import pytest
@@ -65,3 +66,21 @@ def test_an_http_client_is_notified_in_its_next_answer(served):
 def test_our_tinyrpc_client_moves_without_a_retry(served):
     with RpcClient(served.address, wire="tinyrpc", retries_max=0) as client:
         wait_until(lambda: client.call("Foo.same", 1) and served.server.statistics().accepted > 4)
+
+
+def test_our_tinyrpc_client_stays_for_its_queued_oneway_calls(rpc_serve):
+    seen, release = [], threading.Event()
+
+    class Slow:
+        def take(self, number: int) -> int:
+            release.wait(WAIT_S)
+            seen.append(number)
+            return number
+
+    served = rpc_serve(Slow(), workers=1, connection_age_max_s=0.2)
+    with RpcClient(served.address, wire="tinyrpc") as client:
+        for number in range(3):
+            client.oneway("Slow.take", number)
+        wait_for_age(served)
+        release.set()
+        wait_until(lambda: len(seen) == 3)

@@ -179,7 +179,10 @@ class _StrmStream(Stream):
         """See `StreamTable.receive`."""
         if meta.frame_type == CLOSE and self.streams == UNARY:
             self._confirmed = self._sent  # the peer has all messages, or reads no more of them
-            self.end(None)  # answers with CLOSE, as brpc does (Stream::OnFailed)
+            # A client answers with CLOSE, as brpc does (Stream::OnFailed). A server does not: the
+            # client may have closed its socket, and a failed write would drop what is unread.
+            self._peer_ended = isinstance(self, ServerStream)
+            self.end(None)
             self._table.settle(self._id)
         elif meta.frame_type in (RST, CLOSE):
             self._peer_ended, text = True, "the peer has reset the stream"
