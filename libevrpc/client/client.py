@@ -8,6 +8,7 @@ import os
 import sys
 import threading
 import warnings
+from collections import deque
 from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
@@ -35,7 +36,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ClientSettings, tls_mode
-from libevrpc.errors import ConfigError, UsageError, with_article
+from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
 from libevrpc.net.dialer import DialTimes, Secure
 from libevrpc.net.eventloop import EventLoop, on_any_loop
@@ -63,7 +64,7 @@ _WOULD_BLOCK = (
     " use .future(...)"
 )
 _DRAIN_S = 1.0
-"""How long `close` waits, at most, until the servers have read one-way requests."""
+"""How long `close` waits until the servers have read the one-way requests that they received."""
 
 
 class ClientBase:
@@ -127,6 +128,7 @@ class ClientBase:
         self._resources: _Resources | None = None
         self._routes: dict[str, tuple[Router, CallSettings]] = {}
         self._last_options: dict[MethodSpec, CallOptions] = {}
+        self._lost_streams: deque[RpcError] = deque(maxlen=1)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Describe an equal client: a copy has connections of its own."""
@@ -223,6 +225,8 @@ class ClientBase:
             resources, self._resources = self._resources, None
         if resources is not None:
             resources.close()
+        if self._lost_streams:
+            raise self._lost_streams.pop()
 
     def call_options(
         self,
@@ -346,6 +350,8 @@ class ClientBase:
             unsent_bytes_max=settings.unsent_bytes_max,
             read_token=self._token,
             keep_freed_bytes=settings.keep_freed_bytes,
+            stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
+            on_stream_lost=self._lost_streams.append,
         )
         times = DialTimes(
             settings.resolve_timeout_s, settings.connect_timeout_s, secure=self._secure
@@ -564,7 +570,10 @@ class RpcClient(ClientBase):
     def close(self) -> None:
         """Close the connections; calls in flight fail. Any number of times.
 
-        First it waits, for a second at most, until one-way requests are sent.
+        First it waits for one-way requests and raw streams, as long as their bytes make progress.
+
+        Raises:
+            RpcError: DATA_LOSS, the end of a raw stream may not have arrived. The client is closed.
         """
         self._close()
 

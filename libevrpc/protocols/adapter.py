@@ -279,7 +279,7 @@ class RequestReader(Protocol):
     """Reads one protocol on one connection; opened when its first message there begins.
 
     Two methods are optional, each returning bytes to send, or none:
-    `goaway_message()` asks the peer to close the connection, because the server stops;
+    `goaway_message()` asks the peer to close the connection (a stop, its age or idleness);
     `timeout_reply()` answers a request that took too long to arrive, before the connection closes.
     """
 
@@ -416,8 +416,8 @@ class ProtocolSwitch(PrpcDecoder):
 
     def goaway_message(self) -> bytes:
         """Return what asks the peer to close the connection; empty if its protocol has nothing."""
-        message: bytes = getattr(self._reader, "goaway_message", bytes)()
-        return message
+        readers = self._readers.values()  # between two requests of HTTP there is no `_reader`
+        return b"".join(getattr(reader, "goaway_message", bytes)() for reader, _ in readers)
 
     def timeout_reply(self) -> bytes:
         """Return the answer to a request that takes too long to arrive; empty if there is none."""

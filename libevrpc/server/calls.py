@@ -206,6 +206,8 @@ class ServerCall:
             return self.fail(Errno.INTERNAL, text)
 
     def _fail_with(self, exc: BaseException, in_reply: bool) -> bool:
+        if self.request.offer is not None:
+            self.request.stream.on_handler_error()
         if isinstance(exc, RpcError):
             return self.fail(exc.errno, exc.text, exc.code, exc.details)
         failure = self.controller.failure if self.controller is not None else None

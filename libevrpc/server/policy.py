@@ -119,6 +119,9 @@ class CallPolicy:
         if entry.callers is not None and entry.callers.isdisjoint(session.identities(request)):
             caller = next(iter(session.identities(request)), "a caller without an identity")
             return RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {entry.label}")
+        if request.offer is not None and request.offer.extra_stream_ids:
+            # brpc reads an id for each from the reply, unchecked (HandleStreamConnection).
+            return RpcError.from_errno(Errno.BAD_REQUEST, "several streams are offered; offer one")
         offered = UNARY if request.stream is None else request.stream.streams
         if offered != entry.streams:
             text = f"{entry.label} has {_KINDS[entry.streams]},"

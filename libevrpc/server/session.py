@@ -343,7 +343,7 @@ class Session:
 
     def _table(self) -> StreamTable:
         if self._streams is None:
-            self._streams = StreamTable()
+            self._streams = StreamTable(self.settings.stream_buffer_bytes_max)
             self._streams.transport = self._transport
         return self._streams
 
@@ -542,7 +542,7 @@ class Session:
         `_replying` before it pops the call, and the two are read here in the other order.
         """
         count = len(self.in_flight) + len(self._replying)
-        return count if self._streams is None else max(count, len(self._streams.open))
+        return count if self._streams is None else max(count, self._streams.unfinished())
 
     def _write_inline(self, request: Request | UsualRequest, frame: Frame) -> None:
         """Send the reply of an inline handler, or an error if too many replies wait."""
@@ -787,13 +787,13 @@ class Session:
         loop, timers, transport = self._thread.loop, self._timers, self._transport
         if transport.paused:
             timers.skip_pause(loop.now_s)
-        # Our clients open a new connection at once, and close this one after its last call.
-        if (
-            loop.now_s >= timers.old_at_s
-            and not ((timers.heartbeats or self._link) and self.send_goaway(IDLE))
-            and self.is_idle()
-        ):
-            self._send_output(Out(b"", close=True))
+        # A peer is only asked to replace an old connection. Closing it could cut off a request, and
+        # brpc's clients then fail all calls until their health check (Socket::OnFailed).
+        if loop.now_s >= timers.old_at_s:
+            if timers.heartbeats or self._link or self._adapter_used:
+                self.send_goaway(IDLE)
+            elif not timers.message_received and self.is_idle():
+                self._send_output(Out(b"", close=True))
         busy = self.unanswered()
         if self._link and loop.now_s - timers.last_read_s < self.settings.call_timeout_max_s:
             busy += bool(self._link.unsent_bytes)  # the peer may take its time to open a window

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import socket
-import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -32,6 +31,7 @@ from libevrpc.protocols.grpc.headers import (
 )
 from libevrpc.protocols.grpc.link import STREAM_ID_MAX, Compressed, GrpcCall, GrpcStream, Link
 from libevrpc.protocols.http.call_mapping import compression_of
+from libevrpc.protocols.prpc.closing import wait_while_sending
 from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, IDLE, ONEWAY_FIELD, OWN_PREFIX
 from libevrpc.protocols.stream import Streams
@@ -304,7 +304,7 @@ class GrpcConnection(Connection):
         authority = format_address(endpoint.dns_name or endpoint.host, endpoint.port)
         self._link = _ClientLink("localhost" if endpoint.path else authority, options)
         self._decoder = self._link  # type: ignore[assignment]
-        self._oneway: set[threading.Event] = set()
+        self._oneway: set[int] = set()
 
     def _new_transport(self, sock: socket.socket) -> Transport:
         # The link limits what is unsent. It must go on reading, to learn of open windows.
@@ -369,15 +369,12 @@ class GrpcConnection(Connection):
     ) -> ClientCall:
         def on_done(call: ClientCall) -> None:
             report(call.failure)
-            self._oneway.discard(ended)
-            ended.set()
+            self._oneway.discard(request.call_id)
 
-        self._oneway.add(ended := threading.Event())
+        self._oneway.add(request.call_id)
         self.start(call := ClientCall(request.call_id, request.deadline_s, on_done), request)
         return call
 
     def drain_oneway(self, timeout_s: float) -> None:
         """Wait for the replies: the end of the connection would cancel these calls."""
-        until_s = monotonic() + timeout_s
-        for ended in list(self._oneway):
-            ended.wait(until_s - monotonic())
+        wait_while_sending(lambda: not self._oneway, lambda: [self._transport], timeout_s)

@@ -260,6 +260,7 @@ class HttpSession:
     __slots__ = (
         "_connection",
         "_context",
+        "_going_away",
         "_held",
         "_is_call_running",
         "_routes",
@@ -275,7 +276,7 @@ class HttpSession:
             HttpLimits(limits.header_bytes_max, limits.body_bytes_max)
         )
         self._target: _Target | None = None  # of the request read now
-        self._is_call_running = False
+        self._is_call_running = self._going_away = False
         self._held: list[bytes] = []  # arrived while a call ran
         self._upgraded: RequestReader | None = None
 
@@ -345,6 +346,7 @@ class HttpSession:
 
     def goaway_message(self) -> bytes:
         """Return the GOAWAY of the protocol behind CONNECT. See `RequestReader`."""
+        self._going_away = True  # HTTP's own notice is `Connection: close` in the next answer
         message: bytes = getattr(self._upgraded, "goaway_message", bytes)()
         return message
 
@@ -426,7 +428,7 @@ class HttpSession:
         (FightAuthentication in controller.cpp), and here it counts for that request alone: a proxy
         may send the requests of many callers on one connection. So each gets a new connection.
         """
-        if self._context.stopping():
+        if self._context.stopping() or self._going_away:
             return True
         has_token = head is not None and "authorization" in head.headers
         if not has_token or head is None or not is_from_brpc(head.headers):

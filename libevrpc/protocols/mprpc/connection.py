@@ -29,6 +29,7 @@ from libevrpc.protocols.client_connection import (
     send_failure,
 )
 from libevrpc.protocols.events import Reply
+from libevrpc.protocols.prpc.closing import wait_while_sending
 
 __all__ = ["PrefixedConnections", "ShortConnections"]
 
@@ -68,7 +69,6 @@ class ShortConnections:
         self._exchanges: dict[_Exchange, None] = {}
         self._counted: dict[_Exchange, None] = {}  # against `calls_max`
         self._state_lock = threading.Lock()
-        self._oneway_ended = threading.Condition(self._state_lock)
         self._dialer: LoopDialer | None = None
         self._before_dial: list[Callable[[Outcome], object]] = []
 
@@ -140,8 +140,9 @@ class ShortConnections:
 
         If we closed them first, our servers would cancel the calls.
         """
-        with self._oneway_ended:
-            self._oneway_ended.wait_for(self._no_oneway_left, max(0.0, timeout_s))
+        wait_while_sending(
+            lambda: not self._oneway_transports(), self._oneway_transports, timeout_s
+        )
 
     def close(self, text: str) -> None:
         """End; calls in flight fail with `text`. Any number of times."""
@@ -211,9 +212,6 @@ class ShortConnections:
         """Remove an exchange whose socket is closed, or that never had one."""
         self.uncount(exchange)
         self._exchanges.pop(exchange, None)
-        if type(exchange.call) is OnewayCall:
-            with self._oneway_ended:
-                self._oneway_ended.notify_all()
         self._end_if_drained()
 
     # -- inside -------------------------------------------------------------------------
@@ -252,8 +250,8 @@ class ShortConnections:
         self._end_if_drained()
         return None
 
-    def _no_oneway_left(self) -> bool:
-        return not any(type(each.call) is OnewayCall for each in list(self._exchanges))
+    def _oneway_transports(self) -> list[Transport | None]:
+        return [each.transport for each in list(self._exchanges) if type(each.call) is OnewayCall]
 
     def _send_failure(self) -> CallFailure:
         return send_failure(self.peer, self.down, going_away=self.going_away, broken=False)

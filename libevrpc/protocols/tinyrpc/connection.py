@@ -23,6 +23,7 @@ from libevrpc.protocols.client_connection import (
     OnewayCall,
 )
 from libevrpc.protocols.events import Broken, Event, Reply
+from libevrpc.protocols.prpc.closing import wait_while_sending
 from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, IDLE
 from libevrpc.protocols.tinyrpc.codec import (
@@ -117,7 +118,8 @@ class StreamConnection(Connection):
         self._handshake = handshake
         self._stream = stream
         replies = _Replies if handshake.dialect == "tinyrpc" else _GeeReplies
-        self._decoder = replies(stream)  # type: ignore[assignment]
+        self._replies = replies(stream)
+        self._decoder = self._replies  # type: ignore[assignment]
         self._shaking_hands: socket.socket | None = None
         self._read_before_s = 0.0
 
@@ -136,6 +138,26 @@ class StreamConnection(Connection):
         self.start_oneway(OnewayCall(call.correlation_id, call.deadline_s, connected), None)
 
     # -- what differs from PRPC ---------------------------------------------------------
+
+    def _has_oneway_left(self) -> bool:
+        """Return True while replies are missing for which no caller waits."""
+        transport = self._transport
+        sent = transport.requests if isinstance(transport, _StreamTransport) else 0
+        return self.down is None and sent > self._replies.count + len(self._pending)
+
+    def _close_if_drained(self) -> None:
+        if not (self._sent_oneway and self._has_oneway_left()):  # else the next read checks again
+            super()._close_if_drained()
+
+    def drain_oneway(self, timeout_s: float) -> None:
+        """Wait for the replies: at the end of the connection our servers cancel queued calls."""
+
+        def answered() -> bool:
+            dialling = any(type(call) is OnewayCall for call in list(self._pending.values()))
+            return not (dialling or self._has_oneway_left())
+
+        if self._sent_oneway:
+            wait_while_sending(answered, lambda: [self._transport], timeout_s)
 
     def _dialled(self, outcome: Outcome) -> None:
         if isinstance(outcome, socket.socket):
@@ -193,7 +215,7 @@ class _StreamTransport(Transport):
     `Transport`.
     """
 
-    __slots__ = ("_order_lock", "_stream", "_stream_bytes_max")
+    __slots__ = ("_order_lock", "_stream", "_stream_bytes_max", "requests")
 
     def __init__(
         self,
@@ -209,6 +231,7 @@ class _StreamTransport(Transport):
         self._stream = stream
         self._stream_bytes_max = unsent_bytes_max
         self._order_lock = threading.Lock()
+        self.requests = 0
 
     def send(  # type: ignore[override]
         self,
@@ -223,6 +246,7 @@ class _StreamTransport(Transport):
             unsent = self.unsent_bytes
             if unsent and unsent + len(data.body) > self._stream_bytes_max:
                 return False
+            self.requests += 1
             return super().send(self._stream.request(*data), sender)
 
 
@@ -330,7 +354,7 @@ def _left(until_s: float) -> float:
 class _Replies:
     """Turns what a stream reads into the events that a `Connection` takes. Reader only."""
 
-    __slots__ = ("_broken", "_stream")
+    __slots__ = ("_broken", "_stream", "count")
 
     mid_message = False
     """The connection never sizes its reads by a message of this protocol."""
@@ -338,6 +362,7 @@ class _Replies:
     def __init__(self, stream: ClientStream) -> None:
         self._stream = stream
         self._broken = False
+        self.count = 0  # replies to calls so far
 
     def receive_data(self, data: bytes) -> list[Event]:
         """Return the replies that are complete now; `Broken` last if the rest is unreadable."""
@@ -350,8 +375,9 @@ class _Replies:
             while (message := stream.next_message()) is not None:
                 notice = self._notice(message.header.Error)
                 if notice is not None:  # first: the caller that gets the reply may call again
-                    events.append(notice)
+                    events.append(_STALE if message.header.ServiceMethod == IDLE else notice)
                 events.append(_reply_of(message))
+                self.count += bool(message.header.Seq)
         except ProtocolError as exc:
             self._broken = True
             events.append(Broken(exc))

@@ -26,6 +26,7 @@ from libevrpc.protocols.adapter import (
 from libevrpc.protocols.adapter_context import AdapterContext
 from libevrpc.protocols.events import Broken, Event
 from libevrpc.protocols.http.pages import Upgrade
+from libevrpc.protocols.prpc.extensions import IDLE
 from libevrpc.protocols.tinyrpc.bodies import PlainBody
 from libevrpc.protocols.tinyrpc.codec import (
     DIALECTS,
@@ -135,11 +136,12 @@ class TinySession:
     def goaway_message(self) -> bytes:
         """Return an error for call 0, which no client makes. See `RequestReader`.
 
-        Our clients read it as the stop of the server, and Go's ignore it.
+        Our clients read it as the stop of the server, or with the method `IDLE` as the end of this
+        connection only. Go's clients ignore it.
         """
         if self._ended or self._stream.option is None:
             return b""
-        return self._stream.error("", 0, STOPPING)
+        return self._stream.error("" if self._context.stopping() else IDLE, 0, STOPPING)
 
     def _handshake(self) -> SendNow:
         option = self._stream.option
