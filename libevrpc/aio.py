@@ -287,4 +287,5 @@ class RpcClient(ClientBase):
         return self
 
     async def __aexit__(self, *exception: object) -> None:
-        await self.close()
+        with contextlib.suppress(RpcError) if any(exception) else contextlib.nullcontext():
+            await self.close()

@@ -242,9 +242,9 @@ class _LocalCall:
 
     def __init__(self, request: Request, deadline_s: float, identity: str, peer: str) -> None:
         self.request = self.entry = request
-        self.session = self
+        self.session = self.credentials = self
         self.deadline_s, self.peer, self._identity = deadline_s, peer, identity
-        self.cancelled = False
+        self.cancelled = self.replied_early = False
         self.replies: list[Any] = []
         self.end_hooks = EndHooks()
 

@@ -586,7 +586,9 @@ class RpcClient(ClientBase):
         value: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.close()
+        # A lost stream is logged too, so its error need not hide that of the block.
+        with contextlib.suppress(RpcError) if kind else contextlib.nullcontext():
+            self.close()
 
 
 def _copied_client(kind: type[ClientBase], target: str, settings: dict[str, Any]) -> ClientBase:

@@ -109,6 +109,7 @@ class Transport:
     """
 
     __slots__ = (
+        "__weakref__",
         "_chunk_bytes",
         "_closed",
         "_corked",
@@ -283,6 +284,8 @@ class Transport:
         self._unsent.clear()
         self._held.clear()
         self._sock.close()
+
+    after_fork = abandon
 
     def reset_at_end(self) -> None:
         """Make the peer's reads fail if the connection ends otherwise than by `finish`. Any thread.

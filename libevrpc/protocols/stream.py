@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from abc import ABC, abstractmethod
 from collections import deque
@@ -10,6 +11,7 @@ from copy import copy
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.net.background_loop import watch_forks
 from libevrpc.net.eventloop import on_any_loop
 
 if TYPE_CHECKING:
@@ -47,6 +49,7 @@ class Stream(ABC):
         self._error: RpcError | None = None
         self._error_known = False  # the program has got `_error`, or has caused it
         self._steps = 0
+        watch_forks(self)
 
     @property
     def closed(self) -> bool:
@@ -122,6 +125,8 @@ class Stream(ABC):
 
     def end(self, error: RpcError | None, *, drop: bool = False) -> None:
         """End the stream; the reader gets `error` after the messages, unless these are dropped."""
+        if sys.is_finalizing():  # the loop thread no longer runs, and may have kept any lock
+            return
         with self._changed:
             if drop:
                 self._inbox.clear()
@@ -132,6 +137,14 @@ class Stream(ABC):
             self.notify()
         while self.on_end:
             self.on_end.pop()(error)
+
+    def after_fork(self) -> None:
+        """End the copy in a forked child, without a frame to the peer. Not for users."""
+        self._changed = threading.Condition()  # a thread of the parent may hold the old one
+        self._waiters, self._inbox = set(), deque()
+        self._ended = self._sent_all = self._error_known = True
+        text = "the stream belongs to the parent process"
+        self._error = RpcError(StatusCode.FAILED_PRECONDITION, text)
 
     def notify(self) -> None:
         """Wake the threads and coroutines that wait. Not for users."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from math import inf
 from typing import TYPE_CHECKING
 
 from libevrpc.config.credentials import Tokens
@@ -19,7 +20,15 @@ if TYPE_CHECKING:
     from libevrpc.net.tls import AcceptedSocket, ServerTls
     from libevrpc.server.session import Session
 
-__all__ = ["MISSING", "REVOKED", "WRONG", "Authenticator", "CheckedEvents", "TlsCheck"]
+__all__ = [
+    "MISSING",
+    "REVOKED",
+    "WRONG",
+    "Authenticator",
+    "CheckedEvents",
+    "PeerCredentials",
+    "TlsCheck",
+]
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +64,35 @@ class CheckedEvents:
     close: bool = False
     token: bytes = field(default=b"", repr=False)
     name: str = ""
+
+
+@dataclass(slots=True)
+class PeerCredentials:
+    """What the peer of one connection has proved. Only its pool thread writes them.
+
+    Attributes:
+        names: of the connection's token and its certificate.
+        token: the last valid token that the peer has sent.
+        token_name: its name, if it holds for the whole connection, as in PRPC; otherwise None.
+        revoked_s: when such a token was found removed; infinity while it is valid.
+    """
+
+    names: tuple[str, ...] = ()
+    token: bytes = field(default=b"", repr=False)
+    token_name: str | None = None
+    revoked_s: float = inf
+
+    def update(self, checked: CheckedEvents) -> None:
+        """Keep the valid token that `Authenticator.check` has found, if any."""
+        self.token = checked.token or self.token
+        if checked.authenticated:
+            self.token_name = checked.name
+            self.names = (checked.name, *self.names) if checked.name else self.names
+
+    def identities(self, request: Request) -> tuple[str, ...]:
+        """Return the names of a request's caller."""
+        own = request.token_name if isinstance(request, AdapterRequest) else ""
+        return (own, *self.names) if own else self.names
 
 
 class Authenticator:
@@ -131,7 +169,7 @@ class TlsCheck:
             self._refuse(data)
             return
         if not self._passed:
-            self._passed, self._session.names = True, self._sock.peer_names()
+            self._passed, self._session.credentials.names = True, self._sock.peer_names()
             self._transport.start(self._session)
         self._session.on_bytes(data)
 

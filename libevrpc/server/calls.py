@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ServerCall",
+    "dropped_frame",
     "note_duration",
     "observe_no_reply",
     "observe_reply",
@@ -427,6 +428,17 @@ def _described(exc: BaseException) -> str:
 def _error_frame(request: Request, error: RpcError) -> Frame:
     user_fields = {**error.details, "grpc-status": str(int(error.code))}
     return encode_error(request.correlation_id, error.errno, error.text, user_fields)
+
+
+def dropped_frame(request: Request, reason: str) -> Frame:
+    """Return the error that replaces a reply for which there is no room.
+
+    Its number is not 1011: brpc's servers send that before they call a method, so its clients
+    repeat the call.
+    """
+    code = StatusCode.RESOURCE_EXHAUSTED
+    text = f"the method was executed, its reply dropped: {reason} (unsent_bytes_max)"
+    return _error_frame(request, RpcError(code, text, errno=STATUS_ERRNO_BASE + code))
 
 
 def _sendable_error(errno: int, text: str, code: StatusCode, fields: Mapping[Any, Any]) -> RpcError:

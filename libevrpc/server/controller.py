@@ -83,7 +83,7 @@ class ServerController(GrpcioContext):
     @property
     def identities(self) -> tuple[str, ...]:
         """All these names."""
-        return self._call.session.identities(self._call.request)
+        return self._call.session.credentials.identities(self._call.request)
 
     @property
     def attachment(self) -> bytes:
@@ -228,7 +228,7 @@ class Deferred:
 
     def fail(self, error: RpcError) -> bool:
         """Send an error; return False if the call was answered or has ended before."""
-        if sent := self._call.fail_with(error):
+        if sent := not self._call.replied_early and self._call.fail_with(error):
             self._call.replied_early = True
             self._call.settled(None, error)
         return sent

@@ -116,8 +116,9 @@ class CallPolicy:
 
     def admit(self, session: Session, request: Request, entry: MethodEntry) -> RpcError | None:
         """Return why a call is refused; otherwise it has its place in the limiter."""
-        if entry.callers is not None and entry.callers.isdisjoint(session.identities(request)):
-            caller = next(iter(session.identities(request)), "a caller without an identity")
+        names = () if entry.callers is None else session.credentials.identities(request)
+        if entry.callers is not None and entry.callers.isdisjoint(names):
+            caller = next(iter(names), "a caller without an identity")
             return RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {entry.label}")
         if request.offer is not None and request.offer.extra_stream_ids:
             # brpc reads an id for each from the reply, unchecked (HandleStreamConnection).

@@ -55,17 +55,19 @@ class TokenWatch:
             return not tokens.accept(token) or tokens.name_of(token) != name
 
         for session in list(self._thread.sessions):
-            revoked = session.authenticated and is_revoked(session.token, session.token_name)
+            peer = session.credentials
+            revoked = peer.token_name is not None and is_revoked(peer.token, peer.token_name)
             # A token behind another of its name is being replaced. Clients that reconnect now have
             # no call on this connection when the token is removed. With the reason IDLE they
             # reconnect at once, and do not set the server aside.
-            if revoked or (session.token and not tokens.is_first(session.token)):
+            if revoked or (peer.token and not tokens.is_first(peer.token)):
                 session.send_goaway(IDLE)
             if revoked:
-                log.info("token revoked peer=%s name=%r", session.peer, session.token_name)
+                log.info("token revoked peer=%s name=%r", session.peer, peer.token_name)
                 self._sessions.append(session)
-            session.set_revoked(min(session.revoked_s, now_s) if revoked else inf)
-            for call in () if session.authenticated else list(session.in_flight):
+                session.leave_fast_path()
+            peer.revoked_s = min(peer.revoked_s, now_s) if revoked else inf
+            for call in list(session.in_flight) if peer.token_name is None else ():
                 request = call.request
                 if isinstance(request, AdapterRequest) and is_revoked(
                     request.token, request.token_name
@@ -79,8 +81,9 @@ class TokenWatch:
             call.session.cancel_with(call, Errno.UNAUTHENTICATED, REVOKED)
         self._sessions = [each for each in self._sessions if each in self._thread.sessions]
         for session in self._sessions:
-            drained = session.revoked_s <= over_s
+            revoked_s = session.credentials.revoked_s
+            drained = revoked_s <= over_s
             for call in list(session.in_flight) if drained else ():
                 session.cancel_with(call, Errno.UNAUTHENTICATED, REVOKED)
-            if now_s >= session.revoked_s + STOP_NOTICE_S and (drained or session.is_idle()):
+            if now_s >= revoked_s + STOP_NOTICE_S and (drained or session.is_idle()):
                 session.close(REVOKED)

@@ -57,9 +57,10 @@ from libevrpc.protocols.prpc.extensions import (
     read_hello,
 )
 from libevrpc.protocols.prpc.streams import ServerStream, StreamTable
-from libevrpc.server.authentication import REVOKED, Authenticator
+from libevrpc.server.authentication import REVOKED, Authenticator, PeerCredentials
 from libevrpc.server.calls import (
     ServerCall,
+    dropped_frame,
     note_duration,
     observe_no_reply,
     observe_reply,
@@ -112,10 +113,7 @@ class Session:
     Attributes:
         settings: of the server.
         peer: the client's address.
-        names: of its token and its certificate.
-        token, token_name: the last valid token that the peer has sent.
-        authenticated: that token holds for the whole connection, as in PRPC.
-        revoked_s: when that token was found removed; infinity while it is valid.
+        credentials: its token and its certificate.
         reply_bytes_max: longest payload of a reply.
         in_flight: calls that are not answered yet, oldest first. Popping is atomic: the thread
             that pops a call answers it.
@@ -153,22 +151,18 @@ class Session:
         "_timers",
         "_transport",
         "abandoned",
-        "authenticated",
         "context",
+        "credentials",
         "end_hooks",
         "flush_scheduled",
         "history",
         "in_flight",
         "last_queued",
         "last_started",
-        "names",
         "peer",
         "reply_bytes_max",
-        "revoked_s",
         "settings",
         "supports_goaway",
-        "token",
-        "token_name",
     )
 
     def __init__(self, thread: PoolThread, transport: Transport) -> None:
@@ -176,15 +170,12 @@ class Session:
         self.peer, self.context = transport.peer, thread.policy.context
         self.reply_bytes_max = thread.reply_bytes_max
         self.in_flight: dict[ServerCall, bool] = {}
-        self.names: tuple[str, ...] = ()
+        self.credentials = PeerCredentials()
         self._streams: StreamTable | None = None
         self._link: Any = None  # see `Multiplexed`
         self._by_id: dict[int, list[ServerCall]] | None = None  # see `cancel`
-        self.last_queued = self._by_id_calls = 0
-        self.last_started = 0
-        self.flush_scheduled = False
-        self.supports_goaway = self.abandoned = self.authenticated = False
-        self.token, self.token_name, self.revoked_s = b"", "", _NEVER_S
+        self.last_queued = self.last_started = self._by_id_calls = 0
+        self.flush_scheduled = self.supports_goaway = self.abandoned = False
         self._thread = thread
         self._transport = transport
         self._decoder = ProtocolSwitch(thread.message_limits, thread.adapters)
@@ -200,8 +191,7 @@ class Session:
         self._handshake_s = self._goaway_sent_s = -_NEVER_S
         self._adapter_used = False  # the peer has used another protocol than PRPC
         self._adapter_answers = 0
-        self._resuming = False
-        self._paused = False
+        self._resuming = self._paused = False
         self._dropped_frames = 0
         self._next_drop_warning_s = 0.0
         self.end_hooks = EndHooks()
@@ -259,7 +249,7 @@ class Session:
                 clock_s = 0.0
                 self._timers.message_received = True
                 entry = None if thread.stopping else thread.methods.by_name.get(head.name)
-                if entry is not None and (not entry.usual or self.revoked_s < _NEVER_S):
+                if entry is not None and not (entry.usual and self._decoder.usual):
                     entry = None
             if entry is None or len(self.in_flight) >= settings.calls_per_connection_max:
                 self._on_request(request_of(event))
@@ -319,7 +309,7 @@ class Session:
             request.stream = ServerStream(
                 self._table(), request.offer, request.correlation_id, limit
             )
-        if isinstance(entry := thread.find_method(request, in_flight, self.revoked_s), tuple):
+        if isinstance(entry := thread.find_method(request, in_flight, self.credentials), tuple):
             self._refuse(request, *entry)
             return
         if (request.stream or not entry.usual) and (
@@ -347,16 +337,11 @@ class Session:
             self._streams.transport = self._transport
         return self._streams
 
-    def identities(self, request: Request) -> tuple[str, ...]:
-        """Return the names of a request's caller. Thread-safe."""
-        own = request.token_name if isinstance(request, AdapterRequest) else ""
-        return (own, *self.names) if own else self.names
-
     def describe(self) -> tuple[object, ...]:
         """Return its row of the page /connections. Thread-safe."""
-        silent_s = monotonic() - self._timers.last_read_s
+        silent_s, names = monotonic() - self._timers.last_read_s, self.credentials.names
         sizes = self._transport.bytes_out, self._transport.unsent_bytes
-        return self.peer, self._decoder.protocols, self.names, len(self.in_flight), silent_s, *sizes
+        return self.peer, self._decoder.protocols, names, len(self.in_flight), silent_s, *sizes
 
     def _new_call(
         self, request: Request | UsualRequest, entry: MethodEntry, timeout_ms: int, queued: bool
@@ -448,10 +433,9 @@ class Session:
                 self._refuse(request, Errno.UNAUTHENTICATED, text)
             else:
                 self._send_error(request.correlation_id, Errno.UNAUTHENTICATED, text)
-        self.token = checked.token or self.token
+        self.credentials.update(checked)
         if checked.authenticated:
-            self._authenticator, self.authenticated, self.token_name = None, True, checked.name
-            self.names = (checked.name, *self.names) if checked.name else self.names
+            self._authenticator = None
             self._decoder.usual = self._thread.observe is None
         if checked.close:
             self._send_output(Out(b"", close=True))
@@ -459,7 +443,7 @@ class Session:
 
     def _refuse_token(self, request: AdapterRequest) -> None:
         """Refuse a request of another protocol whose token is missing, wrong or revoked."""
-        if not (self._link and request.token and request.token == self.token):
+        if not (self._link and request.token and request.token == self.credentials.token):
             self._refuse(request, Errno.UNAUTHENTICATED, request.auth_error)
             return
         # Our gRPC clients read their token once per connection. After GOAWAY and this number they
@@ -470,17 +454,16 @@ class Session:
         error = RpcError(StatusCode.UNAUTHENTICATED, REVOKED, errno=Errno.STOPPING)
         self._write_adapter_reply(request, error)
 
-    def set_revoked(self, revoked_s: float) -> None:
-        """Set `revoked_s`, and keep the requests of a revoked token from the data plane."""
-        self.revoked_s = revoked_s
-        self._decoder.usual &= revoked_s == _NEVER_S
+    def leave_fast_path(self) -> None:
+        """Pass all further requests through `_on_request`, which checks for a revoked token."""
+        self._decoder.usual = False
 
     def _read_hello(self, request: Request) -> None:
         """Answer a hello at once: the call that it came with may take an hour."""
         if read_hello(request.user_fields) is None:
             return
         self.supports_goaway = self._hello_received = True
-        ending = self._thread.stopping or self.revoked_s < _NEVER_S
+        ending = self._thread.stopping or self.credentials.revoked_s < _NEVER_S
         fields = answer_fields(self.settings.client_timeout_s, stopping=ending)
         self._put(encode_reply(NOTICE_ID, b"", user_fields=fields))
 
@@ -555,17 +538,9 @@ class Session:
             self._write_dropped(request_of(request) if isinstance(request, tuple) else request)
 
     def _write_dropped(self, request: Request) -> None:
-        """Send an error in place of a reply for which there is no room. Thread-safe.
-
-        Not with 1011: brpc's servers send that before they call a method, so its clients repeat
-        the call.
-        """
+        """Send an error in place of a reply for which there is no room. Thread-safe."""
         self._thread.count_failure()
-        status = StatusCode.RESOURCE_EXHAUSTED
-        text = f"the method was executed, its reply dropped: {_CROWDED} (unsent_bytes_max)"
-        fields = {"grpc-status": str(int(status))}
-        errno = STATUS_ERRNO_BASE + status
-        self._put(encode_error(request.correlation_id, errno, text, fields))
+        self._put(dropped_frame(request, _CROWDED))
 
     def _put(self, frame: Frame) -> None:
         """Send a frame, joined with the other replies to what was read last. Thread-safe."""

@@ -21,7 +21,7 @@ from libevrpc.protocols.events import MessageLimits, Request
 from libevrpc.protocols.prpc import plane
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE, is_oneway
-from libevrpc.server.authentication import REVOKED, Authenticator, TlsCheck
+from libevrpc.server.authentication import REVOKED, Authenticator, PeerCredentials, TlsCheck
 from libevrpc.server.calls import ServerCall
 from libevrpc.server.chained import ChainedCall
 from libevrpc.server.connection_timers import TimerLimits
@@ -182,16 +182,13 @@ class PoolThread:
             request.observer.on_request(peer, request_bytes, request.log_id, request.timeout_ms)
 
     def find_method(
-        self, request: Request, in_flight: int, revoked_s: float
+        self, request: Request, in_flight: int, caller: PeerCredentials
     ) -> MethodEntry | tuple[int, str]:
         """Return the method that a request calls, or number and text of its refusal."""
         calls_max = self.settings.calls_per_connection_max
         entry = self.methods.find(request.service, request.method)
-        if revoked_s < inf and not self._outlasts_token(request, revoked_s):
-            return (
-                Errno.STOPPING,
-                REVOKED,
-            )  # not executed, so clients repeat it with their new token
+        if caller.revoked_s < inf and not self._outlasts_token(request, caller.revoked_s):
+            return Errno.STOPPING, REVOKED  # clients repeat such a call, with their new token
         if isinstance(entry, MissingMethod):
             return entry.errno, entry.text
         if isinstance(request, AdapterRequest) and request.grpc_path and entry.shape is None:

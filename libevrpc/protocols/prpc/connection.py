@@ -13,6 +13,7 @@ from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.errors import Errno, RpcError
+from libevrpc.net.background_loop import watch_forks
 from libevrpc.net.dialer import DialTimes, Outcome, dial_in_background
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
@@ -672,6 +673,7 @@ class Connection:
     def _begin(self, sock: socket.socket) -> None:
         """Send what is queued, then let callers send and read. Loop thread."""
         transport = self.streams.transport = self._new_transport(sock)
+        watch_forks(transport)
         transport.start(self, reading=False)
         self._poll.register(sock.fileno(), select.POLLIN)
         if type(transport) is Transport:  # a subclass has another protocol
@@ -818,6 +820,8 @@ class Connection:
     def _maintain(self) -> None:
         """Make the loop the reader if the connection is idle; send a heartbeat if one is due."""
         idle = self._last_id == self._maintained_id
+        # One-way callers never read, so they would miss a GOAWAY and the answers to heartbeats.
+        idle |= self._sent_oneway and self._loop.now_s - self._last_read_s >= _IDLE_S
         if idle and not self._loop_reads and self._reader_lock.acquire(False):
             self._read_on_loop()
         self._maintained_id = self._last_id
