@@ -14,9 +14,10 @@ __all__ = ["HangDetector"]
 NEARLY_ALL = 0.9
 """A call that has had this share of its own time-out counts as if it had had all of it."""
 SLOW_FACTOR, SLOW_SLACK_S = 1.5, 0.003
-"""A wait is evidence if it was so many times the usual latency of its method, and so much more."""
-SILENCE_S = 1.0
-"""A server hangs once such waits cover this time without any answer in between."""
+"""A wait is evidence if it was longer than its method's usual latency and the slack. It is strong
+evidence beyond this factor."""
+SILENCE_S, WEAK_SILENCE_S = 1.0, 10.0
+"""A server hangs once such waits cover this time, or the call's own time-out, without an answer."""
 RISE, FALL = 1 / 4, 1 / 16
 """Weights of a higher and of a lower latency: the usual one is that of the slower calls."""
 METHODS_MAX = 1024
@@ -42,17 +43,18 @@ class HangDetector:
     ) -> bool:
         """Note a shortened time-out; return True if it counts against the server.
 
-        While no server has answered this method, the waits must cover the call's own time-out.
+        While no server has answered this method, all evidence is weak.
         """
         if waited_s >= NEARLY_ALL * own_timeout_s:
             return True
         usual_s = self._usual_s.get(method, 0.0)
-        if waited_s <= SLOW_FACTOR * usual_s + SLOW_SLACK_S:
+        if waited_s <= usual_s + SLOW_SLACK_S:
             return False
         silent_s, until_s = self._silences.get(address, (0.0, -inf))
         silent_s += min(waited_s, now_s - until_s)  # waits that overlap count once
         self._silences[address] = silent_s, now_s
-        return silent_s >= min(own_timeout_s, SILENCE_S if usual_s else inf)
+        strong = 0.0 < SLOW_FACTOR * usual_s < waited_s
+        return silent_s >= min(own_timeout_s, SILENCE_S if strong else WEAK_SILENCE_S)
 
     def keep_only(self, addresses: Container[str]) -> None:
         """Forget the servers that are no longer listed."""

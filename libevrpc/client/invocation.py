@@ -320,7 +320,9 @@ class Invocation:
             return self._after_error(error, True, now_s, error.errno == Errno.STOPPING)
         # The time of a dial does not predict how long the next call takes.
         latency_s = 0.0 if self._waits_for_dial else now_s - self._try_s
-        router.succeeded(self._endpoint, now_s, latency_s, self._options.spec.label)
+        router.succeeded(
+            self._endpoint, now_s, latency_s, self._options.spec.label, self._waited_s(now_s)
+        )
         if reply.compress_type or reply.content_type:
             try:
                 self._decode_payload(reply)
@@ -377,11 +379,11 @@ class Invocation:
         router = self._options.router
         endpoint = self._endpoint
         assert endpoint is not None
-        waited_s, options = now_s - self._try_s, self._options
+        waited_s, options = self._waited_s(now_s), self._options
         if self._is_cut_short(error, now_s):
             router.cut_short(endpoint, options.spec.label, now_s, waited_s, options.own_timeout_s)
         else:
-            router.failed(endpoint, error, now_s, waited_s, broken)
+            router.failed(endpoint, error, now_s, now_s - self._try_s, broken)
         if broken and not sent and not router.is_listed(endpoint):
             # The endpoint comes from the cache, or has left the list meanwhile: the server is
             # probably gone. This try costs the call none of its retries.
@@ -405,6 +407,10 @@ class Invocation:
                 return self._fail(
                     error if registry_error is None else _joined(error, registry_error)
                 )
+
+    def _waited_s(self, now_s: float) -> float:
+        """Return how long the server has left this try unanswered; 0: that is not known."""
+        return now_s - self._try_s
 
     def _is_cut_short(self, error: RpcError, now_s: float) -> bool:
         """Return True if an inherited deadline has ended the call, or cancelled its handler."""

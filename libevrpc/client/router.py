@@ -306,14 +306,19 @@ class Router:
             return endpoint, self._channel(endpoint)
 
     def succeeded(
-        self, endpoint: Endpoint, now_s: float, latency_s: float, method: str = ""
+        self,
+        endpoint: Endpoint,
+        now_s: float,
+        latency_s: float,
+        method: str = "",
+        waited_s: float = 0.0,
     ) -> None:
         """Count a started call as answered; a latency of 0 is not measured."""
         if self.only is None:
             with self._lock:
                 self._balancer.finished(endpoint, now_s, latency_s, True)
                 self._balancer.compare(endpoint, now_s, latency_s)
-                self._hangs.answered(endpoint.address, method, latency_s)
+                self._hangs.answered(endpoint.address, method, waited_s)
 
     def cut_short(
         self, endpoint: Endpoint, method: str, now_s: float, waited_s: float, own_timeout_s: float

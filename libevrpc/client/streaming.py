@@ -51,7 +51,7 @@ class StreamInvocation(CallFuture[Any]):
         self, stream: ClientStream | GrpcClientStream, options: CallOptions, payload: bytes
     ) -> None:
         super().__init__(options, payload)
-        self._stream = stream
+        self._stream, self._succeeded = stream, False
         self.add_done_callback(self._end_stream)
         if (scope := options.scope) is not None and not stream.closed:
             stream.on_end.append(lambda _: scope.forget(self._abort))
@@ -74,6 +74,7 @@ class StreamInvocation(CallFuture[Any]):
     def _evaluate(self, call: ClientCall) -> Outcome:
         # The duration of a stream is no latency of its server.
         self._try_s, self._waits_for_dial = monotonic(), True
+        self._succeeded = call.reply is not None and not call.reply.error_code
         outcome = super()._evaluate(call)
         if isinstance(outcome, Reply) and not self._stream.connected:
             text = f"{self._options.spec.label} has answered without accepting the stream"
@@ -81,6 +82,12 @@ class StreamInvocation(CallFuture[Any]):
         if self._stream.connected and not isinstance(outcome, Reply | RpcError):
             return self._fail(RpcError.from_errno(Errno.BAD_RESPONSE, "refused after its start"))
         return outcome
+
+    def _waited_s(self, now_s: float) -> float:
+        first_s = self._stream.first_read_s
+        if first_s and not self._succeeded:
+            return 0.0  # a stream that falls silent later may just have nothing to send
+        return (first_s or now_s) - self._started_s
 
     def _end_stream(self, _: object) -> None:
         error = self._error

@@ -623,7 +623,6 @@ def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:
     if settings.tls != "auto":
         return settings.tls
     asks = getattr(settings, "tls_client_cert", "") in ("required", "optional")
-    asks |= getattr(settings, "tls_dns_identity", "") == "address"
     files = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
     return "required" if any((*files, getattr(settings, "tls_server_name", ""), asks)) else "off"
 

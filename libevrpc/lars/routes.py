@@ -42,6 +42,9 @@ PUSHES_PER_TURN = 100
 STATUS_DELAYS_S = (5.0, 60.0)
 """When a host that has left is deleted in the status: after the last reports about it are stored,
 and again for late ones."""
+ABSENCE_DELAYS_S = (3600.0,)
+"""The same for a host that will probably be back, and then keeps its counts: it has left a
+registry, as in a restart, or the whole table is empty, as during an import."""
 DEPARTED_MAX = 10_000
 """Hosts that wait for that deletion; further ones stay in the status."""
 
@@ -126,7 +129,7 @@ class RouteService(Service):
                     if bad > bad_rows:
                         text = "impossible ids, address or port; `libevrpc routes list` shows it"
                         self.counters.fault("bad_row", text, bad - bad_rows)
-                    self._publish(self._database.name, table)
+                    self._publish(self._database.name, table, deleted=bool(table))
                     self.counters.add("reloads")
                     loaded, reload_at_s, bad_rows = stamp, due_s, bad
                 self._clean_status()
@@ -147,7 +150,7 @@ class RouteService(Service):
             table = self._tables[self._database.name].copy()
             for module in changed:
                 table.pop(module, None)
-            self._publish(self._database.name, table | found)
+            self._publish(self._database.name, table | found, deleted=True)
 
     def _clean_status(self) -> None:
         """Delete the status of hosts that have left, unless a source has them now."""
@@ -168,9 +171,10 @@ class RouteService(Service):
         except DatabaseError as exc:  # an account that may only read still serves routes
             self.counters.fault("stale_status", exc.text, len(gone))
 
-    def _note_departure(self, module: Module, host: int) -> None:
+    def _note_departure(self, module: Module, host: int, deleted: bool) -> None:
+        delays_s = STATUS_DELAYS_S if deleted else ABSENCE_DELAYS_S
         if len(self._departed) < DEPARTED_MAX:
-            self._departed[module, host] = [monotonic_s() + each for each in STATUS_DELAYS_S]
+            self._departed[module, host] = [monotonic_s() + each for each in delays_s]
         else:
             self.counters.fault("stale_status", f"more than {DEPARTED_MAX} hosts have left at once")
 
@@ -183,14 +187,14 @@ class RouteService(Service):
             if table is not None:
                 self._publish(name, table)
 
-    def _publish(self, source: str, table: dict[Module, Route]) -> None:
-        """Replace the table of a source, and push the differences."""
+    def _publish(self, source: str, table: dict[Module, Route], deleted: bool = False) -> None:
+        """Replace a source's table and push the differences; `deleted`: hosts left on purpose."""
         with self._lock:
             old = self._tables.get(source, {})
             changed = [each for each in old | table if old.get(each) != table.get(each)]
             for module in changed:
                 for host in set(old.get(module, ())).difference(table.get(module, ())):
-                    self._note_departure(module, host)
+                    self._note_departure(module, host, deleted)
             if not self._complete.is_set():
                 self._deleted |= old.keys() - table.keys()
             self._tables = {**self._tables, source: table}

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from typing import Any
 
@@ -22,18 +21,18 @@ os.register_at_fork(after_in_child=lambda: SCOPE.set(None))
 CancelHook = Callable[[RpcError], object]
 
 
-@contextmanager
-def detached() -> Iterator[None]:
+class detached:  # noqa: N801 - used like a function, as `contextlib.suppress` is
     """Free the calls in a `with` block from the deadline and cancellation of the handler's call.
 
-    Tasks that are created in the block stay free after it. `pass_metadata` still applies.
-    Outside of a handler it has no effect.
+    Tasks that are created in the block stay free after it. Outside of a handler it has no effect.
+    It is not a decorator, since the body of a coroutine would run after the block.
     """
-    token = _detached.set(current_scope())
-    try:
-        yield
-    finally:
-        _detached.reset(token)
+
+    def __enter__(self) -> None:
+        self._token = _detached.set(current_scope())
+
+    def __exit__(self, *exception: object) -> None:
+        _detached.reset(self._token)
 
 
 class CallScope:
@@ -43,7 +42,7 @@ class CallScope:
 
     Attributes:
         call: a `ServerCall`, or only the deadline of a call on the fast path, which has no
-            metadata; None once the handler has returned.
+            metadata; None once the handler has returned and no deferred reply is pending.
     """
 
     call: Any = None

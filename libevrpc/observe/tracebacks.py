@@ -6,6 +6,7 @@ import logging
 from contextlib import suppress
 from traceback import TracebackException
 from typing import Any
+from unicodedata import category
 
 from libevrpc.observe.oneline import visible
 
@@ -20,13 +21,18 @@ def escape_traceback(record: logging.LogRecord) -> bool:
     """
     with suppress(Exception):  # the handler reports arguments that cannot be formatted
         if not (message := record.getMessage()).isprintable():
-            record.msg, record.args = visible(message), ()
+            record.msg, record.args = "".join(map(_shown, message)), ()
     if record.exc_info:
         try:
             record.exc_text = _formatted(*record.exc_info)
         except Exception:  # noqa: BLE001 - the attributes of an exception may raise anything
             record.exc_text = visible(f"The traceback of {record.exc_info[0]} cannot be printed")
     return True
+
+
+def _shown(character: str) -> str:
+    """Escape a character unless it is printable, a tab or a space of any script."""
+    return character if character == "\t" or category(character) == "Zs" else visible(character)
 
 
 def _formatted(*exc_info: Any) -> str:

@@ -49,10 +49,13 @@ class BytePlaces:
         if isinstance(value, list | tuple):
             return [self._item(index, each, convert) for index, each in enumerate(value)]
         if isinstance(value, dict):
-            return {
+            made = {
                 convert(key) if self.keys else key: self._item(key, each, convert)
                 for key, each in value.items()
             }
+            if len(made) < len(value):
+                raise ProtocolError("two keys stand for the same bytes")
+            return made
         return value
 
     def _item(self, key: Any, value: Any, convert: Callable[[Any], Any]) -> Any:
@@ -79,7 +82,7 @@ def from_base64(value: Any) -> Any:
     try:
         return b64decode(value, validate=True) if isinstance(value, str) else value
     except ValueError:
-        raise ProtocolError(f"{value[:60]!r} is no base64") from None
+        raise ProtocolError(f"{value[:60]!r} is not base64") from None
 
 
 def places_of(hint: Any) -> BytePlaces | None:

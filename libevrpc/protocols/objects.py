@@ -171,7 +171,10 @@ def _to_plain(value: Any) -> Any:
 def _to_plain_json(value: Any) -> Any:
     """Return the same as `_to_plain`, with base64 for the bytes that a dataclass declares."""
     if isinstance(value, bytes):  # the receiver could not distinguish them from text
-        raise TypeError("bytes in JSON need an annotation of the result or field; or use msgpack")
+        raise TypeError(
+            "bytes in JSON need an annotation of the result or field; pass an argument as base64"
+            " text, or use msgpack"
+        )
     plain, places = _to_plain(value), places_in_class(type(value))
     return plain if places is None else places.converted(plain, to_base64)
 

@@ -163,7 +163,7 @@ def check_parsed(value: Any, descriptor: Any) -> None:
     """
     if descriptor is None or descriptor.full_name == "google.protobuf.BytesValue":
         if isinstance(value, str) and not _BASE64.fullmatch(value):
-            raise ValueError(f"{value[:60]!r} is no base64")
+            raise ValueError(f"{value[:60]!r} is not base64")
         return
     if not value or descriptor.file.name in _WELL_KNOWN_FILES:
         return

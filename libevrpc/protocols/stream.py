@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from copy import copy
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from libevrpc.errors import RpcError, StatusCode, UsageError
@@ -35,6 +36,7 @@ class Stream(ABC):
         response: on a client, the reply to the call that has opened it.
         streams: those of the method whose messages it carries; `UNARY` for a raw stream.
         on_end: called once, without a lock, when the stream has ended. Not for users.
+        first_read_s: when the program took the first message; 0 before. Not for users.
     """
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
@@ -49,6 +51,7 @@ class Stream(ABC):
         self._error: RpcError | None = None
         self._error_known = False  # the program has got `_error`, or has caused it
         self._steps = 0
+        self.first_read_s = 0.0
         watch_forks(self)
 
     @property
@@ -112,8 +115,8 @@ class Stream(ABC):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: object, *exception: object) -> None:
-        if kind is None:
+    def __exit__(self, *exception: object) -> None:
+        if not any(exception):
             self.close()
         else:
             self._reset()
@@ -202,7 +205,7 @@ class Stream(ABC):
         if not self._inbox:
             self._raise_error()
             return None
-        data = self._inbox.popleft()
+        data, self.first_read_s = self._inbox.popleft(), self.first_read_s or monotonic()
         if not self._ended:
             self._consumed(data)
         return data

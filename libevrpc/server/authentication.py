@@ -40,7 +40,7 @@ MISSING_FROM_ADAPTER = (
     "no token was sent, and this server takes calls only with one: HTTP and gRPC send it as"
     " Authorization: Bearer; mprpc and TinyRPC have no place for one"
 )
-WRONG = "the token that was sent is not one of this server's: token_file names another one"
+WRONG = "the token that was sent is not one of this server's: check the client's token_file"
 REVOKED = "the token that was sent has been removed from this server's token_file"
 _WARN_EVERY_S = 10.0
 """One warning at most in this time, for all clients together."""

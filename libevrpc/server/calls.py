@@ -178,7 +178,9 @@ class ServerCall:
             else:
                 controller = self.controller = ServerController(self)
                 result = handler(arguments, controller)
-            self.scope.call, self.returned_s = None, monotonic()
+            self.returned_s = monotonic()  # before `in_flight` is read: see `settled`
+            if controller is None or controller.deferred is None or self not in session.in_flight:
+                self.scope.call = None
             if session.abandoned:
                 end_child(None)
             if (took_s := self.returned_s - started_s) + 2.0 * entry.mean_s > FAST_HANDLER_S:
@@ -198,6 +200,7 @@ class ServerCall:
 
     def fail_with(self, exc: BaseException, *, in_reply: bool = False) -> bool:
         """Answer with an exception of the handler, or of encoding its reply; see `fail`."""
+        failure = None if self.controller is None else self.controller.failure
         try:
             return self._fail_with(exc, in_reply)
         except BaseException:  # noqa: BLE001 - it is logged
@@ -205,6 +208,9 @@ class ServerCall:
             self.controller = None  # its metadata may be the cause
             text = f"the handler has failed with {type(exc).__name__}, which cannot be sent"
             return self.fail(Errno.INTERNAL, text)
+        finally:
+            if failure is not None:  # its frames refer to the controller, which makes a cycle
+                failure.__traceback__ = None
 
     def _fail_with(self, exc: BaseException, in_reply: bool) -> bool:
         if self.request.offer is not None:
@@ -344,6 +350,7 @@ class ServerCall:
             controller.run_cancel_hooks()
         if self.request.stream is not None:
             self.request.stream.end(error, drop=True)
+        self.settled(None, None)
 
     def cancel_error(self) -> RpcError:
         """Return why a cancelled call has ended."""
@@ -355,7 +362,9 @@ class ServerCall:
         """Give back what the call holds beside its request; a plain one holds nothing."""
 
     def settled(self, result: Any, error: RpcError | None) -> None:
-        """Note that a deferred reply was sent. Thread-safe."""
+        """Note that a deferred reply was sent, or the call was cancelled. Thread-safe."""
+        if self.returned_s:  # otherwise the handler's thread closes the scope
+            self.scope.call = None
 
 
 def run_direct(

@@ -218,10 +218,8 @@ class ChainedCall(ServerCall):
 
     def _waits_for_reply(self, call: Call) -> bool:
         """Return True if the handler, which has returned, has deferred its reply."""
-        if call.controller.deferred is None or call.controller.failed() or self.session.abandoned:
-            return False
-        self.scope.call = None
-        return True
+        controller = call.controller
+        return not (controller.deferred is None or controller.failed() or self.session.abandoned)
 
     def _take_result(self, call: Call, result: Any) -> None:
         if self.cancelled:
@@ -284,4 +282,3 @@ class ChainedCall(ServerCall):
         if self.entry.is_async:
             self._policy.runner.cancel(self)
         super().cancel()
-        self.settled(None, None)

@@ -163,7 +163,7 @@ class ServerController(GrpcioContext):
         """Fail the call with `text`; what the handler returns is then ignored."""
         if (failure := RpcError(code, text)).code is StatusCode.OK:
             raise UsageError("set_failed with OK: pass the code that says what went wrong")
-        self._failure = failure
+        self._fail(failure)
 
     def failed(self) -> bool:
         """Return True once `set_failed` was called."""

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import threading
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
+
+from libevrpc.observe.tracebacks import escape_traceback
 
 if TYPE_CHECKING:
     from libevrpc.server.chained import ChainedCall
@@ -27,6 +30,8 @@ class CoroutineRunner:
         self._stopped = False
         self._thread: threading.Thread | None = None
         if loop is None:
+            # asyncio logs the exceptions of tasks that handlers start, with their callers' text.
+            logging.getLogger("asyncio").addFilter(escape_traceback)
             self._thread = threading.Thread(target=self._run, name="libevrpc-asyncio", daemon=True)
             self._thread.start()
 

@@ -10,6 +10,7 @@ import sys
 import threading
 from typing import NoReturn
 
+from libevrpc.observe.scope import current_scope
 from libevrpc.observe.tracebacks import escape_traceback
 
 __all__ = ["end_child", "exit_now", "flush_output", "reset_signals_in_children"]
@@ -24,7 +25,7 @@ _masks: dict[int, set[int | signal.Signals]] = {}
 
 
 def reset_signals_in_children(wanted: bool) -> None:
-    """Set whether forked children get the default handling of SIGTERM and SIGINT back."""
+    """Set whether all forked children get default signal handling, and not only a handler's."""
     global _resets
     _resets = wanted
 
@@ -32,7 +33,7 @@ def reset_signals_in_children(wanted: bool) -> None:
 def _before_fork() -> None:
     # A signal that reached the child before the reset would be lost: Python discards the pending
     # signals of a new child (_PySignal_AfterFork). A blocked one waits in the kernel.
-    if _resets:
+    if _resets or current_scope() is not None:
         _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, _DEFAULTS)
 
 
@@ -42,7 +43,7 @@ def _restore_mask() -> None:
 
 
 def _in_child() -> None:
-    if _resets:
+    if threading.get_ident() in _masks:
         reset_signals_in_children(False)  # the child may install handlers for its own children
         signal.set_wakeup_fd(-1)
         for number, handler in _DEFAULTS.items():

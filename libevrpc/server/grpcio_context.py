@@ -51,9 +51,14 @@ class GrpcioContext:
     def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
         """Raise the `RpcError` that fails the call, even if the handler catches it."""
         self._details, self.aborted, self.code_is_set = details, True, True
-        self._failure = RpcError(code, details)  # in case the metadata is invalid
-        self._failure.details = _fields(trailing_metadata)
-        raise self._failure
+        self._fail(error := RpcError(code, details))  # first: the metadata may be invalid
+        error.details = _fields(trailing_metadata)
+        raise error
+
+    def _fail(self, error: RpcError) -> None:
+        self._failure, call = error, self._call
+        if call.replied_early and call.request.offer is not None:  # no reply can carry the error
+            call.request.stream.on_handler_error()
 
     def abort_with_status(self, status: Any) -> NoReturn:
         """Abort with a `grpc.Status`."""
@@ -64,7 +69,7 @@ class GrpcioContext:
         error = RpcError(code, getattr(self, "_details", ""))
         self.code_is_set = True
         if error.code is not StatusCode.OK:
-            self._failure = error
+            self._fail(error)
         elif not self.aborted:
             self._failure = None
 

@@ -25,7 +25,9 @@ log = logging.getLogger(__name__)
 
 Function = Callable[..., Any]
 
-_CONTROLLER_NAME = re.compile(r"_*((rpc|grpc|servicer|unused)_)?(controller|context|ctx|cntl)_*")
+_CONTROLLER_NAME = re.compile(
+    r"_*((rpc|grpc|call|servicer|unused)_)?(controller|context|ctx|cntl)_*"
+)
 _CONTROLLER_TYPE = re.compile(r"\b(ServerController|ServicerContext)\b")
 _METHOD_MAKERS = (classmethod, functools.partialmethod, functools.singledispatchmethod)
 """Descriptors that give a method and are not callable themselves."""
@@ -104,21 +106,40 @@ def with_handling(handler: Function, method: MethodDescriptor) -> tuple[Function
         UsageError: it takes neither (request) nor (request, controller).
     """
     try:
-        signature = inspect.signature(handler)
+        signature = _effective_signature(handler)
     except (TypeError, ValueError):  # a builtin that hides its signature
         return handler, Handling.REQUEST
     positional = _positional(signature)
     if sum(p.default is p.empty for p in positional) > 2 or not (positional or _is_open(signature)):
         raise UsageError(f"{method.full_name}: a handler takes (request) or (request, controller)")
-    for each in signatures_behind(handler, _names_of(method), or_any=True) or [signature]:
-        for parameter in each.parameters.values():
-            if parameter.kind is parameter.KEYWORD_ONLY and _is_controller(parameter):
-                by_name = functools.partial(_pass_by_name, handler, parameter.name)
+    behind = _is_open(signature) and signatures_behind(handler, _names_of(method), or_any=True)
+    for each in behind or [signature]:
+        if _takes_second(each):
+            return handler, Handling.REQUEST_AND_CONTROLLER
+        for p in list(each.parameters.values())[1:]:
+            if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY) and _is_controller(p):
+                by_name = functools.partial(_pass_by_name, handler, p.name)
                 return by_name, Handling.REQUEST_AND_CONTROLLER
-        second = _positional(each)[1:2]
-        if _is_open(each) or any(p.default is p.empty or _is_controller(p) for p in second):
+        if _is_open(each):
             return handler, Handling.REQUEST_AND_CONTROLLER
     return handler, Handling.REQUEST
+
+
+def _effective_signature(handler: Function) -> inspect.Signature:
+    """Return the signature of the outermost wrapper that takes the controller or cannot pass it."""
+    layer, innermost = handler, inspect.signature(handler)
+    while (inner := getattr(layer, "__wrapped__", None)) is not None:
+        with contextlib.suppress(ValueError):  # a wrapper in C has no signature of its own
+            own = inspect.signature(layer, follow_wrapped=False)
+            if _takes_second(own) or (len(own.parameters) == 1 and not _is_open(own)):
+                return own
+        layer = MethodType(inner, layer.__self__) if inspect.ismethod(layer) else inner
+    return innermost
+
+
+def _takes_second(signature: inspect.Signature) -> bool:
+    """Return True if the second positional parameter is for the controller."""
+    return any(p.default is p.empty or _is_controller(p) for p in _positional(signature)[1:2])
 
 
 def _pass_by_name(handler: Function, name: str, request: Any, controller: Any) -> Any:
@@ -208,7 +229,8 @@ def public_methods(target: object, service: str, more: object) -> dict[str, Func
     if more is not None:
         names += _further_names(target, service, names, more)
     elif skipped:
-        text = "%s: skipped %s: only methods are served; add_object(methods=[...]) adds others"
+        text = "%s: skipped %s: only methods are served; add_object(methods=[...]) adds others,"
+        text += " and methods=[] silences this warning"
         log.warning(text, service, ", ".join(skipped))
     if not names:
         raise UsageError(f"{kind.__name__} object has no public method to serve")

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from libevrpc.balancing.limiter import AutoLimiter, Limiter
+from libevrpc.config.inifile import nearest
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
 from libevrpc.observe.interception import Chain, Interceptor
@@ -71,7 +72,8 @@ class CallPolicy:
         wider = {pattern for each in known for pattern in each[2:]}
         for pattern in set(self._allow).difference(*known):
             if pattern.rpartition(".")[0] in wider and wider & self._allow.keys():
-                raise ConfigError(f"allow: {pattern} is no method of that service")
+                hint = nearest(pattern, [each[1] for each in known])
+                raise ConfigError(f"allow: {pattern} is no method of that service{hint}")
 
     def check_services(
         self, entries: Collection[MethodEntry], others: Iterable[MethodEntry] = ()
@@ -90,7 +92,7 @@ class CallPolicy:
                 if wider in patterns[2:] and not entry.internal and _is_near(pattern, entry, wider):
                     raise ConfigError(
                         f"allow: {pattern} matches nothing here, and {entry.label} is left to the"
-                        f" rule {wider}; {_NO_WILDCARDS}. Correct it or, if it is for another"
+                        f" rule {wider}. Write the exact name or, if it is for another"
                         f" service, give {entry.service if wider == ANY else entry.label} a rule"
                     )
 
@@ -140,7 +142,10 @@ class CallPolicy:
 
     def start(self, entries: Iterable[MethodEntry]) -> None:
         """Note the context, and log the rules that match no method."""
-        self.context = contextvars.copy_context()
+        for variable, value in contextvars.copy_context().items():
+            # Handlers change the precision of `decimal` in place, so each call makes its own.
+            if variable.name != "decimal_context":
+                self.context.run(variable.set, value)
         known = {
             pattern for entry in entries for pattern in patterns_of(entry.service, entry.method)
         }
@@ -184,12 +189,17 @@ def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:
     from difflib import SequenceMatcher  # needed for mistakes only
 
     def words(name: str) -> list[str]:
-        return [re.sub(r"[\W_]|\Bservice$", "", each) for each in re.split("[.:]+", name.lower())]
+        return [
+            re.sub(r"[\W_]|\B(servicer?|impl)$", "", each)
+            for each in re.split("[.:]+", name.lower())
+        ]
 
     def similar(one: str, other: str) -> bool:
         return SequenceMatcher(None, one, other).ratio() >= _SIMILARITY_MIN
 
     given, (*package, service, method) = words(pattern), words(entry.label)
+    whole = "".join(package) + service
+    given = [service if each == whole else each for each in given]  # such as ShopAdmin
     of_service = len(given) > 1 and similar(given[-2], service)
     if given == [method] or (of_service and similar(given[-1], method)):
         return True
@@ -212,7 +222,9 @@ def _by_pattern(name: str, items: Iterable[str], example: str) -> dict[str, str]
             "="
         )
         pattern = pattern.strip(" /").replace("/", ".").removesuffix(".*")
-        if not (mark and pattern) or "=" in value or pattern in rules:
+        if pattern in rules:
+            raise ConfigError(f"{name}: {pattern} has two rules; write one, such as {example}")
+        if not (mark and pattern) or "=" in value:
             raise ConfigError(
                 f"{name} = {item}: write one rule for each service or method, such as {example}"
             )

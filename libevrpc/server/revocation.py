@@ -17,11 +17,13 @@ from libevrpc.server.session import STOP_NOTICE_S, Session
 if TYPE_CHECKING:
     from libevrpc.server.thread_pool import PoolThread
 
-__all__ = ["TokenWatch"]
+__all__ = ["ONEWAY_GRACE_S", "TokenWatch"]
 
 log = logging.getLogger(__name__)
 
 CHECK_EVERY_S = 0.25
+ONEWAY_GRACE_S = STOP_NOTICE_S + 2 * CHECK_EVERY_S
+"""How long one-way calls are still accepted: until an idle connection has been closed."""
 
 
 class TokenWatch:
@@ -86,4 +88,6 @@ class TokenWatch:
             for call in list(session.in_flight) if drained else ():
                 session.cancel_with(call, Errno.UNAUTHENTICATED, REVOKED)
             if now_s >= revoked_s + STOP_NOTICE_S and (drained or session.is_idle()):
-                session.close(REVOKED)
+                # Earlier clients read nothing while they make only one-way calls. After a reset
+                # their next send fails and is repeated; after an orderly close it would be lost.
+                session.close(REVOKED, reset=not drained)

@@ -68,6 +68,8 @@ _LEAVE_S = 1.0
 """How long a drained server waits for its peers to close their connections."""
 
 _PORT_MAX = 65535
+_TOKENS = "list of tokens, with any that you have removed,"
+"""What the warning about an invalid token file names as still in use."""
 
 _Sockets = Sequence[tuple[socket.socket, Endpoint]]
 _servers: weakref.WeakSet[RpcServer] = weakref.WeakSet()
@@ -144,7 +146,7 @@ class RpcServer:
                 parse_endpoint(each, listening=True) for each in self.settings.listen
             ]
             path = self.settings.token_file
-            tokens = Reloading("list of tokens", [path], partial(read_tokens, path))
+            tokens = Reloading(_TOKENS, [path], partial(read_tokens, path))
             self._authenticator = Authenticator(tokens) if path else None
             self._tls = self._open_tls(ssl_context)
             self._policy = CallPolicy(self.settings, interceptors)
@@ -166,9 +168,8 @@ class RpcServer:
         self._shut_down: Callable[[float], None] | None = None  # while it runs
         self._registration: Registration | None = None
         self._addresses: tuple[str, ...] = ()
-        self._stop_now = threading.Event()
+        self._stop_now, self._stopped = threading.Event(), threading.Event()
         self._drain_s: float | None = None  # of the first `stop`
-        self._stopped = threading.Event()
         self._pages = self._make_pages()
         with self.settings.located():
             self._adapters = open_adapters(self.settings.wires, self._adapter_context())

@@ -268,6 +268,7 @@ class Session:
                 if isinstance(payload, tuple):
                     call = self._new_call(event, entry, 0, False)
                     call.fail_with(payload[0], in_reply=payload[1])
+                    del payload  # its traceback refers to this frame, which makes a cycle
                 else:
                     frame = encode_usual_reply(head, encoded_id, payload)
                     if len(payload) > _SHORT_REPLY_BYTES or self._transport.unsent_bytes:
@@ -446,8 +447,8 @@ class Session:
         if not (self._link and request.token and request.token == self.credentials.token):
             self._refuse(request, Errno.UNAUTHENTICATED, request.auth_error)
             return
-        # Our gRPC clients read their token once per connection. After GOAWAY and this number they
-        # repeat the call on a new connection; other clients see only the status.
+        # After GOAWAY and this number, our gRPC clients repeat the call on a new connection, for
+        # which earlier versions too read their token again. Other clients see only the status.
         self.send_goaway(IDLE)
         self._send_joined()
         self._thread.count_refusal(request, self.peer, Errno.UNAUTHENTICATED, REVOKED)
@@ -864,9 +865,9 @@ class Session:
         observe_no_reply(calls, STOPPING)
         self.close(STOPPING)
 
-    def close(self, reason: str) -> None:
-        """Close the connection. Thread-safe."""
-        if self._decoder.end_may_be_answer:
+    def close(self, reason: str, *, reset: bool = False) -> None:
+        """Close the connection, by a `reset` if that loses no reply. Thread-safe."""
+        if self._decoder.end_may_be_answer or (reset and not self._transport.is_delivering()):
             self._transport.reset_at_end()
         self._transport.close(reason)
 

@@ -29,8 +29,8 @@ from libevrpc.server.history import CallHistory
 from libevrpc.server.internal import internal_refusal
 from libevrpc.server.methods import MethodEntry, MethodTable
 from libevrpc.server.policy import CallPolicy
-from libevrpc.server.revocation import TokenWatch
-from libevrpc.server.session import STOP_NOTICE_S, STOPPING, Session
+from libevrpc.server.revocation import ONEWAY_GRACE_S, TokenWatch
+from libevrpc.server.session import STOPPING, Session
 from libevrpc.server.workers import WorkerPool
 
 if TYPE_CHECKING:
@@ -214,7 +214,7 @@ class PoolThread:
         """
         if request.service == INTERNAL_SERVICE:
             return request.method in ("Ping", "Cancel")
-        return is_oneway(request) and self.loop.now_s < revoked_s + STOP_NOTICE_S
+        return is_oneway(request) and self.loop.now_s < revoked_s + ONEWAY_GRACE_S
 
     def count_refusal(self, request: Request, peer: str, errno: int, text: str) -> None:
         """Count a request whose method is not called."""

@@ -20,6 +20,7 @@ def first_counted(hangs, waited_s, every_s=None, method="m", start_s=0):
         (0.01, 0.25, None, 4),
         (0.01, 0.25, 1 / 64, 49),
         (0.01, 0.25, 3600, 4),
+        (0.2, 0.25, None, 40),
         (0, 0.25, None, 40),
         (20, 9.5, None, 1),
     ],

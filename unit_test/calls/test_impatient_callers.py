@@ -18,16 +18,22 @@ class Back:
         await asyncio.sleep(self._delays_s[self._number])
         return self._number
 
+    async def each(self):
+        yield await self.who()
+
 
 class Front:
     def plain(self):
         return self.backs.call("Back.who", key="basket")
 
+    def stream(self):
+        return sum(self.backs.stream("Back.each", key="basket"))
+
     async def coroutine(self):
         return await self.backs.future("Back.who", key="basket")
 
 
-@pytest.fixture(params=["Front.plain", "Front.coroutine"])
+@pytest.fixture(params=["Front.plain", "Front.stream", "Front.coroutine"])
 def chain(request, rpc_serve):
     """Give a function that starts a call through the front, and the delay of each back server."""
     delays_s, front = [0, 0, 0], Front()

@@ -173,3 +173,16 @@ def test_a_closing_client_waits_for_oneway_calls_that_its_end_would_cancel(
         with RpcClient(address, wire=wire, timeout_s=WAIT_S) as client:
             client.stub(ECHO).Echo.oneway(request("x" * 2**21))
         assert len(seen) == 1
+
+
+def test_set_failed_within_the_block_resets_a_raw_stream(rpc_serve):
+    class Files:
+        def read(self, controller):
+            with controller.accept_stream(None) as stream:
+                stream.send(b"a")
+                controller.set_failed("disk")
+
+    stream = rpc_serve(Files()).client.open_stream("Files.read")
+    assert next(stream) == b"a"
+    with pytest.raises(RpcError, match="ABORTED"):
+        stream.receive()

@@ -4,7 +4,7 @@ python unit_test/compat/public_face.py [FOLDER]
 
 One line of JSON for each thing. Names are those that users import, wherever the code behind them
 lives. `promised.json` was made so of commit 6495a93, and `promised_e0184ad.json` of that commit;
-what they name keeps working.
+what they name keeps working. For 6495a93, which lacks some modules, use the script of e0184ad.
 """
 
 from __future__ import annotations

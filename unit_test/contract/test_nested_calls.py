@@ -9,6 +9,7 @@ import pytest
 import libevrpc
 from libevrpc import RpcError, StatusCode
 from unit_test.contract.ways import (
+    HANDLERS,
     OFF_THE_LOOP,
     WITH_CONTROLLER,
     WITH_STATUS,
@@ -53,7 +54,7 @@ def test_the_deadline_is_inherited_except_in_a_detached_block(way, nested):
     assert [nested.inherited() for _ in range(3)] == [False, False, True]
 
 
-@over(WITH_STATUS)
+@over(WITH_STATUS, [each for each in HANDLERS if each != "Deferred"])
 def test_a_copy_of_the_context_inherits_until_the_handler_returns(way, nested):
     copies = []
 
@@ -68,7 +69,21 @@ def test_a_copy_of_the_context_inherits_until_the_handler_returns(way, nested):
     way.call()
     assert nested.inherited()
     copies[0].run(nested.start)
-    assert not nested.inherited() or way.handler == "Deferred"  # it replies before it returns
+    assert not nested.inherited()
+
+
+@over(WITH_STREAMS, ["Inline", "Worker", "Async"])
+def test_a_deferred_call_passes_its_deadline_on_until_its_reply(way, nested):
+    kept = queue.SimpleQueue()
+    way.behave(lambda _, controller: kept.put((controller.defer(), contextvars.copy_context())))
+    call = way.start()
+    deferred, context = kept.get(timeout=WAIT_S)
+    way.behave(lambda text, _: text)
+    way.call()  # the first handler returns meanwhile
+    context.run(nested.start)
+    deferred.reply(response("late"))
+    context.run(nested.start)
+    assert (nested.inherited(), nested.inherited(), call.result().response) == (True, False, "late")
 
 
 @over(WITH_STREAMS, ["BareInline", "BareWorker", "Inline", "Worker", "Async", "Deferred"])

@@ -245,6 +245,7 @@ def test_a_deleted_host_leaves_the_status_of_its_module(each_site):
 def test_a_host_leaves_the_status_when_no_source_has_it(site, tmp_path, monkeypatch):
     delays_s = [each / 10 for each in range(600)]
     monkeypatch.setattr("libevrpc.lars.routes.STATUS_DELAYS_S", delays_s, raising=False)
+    monkeypatch.setattr("libevrpc.lars.routes.ABSENCE_DELAYS_S", delays_s, raising=False)
     listed = tmp_path / "servers"
     listed.write_text("127.0.0.1:2;tags=lars=1.1\n")
     site.change([1, 2])
@@ -266,3 +267,14 @@ def test_a_status_that_cannot_be_cleaned_stops_no_change(site, monkeypatch):
     site.change(delete=[1, 2])
     wait_until(lambda: service.statistics()["stale_status"] == 2)
     assert site.connect(service).ask(1, 1) == [3]
+
+
+def test_counts_outlast_a_table_that_is_empty_for_a_while(site, monkeypatch):
+    monkeypatch.setattr("libevrpc.lars.routes.STATUS_DELAYS_S", [0])
+    site.change([1])
+    report(site, "a", 1)
+    service = site.routes(reload_s=0.02)
+    site.sql("DELETE FROM RouteData")
+    before = service.statistics()["reloads"]
+    wait_until(lambda: service.statistics()["reloads"] > before + 3)
+    assert site.counts() == {1: (1, 0)}

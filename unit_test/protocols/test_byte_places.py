@@ -72,3 +72,8 @@ def test_fields_of_protobuf_are_checked():
     assert parse_text(DescribeResponse, b'{"files": ["_w"]}', ContentType.JSON).files == [b"\xff"]
     with pytest.raises(RpcError, match="base64"):
         parse_text(DescribeResponse, b'{"files": ["AP8=", "????"]}', ContentType.JSON)
+
+
+def test_keys_that_stand_for_the_same_bytes_are_refused():
+    with pytest.raises(ProtocolError, match="same bytes"):
+        places_of(dict[bytes, int]).converted({"YQ==": 1, "YR==": 2}, from_base64)

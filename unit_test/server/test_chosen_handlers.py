@@ -79,6 +79,7 @@ def annotated(self, request, c: ServerController | None = None):
         (lambda self, request, context=None: shown(context), "ServerController"),
         (lambda self, request, *, ctx=None: shown(ctx), "ServerController"),
         (lambda self, *args: shown(args[-1]), "ServerController"),
+        (lambda self, request, retry=0, context=None: shown(context), "ServerController"),
         (annotated, "ServerController"),
         (lambda self, request, scale=2: shown(scale), "int"),
         (lambda self, request: shown("nothing"), "nothing"),
@@ -88,6 +89,14 @@ def test_a_handler_gets_the_controller_if_it_takes_one(answer, decorators, handl
     for decorator in decorators:
         handler = decorator(handler)
     assert answer(type("Service", (), {"Echo": handler})()) == second
+
+
+@pytest.mark.parametrize("outer", [wrapping, lambda function: function])
+def test_a_wrapper_with_parameters_of_its_own_decides(answer, outer):
+    guard = functools.wraps(Guarded.Echo)(lambda self, request, context=None: shown(context))
+    short = functools.wraps(annotated)(lambda self, request: shown("alone"))
+    assert answer(subclass(object, Echo=outer(guard))) == "ServerController"
+    assert answer(subclass(object, Echo=outer(short))) == "alone"
 
 
 def test_a_caller_cannot_supply_the_controller_behind_a_decorator(rpc_serve):

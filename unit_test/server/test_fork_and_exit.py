@@ -122,6 +122,14 @@ def test_a_child_cannot_read_or_end_the_calls_of_its_parent(rpc_serve, wire):
         assert client.call("Jobs.relay", rpc_serve(Feed()).address, wire) == [0, 1, 2, 2, True]
 
 
+def test_a_child_does_not_keep_the_signal_handlers_of_the_program():
+    program = SERVER.partition("def announce")[0] + (
+        "signal.signal(signal.SIGTERM, print)\n"
+        "print(RpcClient(server.address, timeout_s=20).call('Jobs.terminate'))"
+    )
+    assert subprocess.check_output([*PYTHON, program, "1"], timeout=3 * WAIT_S) == b"-15\n"
+
+
 HOLDING = """
 def hold():
     with {} as held:
@@ -138,7 +146,9 @@ atexit.register(lambda: asyncio.run(client.oneway("Feed.go_on")))
 ENDINGS = {
     "stream": HOLDING.format("RpcClient(address).stream('Feed.watch')", "next(held)"),
     "grpc": HOLDING.format("RpcClient(address, wire='grpc').stream('Feed.watch')", "next(held)"),
-    "raw stream": HOLDING.format("RpcClient(address).open_stream('Feed.raw')", "held.send(b'a')"),
+    "raw stream": HOLDING.format(
+        "(c := RpcClient(address)).open_stream('Feed.raw')", "held.send(b'a')"
+    ),
     "client": HOLDING.format("RpcClient(address)", "next(held.stream('Feed.watch'))"),
     "server": HOLDING.format("RpcServer('127.0.0.1:0')", "pass"),
     "exit function": AT_EXIT,

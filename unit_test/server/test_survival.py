@@ -3,11 +3,14 @@
 import asyncio
 import contextlib
 import contextvars
+import decimal
+import gc
 import http.client
 import logging
 import sys
 import threading
 import traceback
+import weakref
 
 import pytest
 
@@ -96,3 +99,40 @@ def test_a_server_under_test_takes_the_path_of_production(rpc_serve):
         assert served.client.call("Path.first") == client.call("Path.first")
     served.faults.refuse(code=StatusCode.ABORTED)
     assert served.client.future("Path.first").exception().code is StatusCode.ABORTED
+
+
+def test_the_precision_of_decimal_belongs_to_one_call(rpc_serve):
+    class Prices:
+        def round(self):
+            before, decimal.getcontext().prec = decimal.getcontext().prec, 2
+            return before
+
+    with decimal.localcontext() as own:
+        client = rpc_serve(Prices()).client
+        assert [client.call("Prices.round"), client.call("Prices.round"), own.prec] == [28] * 3
+
+
+def test_an_abort_frees_the_values_of_its_handler_without_the_collector(rpc_serve):
+    alive = weakref.WeakSet()
+
+    class Vault:
+        def read(self, controller):
+            alive.add(value := Vault())
+            controller.abort(StatusCode.NOT_FOUND, str(value))
+
+    gc.disable()
+    try:
+        assert rpc_serve(Vault()).client.future("Vault.read").exception()
+        wait_until(lambda: not alive)
+    finally:
+        gc.enable()
+
+
+def test_a_callers_text_begins_no_line_in_the_log_of_asyncio(rpc_serve, caplog):
+    class Jobs:
+        async def start(self, text):
+            asyncio.get_running_loop().call_soon(getattr, None, text)
+
+    rpc_serve(Jobs()).client.call("Jobs.start", "a\nFORGED")
+    wait_until(lambda: "FORGED" in caplog.text)
+    assert "\nFORGED" not in caplog.text

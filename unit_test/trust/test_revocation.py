@@ -118,16 +118,31 @@ def test_a_rotation_without_pauses_loses_no_call(serve, write, wire, verb):
         wait_until(lambda: len(fast.numbers) > 10)
         for lines in ((OLD, NEW), (NEW, OLD), (NEW,)):
             write("both", *lines)
-        statistics = serving.server.statistics
-        wait_until(lambda: statistics().accepted > statistics().connections == 1)
+        statistics, before = serving.server.statistics, len(sent)
+        if wire == "prpc":  # over gRPC, the next call simply has the new token
+            wait_until(lambda: statistics().accepted > statistics().connections == 1)
+        wait_until(lambda: len(sent) > before + 10)
     running.result()
     wait_until(lambda: sorted(fast.numbers) == sent)
 
 
 @WIRES
 def test_connections_move_as_soon_as_their_token_is_no_longer_first(serve, write, wire):
-    serving = serve(token_file=(path := write("both", OLD, NEW)))
-    echo = serving.client(wire=wire, token_file=path, retries_max=0).stub(ECHO).Echo
+    serving = serve(token_file=write("server", OLD, NEW))
+    echo = serving.client(wire=wire, token_file=write("client", OLD), retries_max=0).stub(ECHO).Echo
     peer = echo(request("peer"))
-    write("both", NEW, OLD)
+    write("server", NEW, OLD)
     wait_until(lambda: echo(request("peer")) != peer)
+
+
+def test_a_grpc_call_with_the_removed_token_of_its_connection_may_be_repeated(
+    serve, write, monkeypatch
+):
+    monkeypatch.setattr("libevrpc.server.revocation.CHECK_EVERY_S", 3600)
+    serving = serve(token_file=write("server", OLD))
+    echo = serving.echo(wire="grpc", token_file=write("client", OLD), retries_max=0)
+    echo(request("hi"))
+    write("server", NEW)
+    for errno in (Errno.STOPPING, Errno.UNAUTHENTICATED):  # the second is on a new connection
+        error = echo.future(request("hi")).exception()
+        assert (error.code, error.errno) == (StatusCode.UNAUTHENTICATED, errno)

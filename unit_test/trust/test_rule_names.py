@@ -7,7 +7,7 @@ from libevrpc import ConfigError, RpcClient, RpcServer, StatusCode
 pytestmark = pytest.mark.live
 
 NEAR = ["admin", "admin.drop", "Admni", "AdminService", "store.Admin", "shop", "shop.*", "drop"]
-NEAR += ["shop::Admin", "SHOP.ADMIN", "shop.Admin.", "`Admin`"]
+NEAR += ["shop::Admin", "SHOP.ADMIN", "shop_Admin", "AdminServicer", "shop.Admin.", "`Admin`"]
 
 
 class Admin:

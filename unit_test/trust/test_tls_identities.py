@@ -83,8 +83,7 @@ def test_an_address_from_dns_counts_only_by_setting(rpc_serve, pem):
         ask(target, tls_ca_file=pem())
     ask(target, tls_ca_file=pem(), tls_dns_identity="address")
     ask(target, tls_ca_file=pem(), tls_server_name="127.0.0.1")
-    with pytest.raises(RpcError, match="issuer is unknown"):  # the setting turns TLS on
-        ask(target, tls_dns_identity="address")
+    ask(by_name(rpc_serve(Who())), tls_dns_identity="address")  # it does not turn TLS on
 
 
 def test_cached_endpoints_have_the_name(rpc_serve, pem, monkeypatch, tmp_path):

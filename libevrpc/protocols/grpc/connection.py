@@ -368,6 +368,8 @@ class GrpcConnection(Connection):
         self, request: GrpcRequest, report: Callable[[CallFailure | None], None]
     ) -> ClientCall:
         def on_done(call: ClientCall) -> None:
+            if call.reply and call.reply.error_code == Errno.STOPPING and not call.failure:
+                call.failure = CallFailure(Errno.STOPPING, call.reply.error_text, sent=False)
             report(call.failure)
             self._oneway.discard(request.call_id)
 
@@ -377,4 +379,4 @@ class GrpcConnection(Connection):
 
     def drain_oneway(self, timeout_s: float) -> None:
         """Wait for the replies: the end of the connection would cancel these calls."""
-        wait_while_sending(lambda: not self._oneway, lambda: [self._transport], timeout_s)
+        wait_while_sending(lambda: len(self._oneway), lambda: [self._transport], timeout_s)

@@ -141,7 +141,7 @@ class ShortConnections:
         If we closed them first, our servers would cancel the calls.
         """
         wait_while_sending(
-            lambda: not self._oneway_transports(), self._oneway_transports, timeout_s
+            lambda: len(self._oneway_transports()), self._oneway_transports, timeout_s
         )
 
     def close(self, text: str) -> None:

@@ -36,8 +36,12 @@ def wait_for(ready: Callable[[], bool], timeout_s: float) -> bool:
     return True
 
 
-def deliver(transport: Transport, streams: StreamTable) -> bool:
-    """Wait while what was sent so far makes progress; return True if all of it has arrived."""
+def deliver(transport: Transport, streams: StreamTable, waited_s: float = 0.0) -> bool:
+    """Wait while what was sent so far makes progress; return True if all of it has arrived.
+
+    `waited_s` was spent on other servers. It shortens the first wait, so stalls do not add up.
+    """
+    stall_s = min(STALL_S, max(_PROGRESS_S, STALL_S - waited_s))
     end = transport.bytes_out + transport.unsent_bytes  # other threads may go on sending
 
     def missing() -> tuple[int, int]:
@@ -47,18 +51,19 @@ def deliver(transport: Transport, streams: StreamTable) -> bool:
         return transport.closed or missing() != before
 
     while any(before := missing()):
-        if transport.closed or not wait_for(has_changed, STALL_S):
+        if transport.closed or not wait_for(has_changed, stall_s):
             streams.settle_all("the server has not confirmed them before the client was closed")
             return False
+        stall_s = STALL_S
     return True
 
 
 def wait_while_sending(
-    ended: Callable[[], bool],
+    left: Callable[[], int],
     transports: Callable[[], Iterable[Transport | None]],
     timeout_s: float,
 ) -> None:
-    """Wait until one-way calls have `ended`; beyond `timeout_s` while their bytes make progress.
+    """Wait until no one-way call is `left`; beyond `timeout_s` while bytes move or calls end.
 
     For protocols in which the end of the connection cancels these calls.
     """
@@ -66,14 +71,15 @@ def wait_while_sending(
     def progress() -> dict[Transport, int]:
         return {each: each.acknowledged_bytes() for each in transports() if each is not None}
 
-    before = progress()
-    while not wait_for(ended, timeout_s):
+    before, left_before = progress(), left()
+    while not wait_for(lambda: not left(), timeout_s):
         now = progress()
-        if on_any_loop() or all(now[each] <= before.get(each, 0) for each in now):
+        moved = left() < left_before or any(now[each] > before.get(each, 0) for each in now)
+        if on_any_loop() or not moved:
             for peer in {each.peer for each in now}:
                 warn_unread(peer)
             return
-        before, timeout_s = now, _PROGRESS_S
+        before, left_before, timeout_s = now, left(), _PROGRESS_S
 
 
 def warn_unread(peer: str) -> None:

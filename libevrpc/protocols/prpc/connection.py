@@ -314,7 +314,7 @@ class Connection:
             return
         began_s = time.monotonic()
         self.streams.leave_raw("client is closed")
-        if closing.deliver(transport, self.streams):
+        if closing.deliver(transport, self.streams, began_s - until_s):
             # The slower the delivery was, the longer the server needs for what its machine holds.
             took_s = time.monotonic() - began_s
             last = ClientCall(self.next_id(), _NEVER_S, lambda _: None)

@@ -139,25 +139,25 @@ class StreamConnection(Connection):
 
     # -- what differs from PRPC ---------------------------------------------------------
 
-    def _has_oneway_left(self) -> bool:
-        """Return True while replies are missing for which no caller waits."""
+    def _oneway_left(self) -> int:
+        """Count the missing replies for which no caller waits."""
         transport = self._transport
         sent = transport.requests if isinstance(transport, _StreamTransport) else 0
-        return self.down is None and sent > self._replies.count + len(self._pending)
+        return max(0, sent - self._replies.count - len(self._pending)) if self.down is None else 0
 
     def _close_if_drained(self) -> None:
-        if not (self._sent_oneway and self._has_oneway_left()):  # else the next read checks again
+        if not (self._sent_oneway and self._oneway_left()):  # else the next read checks again
             super()._close_if_drained()
 
     def drain_oneway(self, timeout_s: float) -> None:
         """Wait for the replies: at the end of the connection our servers cancel queued calls."""
 
-        def answered() -> bool:
+        def left() -> int:
             dialling = any(type(call) is OnewayCall for call in list(self._pending.values()))
-            return not (dialling or self._has_oneway_left())
+            return dialling + self._oneway_left()
 
         if self._sent_oneway:
-            wait_while_sending(answered, lambda: [self._transport], timeout_s)
+            wait_while_sending(left, lambda: [self._transport], timeout_s)
 
     def _dialled(self, outcome: Outcome) -> None:
         if isinstance(outcome, socket.socket):
