@@ -228,10 +228,9 @@ def test_a_lost_session_is_replaced_and_filled_again(
     caplog.set_level(logging.INFO, "libevrpc.registry.announcer")
     registrar.start(ONE, no_load)
     next_step(registry.steps, "heartbeat")
-    registry.fails["heartbeat"] = SessionLost("lease is gone")
+    registry.fails_at["heartbeat", 2] = SessionLost("lease is gone")
     registrar.update(TWO)  # ends the beat; the next one fails
     next_step(registry.steps, "heartbeat")
-    registry.fails.clear()
     steps = [registry.steps.get(timeout=WAIT_S) for _ in range(4)]
     assert steps == [("close", None), ("make", None), ("open", None), ("put", TWO)]
     next_step(registry.steps, "heartbeat")
