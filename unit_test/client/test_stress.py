@@ -31,7 +31,8 @@ CALLERS = 16
 @pytest.fixture
 def busy_interpreter(monkeypatch) -> Iterator[None]:
     """Switch threads as often as the interpreter can; in C, let late handlers lose the loop."""
-    for module in ("methods", "plane_loop") if plane.IN_USE else ():
+    # In this order: the first import of plane_loop would otherwise keep the patched value.
+    for module in ("plane_loop", "methods") if plane.IN_USE else ():
         monkeypatch.setattr(f"libevrpc.server.{module}.FAST_HANDLER_S", 0.5)
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)

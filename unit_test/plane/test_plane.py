@@ -94,7 +94,8 @@ class Service:
 @pytest.fixture
 def start(monkeypatch):
     """Give a function that starts a server; on a busy machine too, all its handlers are fast."""
-    for module in ("methods", "plane_loop"):
+    # In this order: the first import of plane_loop would otherwise keep the patched value.
+    for module in ("plane_loop", "methods"):
         monkeypatch.setattr(f"libevrpc.server.{module}.FAST_HANDLER_S", 0.5)
     with ExitStack() as stack:
 
