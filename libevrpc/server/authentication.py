@@ -55,14 +55,15 @@ class CheckedEvents:
         refused: requests to refuse, with the reason of each.
         authenticated: a valid token was sent, so later requests need none.
         close: a wrong token was sent: close the connection behind the refusals.
-        token, name: the last valid token, and its name.
+        tokens: the valid tokens, in the order of their requests.
+        name: of the token that has authenticated the connection.
     """
 
     allowed: list[Event] = field(default_factory=list)
     refused: list[tuple[Request | BadRequest, str]] = field(default_factory=list)
     authenticated: bool = False
     close: bool = False
-    token: bytes = field(default=b"", repr=False)
+    tokens: list[bytes] = field(default_factory=list, repr=False)
     name: str = ""
 
 
@@ -75,16 +76,20 @@ class PeerCredentials:
         token: the last valid token that the peer has sent.
         token_name: its name, if it holds for the whole connection, as in PRPC; otherwise None.
         revoked_s: when such a token was found removed; infinity while it is valid.
+        accepted: every token that was valid when the peer sent it. Over gRPC, a call with an
+            earlier token may be checked after one with the latest.
     """
 
     names: tuple[str, ...] = ()
     token: bytes = field(default=b"", repr=False)
     token_name: str | None = None
     revoked_s: float = inf
+    accepted: frozenset[bytes] = field(default=frozenset(), repr=False)
 
     def update(self, checked: CheckedEvents) -> None:
-        """Keep the valid token that `Authenticator.check` has found, if any."""
-        self.token = checked.token or self.token
+        """Keep the valid tokens that `Authenticator.check` has found, if any."""
+        if checked.tokens:
+            self.token, self.accepted = checked.tokens[-1], self.accepted.union(checked.tokens)
         if checked.authenticated:
             self.token_name = checked.name
             self.names = (checked.name, *self.names) if checked.name else self.names
@@ -131,7 +136,8 @@ class Authenticator:
             if isinstance(event, SignedRequest):
                 token = event.authentication_data
                 if not checked.close and (name := self.name_of(token)) is not None:
-                    checked.authenticated, checked.token, checked.name = True, token, name
+                    checked.authenticated, checked.name = True, name
+                    checked.tokens.append(token)
                     checked.allowed += events[index:]
                     return checked
                 checked.close = True
@@ -139,7 +145,8 @@ class Authenticator:
                 checked.refused.append((event, error))
             elif isinstance(event, AdapterRequest):
                 if (name := self.name_of(event.token)) is not None:
-                    checked.token, event.token_name = event.token, name
+                    event.token_name = name
+                    checked.tokens.append(event.token)
                 else:
                     error = event.auth_error = WRONG if event.token else MISSING_FROM_ADAPTER
                 checked.allowed.append(event)

@@ -444,7 +444,7 @@ class Session:
 
     def _refuse_token(self, request: AdapterRequest) -> None:
         """Refuse a request of another protocol whose token is missing, wrong or revoked."""
-        if not (self._link and request.token and request.token == self.credentials.token):
+        if not (self._link and request.token in self.credentials.accepted):
             self._refuse(request, Errno.UNAUTHENTICATED, request.auth_error)
             return
         # After GOAWAY and this number, our gRPC clients repeat the call on a new connection, for

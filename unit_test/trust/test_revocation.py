@@ -8,6 +8,7 @@ import pytest
 
 from libevrpc import Errno, RpcError, StatusCode
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, token_frame
+from unit_test.fix_http2 import EMPTY, Peer
 from unit_test.fix_rpc import ECHO, WAIT_S, body, request, wait_until
 
 pytestmark = pytest.mark.live
@@ -146,3 +147,26 @@ def test_a_grpc_call_with_the_removed_token_of_its_connection_may_be_repeated(
     for errno in (Errno.STOPPING, Errno.UNAUTHENTICATED):  # the second is on a new connection
         error = echo.future(request("hi")).exception()
         assert (error.code, error.errno) == (StatusCode.UNAUTHENTICATED, errno)
+
+
+def test_a_grpc_call_with_the_removed_token_may_be_repeated_beside_one_with_the_new(
+    serve, write, monkeypatch
+):
+    monkeypatch.setattr("libevrpc.server.revocation.CHECK_EVERY_S", 3600)
+    serving = serve(token_file=write("server", OLD))
+    peer = Peer(serving.raw().sock)
+    peer.state_machine.process_input = lambda _: []  # h2 would take nothing after a GOAWAY
+
+    def call(token, end=True):
+        head = {":path": "/echo.EchoService/Echo", "authorization": f"Bearer {token}"}
+        peer.call(EMPTY, head, end)
+
+    call(OLD)
+    call(OLD, end=False)
+    assert peer.status() is None
+    write("server", NEW)
+    call(NEW)
+    assert peer.status() is None
+    peer.end_stream(3)
+    error = peer.status()
+    assert (error.code, error.errno) == (StatusCode.UNAUTHENTICATED, Errno.STOPPING)
