@@ -42,6 +42,10 @@ NOTES: Mapping[str, str] = {
 }
 """Setting -> the comment that `libevrpc keygen` writes above its secret. Only the comment shows
 whether a file has a key or a token, since a token may also be 64 hexadecimal digits."""
+_IF_EMPTY: Mapping[str, str] = {
+    "auth_file": "write one line, user:password or Consul's token",
+    "token_file": "see `libevrpc keygen`; to revoke the last token, replace it by a new one",
+}
 TOKEN_CHARS_MIN = 16
 TOKEN_CHARS_MAX = 512
 _NAME = re.compile(r"#\s*name\s*[:=]\s*(\S.*)", re.IGNORECASE)
@@ -81,11 +85,7 @@ def read_secrets(path: str | Path, what: str, *, comments: bool = False) -> list
             raise ConfigError(f"{what} = {path}: it was made for another setting: {note!r}")
     secrets = [line for line in lines if line and not line.startswith("#")]
     if not secrets:
-        hint = (
-            "write one line, user:password or Consul's token"
-            if what == "auth_file"
-            else "see `libevrpc keygen`"
-        )
+        hint = _IF_EMPTY.get(what, "see `libevrpc keygen`")
         raise ConfigError(f"{what} = {path}: it has no secret; {hint}")
     return lines if comments else secrets
 
@@ -168,10 +168,14 @@ def read_tokens(path: str) -> Tokens | None:
     if not path:
         return None
     tokens, names = [], []
-    for above, line in pairwise(["", *read_secrets(path, "token_file", comments=True)]):
+    lines = read_secrets(path, "token_file", comments=True)
+    for number, (above, line) in enumerate(pairwise(["", *lines, ""])):
+        named = _NAME.fullmatch(above)
         if line and not line.startswith("#"):
             tokens.append(line)
-            names.append(named[1] if (named := _NAME.fullmatch(above)) else "")
+            names.append(named[1] if named else "")
+        elif named:  # it may be left from a revoked token, so it must not name a later one
+            log.warning("%s:%d: this name is ignored: no token is on the next line", path, number)
     for token in tokens:
         if token.endswith(NOTES["token_file"]):
             raise ConfigError(f"token_file = {path}: a line break is missing before a #")

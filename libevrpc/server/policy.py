@@ -58,9 +58,12 @@ class CallPolicy:
         self.gate: Callable[[Session, MethodEntry], RpcError | None] | None = None
         self._runner: CoroutineRunner | None = None
         self._allow = _by_pattern("allow", settings.allow, "Stock.count=billing shop")
-        for pattern in self._allow:
+        for pattern, callers in self._allow.items():
             if pattern != ANY and re.search(r"[*?\[]", pattern):
                 raise ConfigError(f"allow: {pattern}: {_NO_WILDCARDS}")
+            # Comments are removed only from files and variables. Each word here admits a caller.
+            if re.search(r"(^|\s)[#;]|[#;](\s|$)", callers):
+                raise ConfigError(f"allow: {pattern}={callers}: an argument cannot have a comment")
         self._limits = _by_pattern("concurrency_max", settings.concurrency_max, "Stock.count=8")
         for value in self._limits.values():
             if value.lower() not in ("auto", "") and not (value.isdecimal() and len(value) < 10):
@@ -226,7 +229,8 @@ def _by_pattern(name: str, items: Iterable[str], example: str) -> dict[str, str]
             raise ConfigError(f"{name}: {pattern} has two rules; write one, such as {example}")
         if not (mark and pattern) or "=" in value:
             raise ConfigError(
-                f"{name} = {item}: write one rule for each service or method, such as {example}"
+                f"{name} = {item}: write one rule for each service or method, such as {example},"
+                " with commas only between rules"
             )
         rules[pattern] = value.strip()
     return rules

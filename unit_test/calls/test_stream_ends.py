@@ -116,7 +116,7 @@ def slow_link(monkeypatch):
 
 
 @pytest.mark.parametrize("way", ["plain", "tls", "left open", "beside a call", "old connection"])
-def test_a_closing_client_delivers_a_stream(rpc_serve, slow_link, way):
+def test_a_closing_client_delivers_a_stream(rpc_serve, slow_link, caplog, way):
     ours = theirs = None
     if way == "tls":
         issuer = trustme.CA()
@@ -135,6 +135,7 @@ def test_a_closing_client_delivers_a_stream(rpc_serve, slow_link, way):
             stream.close()
     status = StatusCode.ABORTED if way == "left open" else StatusCode.OK
     assert files.seen.get(timeout=WAIT_S) == (32 if age_s else 16, status)
+    assert ("close a stream before its client" in caplog.text) == (way == "left open")
 
 
 def test_a_closing_asyncio_client_delivers_a_stream(rpc_serve, slow_link):

@@ -53,3 +53,10 @@ def test_a_rule_may_be_for_a_service_that_is_added_later(allow, other, late, cap
             server.add_object(Admin(), other)
         assert client.call("Admin.drop") == "served"
         assert client.future(f"{other}.drop").exception().code is StatusCode.PERMISSION_DENIED
+
+
+@pytest.mark.parametrize("callers", ["root # not guest", "root #guest", "root; not guest"])
+def test_the_words_of_a_comment_are_not_taken_for_callers(callers):
+    with pytest.raises(ConfigError, match="comment"):
+        RpcServer("127.0.0.1:0", allow=f"Admin={callers}")
+    RpcServer("127.0.0.1:0", allow="Admin=spiffe://shop/a;b#c")

@@ -196,10 +196,11 @@ def test_a_cluster_with_mutual_tls(rpc_serve, pem, tmp_path):
 
 
 @pytest.mark.parametrize("left", ["# revoked-token-of-admin", "", "# a guest"])
-def test_the_name_of_a_removed_token_does_not_pass_to_the_next(tmp_path, left):
+def test_the_name_of_a_removed_token_does_not_pass_to_the_next(tmp_path, caplog, left):
     (path := tmp_path / "tokens").touch(0o600)
     path.write_text(f"# name: admin\n{left}\n{'x' * 16}\n")
     assert read_tokens(str(path)).name_of(b"x" * 16) == ""
+    assert f"{path}:1: this name is ignored" in caplog.text
 
 
 def test_a_changed_file_is_read_again_after_a_passing_failure(tmp_path, caplog):

@@ -172,6 +172,9 @@ class _StrmStream(Stream):
 
     def leave(self, error: RpcError) -> None:
         """Reset the stream, and wait for the peer's confirmation as after `close`."""
+        if self._sent:  # the program may take its upload for complete
+            text = "stream reset peer=%s: close a stream before its client to mark it as complete"
+            log.warning(text, self._table.transport.peer)
         self._left = self._error_known = True
         self.end(error)
 
