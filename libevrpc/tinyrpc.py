@@ -431,11 +431,15 @@ class Server:
     """Serves plain objects to TinyRPC's clients, over TCP, unix sockets and HTTP alike."""
 
     def __init__(self) -> None:
-        self._objects: dict[str, object] = {}
+        self._objects: dict[str, tuple[object, Iterable[str] | None]] = {}
         self._server: RpcServer | None = None
 
-    def Register(self, receiver: object, name: str = "") -> None:
+    def Register(
+        self, receiver: object, name: str = "", *, methods: Iterable[str] | None = None
+    ) -> None:
         """Serve the public methods of `receiver` as ``Type.Method``, or under another `name`.
+
+        `methods` names other callables to serve as well; see `RpcServer.add_object`.
 
         Raises:
             UsageError: there is such a service.
@@ -444,8 +448,8 @@ class Server:
         if name in self._objects:
             raise UsageError(f"rpc: service already defined: {name}")
         if self._server is not None:
-            self._server.add_object(receiver, name=name)
-        self._objects[name] = receiver
+            self._server.add_object(receiver, name=name, methods=methods)
+        self._objects[name] = receiver, methods
 
     def Listen(self, network: str, addr: str, **settings: Any) -> str:
         """Serve in the background; returns the address, as `XDial` takes it.
@@ -482,8 +486,8 @@ class Server:
             raise ConfigError(f"network {network!r}: tcp or unix")
         listen = addr if network == "tcp" else f"unix://{addr}"
         server = RpcServer(listen, **settings)
-        for name, receiver in self._objects.items():
-            server.add_object(receiver, name=name)
+        for name, (receiver, methods) in self._objects.items():
+            server.add_object(receiver, name=name, methods=methods)
         self._server = server
         return server
 

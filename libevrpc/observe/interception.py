@@ -39,6 +39,7 @@ class Call:
         deadline_s: in `time.monotonic` seconds; on a client it may be changed before the `yield`.
         controller: the `ClientController` or `ServerController`.
         answered: `response` is set.
+        replaced: the server controller's failure when `response` was set last. Not for users.
         on_request, on_response: functions to call with each message of a stream; append yours.
     """
 
@@ -51,6 +52,7 @@ class Call:
         "method",
         "on_request",
         "on_response",
+        "replaced",
         "request",
         "service",
         "side",
@@ -76,6 +78,7 @@ class Call:
         self.deadline_s = deadline_s
         self.controller = controller
         self.answered = False
+        self.replaced: object = None
         self.on_request: list[Callable[[Any], object]] = []
         self.on_response: list[Callable[[Any], object]] = []
         self._response: Any = None
@@ -88,6 +91,7 @@ class Call:
     @response.setter
     def response(self, value: Any) -> None:
         self._response, self.answered = value, True
+        self.replaced = getattr(self.controller, "failure", None)
 
     def passed(self, hooks: Iterable[Callable[[Any], object]], message: Any) -> Any:
         """Call the hooks with a message of a stream, and return it. Not for users."""

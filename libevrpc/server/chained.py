@@ -166,6 +166,10 @@ class ChainedCall(ServerCall):
             raise self._in_place_of(exc) from None
         self._take_result(call, result)
 
+    def end_unstarted(self, cause: BaseException) -> None:
+        """End a call whose task was cancelled before its first step."""
+        self._end(None, self._in_place_of(cause))
+
     def _in_place_of(self, exc: BaseException) -> BaseException:
         """Return why the task was cancelled instead of asyncio's CancelledError."""
         return self.cancel_error() if self.cancelled and not isinstance(exc, Exception) else exc
@@ -234,8 +238,12 @@ class ChainedCall(ServerCall):
             end_child(error)
         controller, self.returned_s = self.controller, monotonic()
         failure = None if controller is None else controller.failure
-        # An interceptor may replace a failure that it has caught, but only by setting a response.
-        if call is not None and failure and not (call.answered and failure.__traceback__):
+        # An interceptor may replace a failure that it has caught, but only by a new response.
+        if (
+            call is not None
+            and failure
+            and not (call.replaced is failure and failure.__traceback__)
+        ):
             error = failure
         self.release(measured=error is None)
         self.controller = controller

@@ -7,6 +7,7 @@ import contextlib
 import logging
 import threading
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from libevrpc.observe.tracebacks import escape_traceback
@@ -29,9 +30,9 @@ class CoroutineRunner:
         self._tasks: dict[ChainedCall, asyncio.Task[None]] = {}
         self._stopped = False
         self._thread: threading.Thread | None = None
+        # asyncio logs the exceptions of tasks that handlers start, with their callers' text.
+        logging.getLogger("asyncio").addFilter(escape_traceback)
         if loop is None:
-            # asyncio logs the exceptions of tasks that handlers start, with their callers' text.
-            logging.getLogger("asyncio").addFilter(escape_traceback)
             self._thread = threading.Thread(target=self._run, name="libevrpc-asyncio", daemon=True)
             self._thread.start()
 
@@ -86,15 +87,14 @@ class CoroutineRunner:
 
     def _start(self, calls: Sequence[ChainedCall]) -> None:
         for call in calls:
-            task = self._loop.create_task(self._serve(call), context=call.context)
-            if not task.done():  # an eager one may be
-                self._tasks[call] = task
+            task = self._loop.create_task(call.run_async(), context=call.context)
+            self._tasks[call] = task
+            task.add_done_callback(partial(self._forget, call))
 
-    async def _serve(self, call: ChainedCall) -> None:
-        try:
-            await call.run_async()
-        finally:
-            self._tasks.pop(call, None)
+    def _forget(self, call: ChainedCall, _: object) -> None:
+        del self._tasks[call]
+        if not call.started:  # a handler may cancel the tasks of other calls
+            call.end_unstarted(asyncio.CancelledError())
 
     def _cancel(self, call: ChainedCall) -> None:
         if call.started and call in self._tasks:  # one that starts later finds its call ended

@@ -31,6 +31,7 @@ _CONTROLLER_NAME = re.compile(
 _CONTROLLER_TYPE = re.compile(r"\b(ServerController|ServicerContext)\b")
 _METHOD_MAKERS = (classmethod, functools.partialmethod, functools.singledispatchmethod)
 """Descriptors that give a method and are not callable themselves."""
+_UNIMPLEMENTED = frozenset({"NotImplementedError", "UNIMPLEMENTED", "NO_METHOD"})
 _DECORATORS_MAX = 8
 
 
@@ -51,13 +52,13 @@ def protobuf_handler(method: MethodDescriptor, implementation: object) -> Functi
     exact, other = (_callable_named(implementation, name) for name in names)
     if names[1] in service.methods_by_name:  # it serves another method
         other = None
-    if exact and other and _depth(implementation, names[1]) < _depth(implementation, names[0]):
-        if not _is_placeholder(exact):  # either may hold the check of the caller
-            raise UsageError(
-                f"{method.full_name}: {kind.__name__} inherits {names[0]} and also has {names[1]};"
-                f" define {names[0]} beside {names[1]} to show which one serves the calls"
-            )
+    if exact and other and _is_placeholder(exact) and _depth(implementation, names[0]):
         return other
+    if exact and other and _depth(implementation, names[1]) < _depth(implementation, names[0]):
+        raise UsageError(  # either may hold the check of the caller
+            f"{method.full_name}: {kind.__name__} inherits {names[0]} and also has {names[1]};"
+            f" define {names[0]} beside {names[1]} to show which one serves the calls"
+        )
     if (handler := exact or other) is None:
         raise UsageError(
             f"{service.full_name}: no handler for {method.name};"
@@ -85,7 +86,7 @@ def _depth(owner: object, name: str) -> int:
 
 
 def _is_placeholder(function: Function) -> bool:
-    """Return True for a method that is empty or can only raise, as those of service bases do.
+    """Return True for a method that is empty or only raises "not implemented", as in bases.
 
     The bases that grpcio and earlier versions of `libevrpc gen` write have no mark to find them by.
     """
@@ -94,9 +95,10 @@ def _is_placeholder(function: Function) -> bool:
         return False
     operations = {each.opname for each in dis.get_instructions(code)}
     returns = not operations.isdisjoint({"RETURN_VALUE", "RETURN_CONST"})
-    empty = not (code.co_names or code.co_freevars)
+    empty = not (code.co_names or code.co_freevars or any("_FAST" in each for each in operations))
     generic = function.__module__ == "google.protobuf.service_reflection"  # py_generic_services
-    return empty or generic or ("RAISE_VARARGS" in operations and not returns)
+    unimplemented = "RAISE_VARARGS" in operations and not _UNIMPLEMENTED.isdisjoint(code.co_names)
+    return empty or generic or (unimplemented and not returns)
 
 
 def with_handling(handler: Function, method: MethodDescriptor) -> tuple[Function, Handling]:
@@ -147,7 +149,9 @@ def _pass_by_name(handler: Function, name: str, request: Any, controller: Any) -
 
 
 def _is_controller(parameter: inspect.Parameter) -> bool:
-    named = _CONTROLLER_NAME.fullmatch(parameter.name)
+    # Another default than None is the program's own value, as in `partial(echo, context=app)`.
+    unset = parameter.default is parameter.empty or parameter.default is None
+    named = parameter.name == "controller" or (unset and _CONTROLLER_NAME.fullmatch(parameter.name))
     return bool(named or _CONTROLLER_TYPE.search(str(parameter.annotation)))
 
 
@@ -167,7 +171,8 @@ def signatures_behind(
     """Return the signatures of the functions to which a decorator may pass its `*args`.
 
     Without `functools.wraps`, only the closure or the attributes of a wrapper lead to them. Those
-    with one of `names` count; with `or_any`, all others do if there is none of these.
+    with one of `names` count. If there is none, `or_any` takes one that has a controller, or else
+    the one with the fewest parameters: the others may be callbacks of the decorator.
     """
     found: list[Function] = []
     wrappers = [wrapper] if _is_open(inspect.signature(wrapper)) else []
@@ -175,8 +180,14 @@ def signatures_behind(
         held = {each for outer in wrappers for each in _held_functions(outer)}
         wrappers = [each for each in held if _is_open(inspect.signature(each))]
         found += held.difference(wrappers)
-    named = [each for each in found if each.__name__ in names]
-    return list(map(inspect.signature, named or found * or_any))
+    if (named := [each for each in found if each.__name__ in names]) or not or_any:
+        return list(map(inspect.signature, named))
+
+    def rank(signature: inspect.Signature) -> tuple[bool, int]:
+        parameters = signature.parameters.values()
+        return not any(map(_is_controller, parameters)), len(parameters)
+
+    return sorted(map(inspect.signature, found), key=rank)[:1]
 
 
 def _held_functions(wrapper: Function) -> list[Function]:
@@ -214,7 +225,11 @@ def public_methods(target: object, service: str, more: object) -> dict[str, Func
         )
     names, skipped = [], []
     for name in (each for each in sorted(dir(target)) if not each.startswith("_")):
-        found = inspect.getattr_static(target, name, None)
+        try:
+            found = inspect.getattr_static(target, name)
+        except AttributeError:  # only `__getattr__` has it, and may be as slow as a property
+            skipped.append(name)
+            continue
         if isinstance(target, type) and inspect.isfunction(found):
             shown = target.__name__
             raise UsageError(f"{shown} is a class: serve an object of it, {shown}()")
@@ -238,9 +253,11 @@ def public_methods(target: object, service: str, more: object) -> dict[str, Func
 
 
 def _is_method(target: object, name: str) -> bool:
-    """Return True if the class defines `name` as a method, or `target` only holds functions."""
+    """Return True if the class defines `name` as a method, or it is a function of a module."""
     if isinstance(target, ModuleType) or type(target) is SimpleNamespace:
-        return name in vars(target)
+        held = vars(target).get(name)
+        wraps = inspect.getattr_static(held, "__wrapped__", None) is not None
+        return wraps or inspect.isroutine(held) or isinstance(held, functools.partial)
     kind = target if isinstance(target, type) else type(target)
     found = inspect.getattr_static(kind, name, None)
     if name in getattr(kind, "__dataclass_fields__", ()) or isinstance(

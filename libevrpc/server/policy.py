@@ -87,8 +87,7 @@ class CallPolicy:
         """
         if not self._allow:
             return
-        known = (patterns_of(each.service, each.method) for each in (*entries, *others))
-        for pattern in sorted(set(self._allow).difference(*known)):
+        for pattern in sorted(self._allow.keys() - _known_patterns((*entries, *others))):
             for entry in entries:
                 patterns = patterns_of(entry.service, entry.method)
                 wider = next(filter(self._allow.__contains__, patterns), None)
@@ -149,9 +148,7 @@ class CallPolicy:
             # Handlers change the precision of `decimal` in place, so each call makes its own.
             if variable.name != "decimal_context":
                 self.context.run(variable.set, value)
-        known = {
-            pattern for entry in entries for pattern in patterns_of(entry.service, entry.method)
-        }
+        known = _known_patterns(entries)
         for name, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
             for pattern in rules.keys() - known:
                 log.warning("%s: %s is no service or method of this server", name, pattern)
@@ -185,6 +182,12 @@ def patterns_of(service: str, method: str) -> tuple[str, ...]:
     """Return what a rule may call a method, the most exact first."""
     short = service.rpartition(".")[2]
     return f"{service}.{method}", f"{short}.{method}", service, short, ANY
+
+
+def _known_patterns(entries: Iterable[MethodEntry]) -> set[str]:
+    """Return the patterns that match one of these methods. No rule covers the internal ones."""
+    served = (each for each in entries if not each.internal)
+    return {ANY}.union(*(patterns_of(each.service, each.method) for each in served))
 
 
 def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:

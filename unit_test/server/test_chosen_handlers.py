@@ -9,7 +9,15 @@ from dataclasses import dataclass
 import grpc
 import pytest
 
-from libevrpc import RpcError, ServerController, StatusCode, UsageError, service_base
+from libevrpc import (
+    RpcClient,
+    RpcError,
+    ServerController,
+    StatusCode,
+    UsageError,
+    service_base,
+    tinyrpc,
+)
 from unit_test.fix_rpc import ECHO, WAIT_S, Foo, body, echo_pb2, request
 
 pytestmark = pytest.mark.live
@@ -48,15 +56,21 @@ def subclass(base, **members):
 def test_snake_case_replaces_only_the_placeholder_of_a_base(answer, base):
     assert answer(subclass(base, Echo=Guarded.Echo)) == "guard"
     assert answer(subclass(base)) == "snake"
+    assert answer(type("Service", (base, type(subclass(object))), {})()) == "snake"
 
 
 def test_the_name_in_the_proto_wins_in_a_mapping(answer):
     assert answer({"echo": shown, "Echo": Guarded().Echo}) == "guard"
 
 
-def test_an_inherited_handler_beside_snake_case_is_refused(answer):
+def refuse(self, request):
+    raise RpcError(StatusCode.PERMISSION_DENIED, "disabled")
+
+
+@pytest.mark.parametrize("inherited", [Guarded.Echo, refuse, lambda self, request: request])
+def test_an_inherited_handler_beside_snake_case_is_refused(answer, inherited):
     with pytest.raises(UsageError, match="inherits Echo and also has echo"):
-        answer(subclass(Guarded))
+        answer(subclass(type("Base", (), {"Echo": inherited})))
 
 
 def hiding(function):
@@ -82,6 +96,7 @@ def annotated(self, request, c: ServerController | None = None):
         (lambda self, request, retry=0, context=None: shown(context), "ServerController"),
         (annotated, "ServerController"),
         (lambda self, request, scale=2: shown(scale), "int"),
+        (lambda self, request, ctx="production": shown(ctx), "production"),
         (lambda self, request: shown("nothing"), "nothing"),
     ],
 )
@@ -99,13 +114,28 @@ def test_a_wrapper_with_parameters_of_its_own_decides(answer, outer):
     assert answer(subclass(object, Echo=outer(short))) == "alone"
 
 
-def test_a_caller_cannot_supply_the_controller_behind_a_decorator(rpc_serve):
+def test_a_bound_context_is_kept(answer):
+    handler = functools.partial(lambda request, context: shown(context), context="application")
+    assert answer({"Echo": handler}) == "application"
+
+
+def test_the_callback_of_a_decorator_is_not_taken_for_the_handler(answer):
+    def reporting(function, report=lambda error, attempt: None):
+        return lambda *args: report(None, 0) or function(*args)
+
+    assert answer({"Echo": reporting(lambda request: shown("alone"))}) == "alone"
+    guard = reporting(lambda request, context=None: shown(context))
+    assert answer({"Echo": guard}) == "ServerController"
+
+
+def test_a_caller_cannot_supply_the_controller_behind_a_decorator(rpc_serve, caplog):
     class Vault:
         @hiding
         def read(self, controller=None):
             return type(controller).__name__
 
     client = rpc_serve(Vault()).client
+    assert "Vault.read: a decorator hides its parameters" in caplog.text
     assert client.call("Vault.read") == "ServerController"
     with pytest.raises(RpcError, match="do not fit"):
         client.call("Vault.read", {"identity": "root"})
@@ -124,6 +154,13 @@ def test_an_interceptor_replaces_an_abort_only_by_a_response(answer):
         yield
         call.controller.set_failed("denied", StatusCode.PERMISSION_DENIED)
 
+    def abort_late(call):
+        yield
+        call.controller.abort(StatusCode.PERMISSION_DENIED, "denied")
+
+    assert answer(Guarded(), interceptors=[replace, abort_late]) == "fallback"
+    with pytest.raises(RpcError, match="PERMISSION_DENIED"):
+        answer(Guarded(), interceptors=[swallow, abort_late])
     denying = {"Echo": lambda _, context: context.abort(StatusCode.PERMISSION_DENIED, "denied")}
     assert answer(denying, interceptors=[replace]) == "fallback"
     for service, interceptor in ((denying, swallow), (Guarded(), fail_late)):
@@ -204,11 +241,43 @@ def test_an_injected_function_is_served_only_by_name(serving, caplog):
             serving.server.add_object(foo, "Wrong", methods=wrong)
 
 
+class Gateway:
+    def __call__(self):
+        return "refunded"
+
+    def __dir__(self):
+        return ["forwarded", "status"]
+
+    def status(self): ...
+
+
 @pytest.mark.parametrize("holder", [types.ModuleType("shop"), types.SimpleNamespace()])
-def test_the_functions_of_a_module_or_namespace_are_served(serving, holder):
-    holder.refund, holder.limit, holder.Orders = refund, 3, Orders
-    serving.server.add_object(holder, "Shop")
-    assert serving.client().call("Shop.refund") == "refunded"
+def test_the_functions_of_a_module_or_namespace_are_served(serving, holder, caplog):
+    holder.refund, holder.limit, holder.Orders, holder.gateway = refund, 3, Orders, Gateway()
+    holder.cached, holder.prepared = functools.cache(refund), functools.partial(refund, 1)
+    with contextlib.closing(sqlite3.connect(":memory:")) as holder.db:
+        serving.server.add_object(holder, "Shop")
+    client = serving.client()
+    assert {client.call(f"Shop.{name}") for name in ("refund", "cached", "prepared")} == {refund()}
+    assert client.future("Shop.gateway").exception().code is StatusCode.UNIMPLEMENTED
+    assert "Shop: skipped db, gateway" in caplog.text
+
+
+def test_names_that_only_getattr_provides_are_logged(rpc_serve, caplog):
+    rpc_serve(Gateway())
+    assert "Gateway: skipped forwarded" in caplog.text
+
+
+def test_tinyrpc_registers_other_callables_by_name():
+    foo, server = Foo(), tinyrpc.Server()
+    foo.refund = refund
+    server.Register(foo, methods=["refund"])
+    address = server.Listen("tcp", "127.0.0.1:0")
+    try:
+        with RpcClient(address.removeprefix("tcp@")) as client:
+            assert client.call("Foo.refund") == "refunded"
+    finally:
+        server.Close()
 
 
 @dataclass

@@ -78,6 +78,31 @@ def test_an_async_handler_cannot_end_the_servers_loop(rpc_serve):
         assert client.call(f"Careless.{method}") is None
 
 
+def test_a_task_that_is_cancelled_before_its_start_gives_back_its_place(rpc_serve):
+    entered, release = threading.Event(), threading.Event()
+
+    class Careless:
+        async def work(self):
+            return "done"
+
+        async def cancel(self):
+            entered.set()
+            release.wait(WAIT_S)
+            await asyncio.sleep(0)  # the other task is made, and has not begun yet
+            for task in asyncio.all_tasks() - {asyncio.current_task()}:
+                task.cancel()
+
+    served = rpc_serve(Careless(), concurrency_max="Careless.work=1")
+    served.client.future("Careless.cancel")
+    assert entered.wait(WAIT_S)
+    waiting = served.client.future("Careless.work")
+    served.client.future("Careless.missing").exception()  # the loop has passed the call on
+    served.client.future("Careless.missing").exception()
+    release.set()
+    assert waiting.exception().code is StatusCode.UNKNOWN
+    assert served.client.call("Careless.work") == "done"
+
+
 def test_a_page_has_a_context_of_its_own_and_may_exit(serving):
     user = contextvars.ContextVar("user", default="nobody")
     serving.server.pages.add("/who", lambda _: (HttpReply.text(200, user.get()), user.set("a"))[0])

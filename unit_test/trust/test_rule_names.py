@@ -60,3 +60,10 @@ def test_the_words_of_a_comment_are_not_taken_for_callers(callers):
     with pytest.raises(ConfigError, match="comment"):
         RpcServer("127.0.0.1:0", allow=f"Admin={callers}")
     RpcServer("127.0.0.1:0", allow="Admin=spiffe://shop/a;b#c")
+
+
+def test_a_rule_does_not_match_the_internal_service(caplog):
+    with RpcServer("127.0.0.1:0", allow="Internal=root, *=*") as server:
+        assert "allow: Internal is no service" in caplog.text
+        with pytest.raises(ConfigError, match="allow: Internal"):
+            server.add_object(Admin(), "shop.InternalService")
