@@ -30,9 +30,11 @@ class HangDetector:
         self._usual_s: dict[str, float] = {}  # by method, over all servers
         self._silences: dict[str, tuple[float, float]] = {}  # by address: its length and its end
 
-    def answered(self, address: str, method: str = "", latency_s: float = 0.0) -> None:
+    def answered(
+        self, address: str, now_s: float, method: str = "", latency_s: float = 0.0
+    ) -> None:
         """Note an answer of a server; a latency of 0 was not measured."""
-        self._silences.pop(address, None)
+        self._silences[address] = 0.0, now_s
         if latency_s and (method in self._usual_s or len(self._usual_s) < METHODS_MAX):
             usual_s = self._usual_s.get(method, latency_s)
             weight = RISE if latency_s > usual_s else FALL

@@ -318,7 +318,7 @@ class Router:
             with self._lock:
                 self._balancer.finished(endpoint, now_s, latency_s, True)
                 self._balancer.compare(endpoint, now_s, latency_s)
-                self._hangs.answered(endpoint.address, method, waited_s)
+                self._hangs.answered(endpoint.address, now_s, method, waited_s)
 
     def cut_short(
         self, endpoint: Endpoint, method: str, now_s: float, waited_s: float, own_timeout_s: float
@@ -354,7 +354,7 @@ class Router:
                     self._balancer.set_aside(endpoint, now_s)
                 elif not cancelled:
                     if not at_fault:
-                        self._hangs.answered(endpoint.address)
+                        self._hangs.answered(endpoint.address, now_s)
                     faulty = at_fault or error.code in HANDLER_FAULTS
                     self._balancer.compare(endpoint, now_s, FAILED if faulty else latency_s)
                 self._balancer.finished(

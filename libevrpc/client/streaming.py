@@ -87,7 +87,9 @@ class StreamInvocation(CallFuture[Any]):
         first_s = self._stream.first_read_s
         if first_s and not self._succeeded:
             return 0.0  # a stream that falls silent later may just have nothing to send
-        return (first_s or now_s) - self._started_s
+        # The time that an upload waits for its own source is not the server's.
+        since_s = self._stream.peers_turn_s if self._stream.streams[0] else self._started_s
+        return max(0.0, (first_s or now_s) - since_s) if since_s else 0.0
 
     def _end_stream(self, _: object) -> None:
         error = self._error

@@ -37,6 +37,8 @@ class Stream(ABC):
         streams: those of the method whose messages it carries; `UNARY` for a raw stream.
         on_end: called once, without a lock, when the stream has ended. Not for users.
         first_read_s: when the program took the first message; 0 before. Not for users.
+        peers_turn_s: since when the sender has waited for room, or has sent its last message; 0
+            while the program has yet to give the next one. Not for users.
     """
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
@@ -51,7 +53,7 @@ class Stream(ABC):
         self._error: RpcError | None = None
         self._error_known = False  # the program has got `_error`, or has caused it
         self._steps = 0
-        self.first_read_s = 0.0
+        self.first_read_s = self.peers_turn_s = 0.0
         watch_forks(self)
 
     @property
@@ -186,7 +188,13 @@ class Stream(ABC):
             raise copy(self._error)  # the stream must not keep the frames of its readers
 
     def _writable(self) -> bool:
-        return self._ended or self._sent_all or self._has_room()
+        ready = self._ended or self._sent_all or self._has_room()
+        if not ready:
+            self._begin_peers_turn()
+        return ready
+
+    def _begin_peers_turn(self) -> None:
+        self.peers_turn_s = self.peers_turn_s or monotonic()
 
     def _readable(self) -> bool:
         return bool(self._inbox) or self._received_all or self._ended
@@ -199,6 +207,7 @@ class Stream(ABC):
         if len(data) > self._message_bytes_max:
             text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
             raise RpcError(StatusCode.INVALID_ARGUMENT, text)
+        self.peers_turn_s = 0.0
         self._write(data)
 
     def _take(self) -> bytes | None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Mapping
+from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
@@ -143,11 +144,15 @@ class ServerCall:
         return decoded
 
     @property
-    def awaited(self) -> bool:
-        """True unless the call is one-way or its caller has the reply already. Thread-safe."""
+    def oneway(self) -> bool:
+        """True if its caller reads no reply, although gRPC sends one. Thread-safe."""
         request = self.request
-        unread = isinstance(request, AdapterRequest) and request.reply_unread
-        return not (self.replied_early or unread or is_oneway(request))
+        return is_oneway(request) or (isinstance(request, AdapterRequest) and request.reply_unread)
+
+    @property
+    def awaited(self) -> bool:
+        """True while a caller waits for the reply, or is on the raw stream that followed it."""
+        return not (self.oneway or (self.replied_early and self.deadline_s < inf))
 
     def run(self) -> None:
         """Call the handler in a context of its own, and answer. Worker or pool thread.

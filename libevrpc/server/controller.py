@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 from libevrpc.observe.failures import log_failure
@@ -17,9 +17,10 @@ from libevrpc.observe.scope import detached
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 from libevrpc.protocols.stream import Stream
-from libevrpc.server.grpcio_context import GrpcioContext
+from libevrpc.server.grpcio_context import GrpcioContext, Pairs
 
 if TYPE_CHECKING:
+    from libevrpc.protocols.prpc.streams import ServerStream
     from libevrpc.server.calls import ServerCall
 
 __all__ = ["Deferred", "EndHooks", "ServerController"]
@@ -165,6 +166,15 @@ class ServerController(GrpcioContext):
             raise UsageError("set_failed with OK: pass the code that says what went wrong")
         self._fail(failure)
 
+    def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
+        """See `GrpcioContext.abort`. A deferred call fails at once: its handler may be over."""
+        try:
+            super().abort(code, details, trailing_metadata)
+        except RpcError as error:
+            if self.deferred is not None:
+                self.deferred.fail(error)
+            raise
+
     def failed(self) -> bool:
         """Return True once `set_failed` was called."""
         return self._failure is not None
@@ -196,10 +206,11 @@ class ServerController(GrpcioContext):
         Raises:
             RpcError: the caller has offered none.
         """
-        stream: Stream | None = self._call.request.stream
+        stream: ServerStream | None = self._call.request.stream
         if stream is None or self._call.request.offer is None or any(stream.streams):
             raise RpcError.from_errno(Errno.BAD_REQUEST, "no stream is offered; use open_stream()")
         stream.accept()
+        stream.on_caller_left(self._call.scope.cancel)
         if response and self.defer().reply(*response):
             self._call.deadline_s = math.inf  # a raw stream has no deadline
         return stream

@@ -308,7 +308,7 @@ class Session:
             in_flight = max(in_flight, len(self._table().open))
             limit = self.settings.body_bytes_max
             request.stream = ServerStream(
-                self._table(), request.offer, request.correlation_id, limit
+                self._table(), request.offer, request.correlation_id, limit, self._hello_received
             )
         if isinstance(entry := thread.find_method(request, in_flight, self.credentials), tuple):
             self._refuse(request, *entry)
@@ -519,14 +519,16 @@ class Session:
         finally:
             self._replying.pop()
 
-    def unanswered(self) -> int:
+    def unanswered(self, *, closed_streams: bool = True) -> int:
         """Count the calls whose reply the transport does not have yet. Thread-safe.
 
         A reply that is being written may count twice, and none is missed: its thread enters
         `_replying` before it pops the call, and the two are read here in the other order.
         """
         count = len(self.in_flight) + len(self._replying)
-        return count if self._streams is None else max(count, self._streams.unfinished())
+        if (streams := self._streams) is None:
+            return count
+        return max(count, len(streams.open) + closed_streams * len(streams.closing))
 
     def _write_inline(self, request: Request | UsualRequest, frame: Frame) -> None:
         """Send the reply of an inline handler, or an error if too many replies wait."""
@@ -770,7 +772,8 @@ class Session:
                 self.send_goaway(IDLE)
             elif not timers.message_received and self.is_idle():
                 self._send_output(Out(b"", close=True))
-        busy = self.unanswered()
+        # Clients of 0.1.0 never confirm the end of a stream, and must become idle all the same.
+        busy = self.unanswered(closed_streams=bool(self._streams) and transport.is_delivering())
         if self._link and loop.now_s - timers.last_read_s < self.settings.call_timeout_max_s:
             busy += bool(self._link.unsent_bytes)  # the peer may take its time to open a window
         due_s, reason = timers.due(busy, transport.stalled_since_s)
@@ -887,7 +890,7 @@ class Session:
             self._thread.loop.cancel(timer)
         self._transport.release()
         # One-way calls go on: their callers do not wait, and may close the connection.
-        calls = self._pop_calls(lambda call: not is_oneway(call.request))
+        calls = self._pop_calls(lambda call: not call.oneway)
         self._cancel(calls)
         observe_no_reply(calls, reason)
         if any(not call.entry.usual for call in list(self.in_flight)):

@@ -27,15 +27,15 @@ def first_counted(hangs, waited_s, every_s=None, method="m", start_s=0):
 )
 def test_waits_count_once_they_cover_enough_time(usual_s, waited_s, every_s, expected):
     hangs = HangDetector()
-    hangs.answered("b", "m", usual_s)
-    hangs.answered("b", "other", 0.001)
+    hangs.answered("b", 0, "m", usual_s)
+    hangs.answered("b", 0, "other", 0.001)
     assert first_counted(hangs, waited_s, every_s) == expected
 
 
 def test_an_answer_or_a_removal_ends_the_silence():
     hangs = HangDetector()
     for start_s, end in enumerate(
-        (lambda: hangs.answered("a"), lambda: hangs.keep_only(["b"]), int)
+        (lambda: hangs.answered("a", 20), lambda: hangs.keep_only(["b"]), int)
     ):
         assert first_counted(hangs, 1, start_s=100 * start_s) == 10
         end()
@@ -44,5 +44,12 @@ def test_an_answer_or_a_removal_ends_the_silence():
 def test_the_methods_are_limited():
     hangs = HangDetector()
     for number in range(METHODS_MAX + 1):
-        hangs.answered("b", str(number), 0.01)
+        hangs.answered("b", 0, str(number), 0.01)
     assert first_counted(hangs, 1, method=str(METHODS_MAX)) == 10
+
+
+def test_only_the_time_since_the_last_answer_counts():
+    hangs = HangDetector()
+    hangs.answered("a", 99.9, "m", 0.01)
+    assert not hangs.timed_out("a", "m", 1.2, 60, 100)
+    assert hangs.timed_out("a", "m", 1.2, 60, 101)

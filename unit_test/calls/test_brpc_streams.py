@@ -1,5 +1,6 @@
 """Offers, windows and feedback of raw streams, with peers that send the bytes of C++ brpc 1.17."""
 
+import select
 import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -18,6 +19,7 @@ NAMES = f"0a18 0a10{b'echo.EchoService'.hex()} 1204{b'Echo'.hex()}"
 OFFER = frame(b"PRPC", NAMES + "1800 208280808010 4206 0800 1001 1801 5000 5800 6200")
 THREE = frame(b"PRPC", NAMES + "1800 208280808020 420a 0800 1001 1801 2001 2002 5000 5800 6200")
 ACCEPT = frame(b"PRPC", "1202 0800 1800 2001 4206 0800 1001 1801 5000 5800 6200")
+PING_REFUSED = frame(b"PRPC", "1203 08ea07 1800 2002")
 TO_CLIENT = "0801 1000 1803 2000"
 
 
@@ -111,20 +113,44 @@ def test_a_closing_client_raises_for_an_unconfirmed_end(monkeypatch, server):
         elif server == "dies":
             sock.close()
         else:
-            sock.sendall(frame(b"STRM", "0801 1801"))
+            sock.sendall(frame(b"STRM", "0801 1801") * 2 + PING_REFUSED)
         with pytest.raises(RpcError, match="DATA_LOSS"):
             client.close()
         client.close()
 
 
-def test_any_reply_to_the_ping_confirms_the_end():
+@pytest.mark.parametrize("before", [b"", frame(b"STRM", "0801 1801")], ids=["open", "closed"])
+def test_any_reply_to_the_ping_confirms_the_end(monkeypatch, caplog, before):
+    """A server that has closed the stream behind the last message answers our CLOSE with RST."""
+    monkeypatch.setattr("libevrpc.client.client._DRAIN_S", 0.05)
     with brpc_server() as (client, stream, sock):
         with stream:
             stream.send(b"a")
         assert [read(sock)[1] for _ in range(3)] == [b"a", b"", b""]
-        sock.sendall(frame(b"PRPC", "1203 08ea07 1800 2002"))
-        sock.close()
-        client.close()
+        sock.sendall(before + PING_REFUSED)
+        client.close()  # brpc keeps the connection until its handler has consumed the messages
+    assert "lost" not in caplog.text
+
+
+@pytest.mark.parametrize("first_frame", [True, False])
+def test_the_end_of_a_stream_does_not_overtake_its_reply(offer, monkeypatch, first_frame):
+    if first_frame:
+        monkeypatch.setattr("libevrpc.protocols.prpc.streams.HELD_END_S", 3600)
+    served = offer(OFFER)
+    with served.accepted[0] as stream:
+        stream.send(b"a")
+    assert read(served.peer.sock)[1] == b"a"
+    if first_frame:
+        assert not select.select([served.peer.sock], [], [], 0.05)[0]
+        served.peer.send(frame(b"STRM", "0800 1000 1804 2a02 0801"))
+    assert read(served.peer.sock)[0] == "0800 1000 1802"
+
+
+def test_a_client_that_confirms_no_end_becomes_idle(offer):
+    served = offer(OFFER, idle_timeout_s=0.3)
+    with served.accepted[0] as stream:
+        stream.send(b"a")
+    assert served.peer.closed()
 
 
 def test_a_stopping_server_waits_until_the_end_is_confirmed(offer):

@@ -1,11 +1,14 @@
 """Short deadlines of callers do not move the keys of healthy servers; a hanging one loses them."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from libevrpc import RpcClient, StatusCode
+from libevrpc import RpcClient, RpcError, StatusCode
 from unit_test.fix_rpc import WAIT_S, wait_until
+from unit_test.fix_streams import KINDS, message
 
 pytestmark = pytest.mark.live
 
@@ -59,3 +62,38 @@ def test_a_server_that_hangs_is_set_aside(chain):
     assert call(0.2).exception().code is StatusCode.DEADLINE_EXCEEDED
     wait_until(lambda: call(0.2).exception() is None)
     assert call(WAIT_S).result() != owner
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+@pytest.mark.parametrize("slow", ["source", "server"])
+def test_an_upload_counts_only_the_time_that_it_waits_for_the_server(rpc_serve, wire, slow):
+    def serve(upload):
+        return rpc_serve(({each.name: upload for each in KINDS.methods}, KINDS))
+
+    def back(number):
+        def upload(requests, controller):
+            if any(each.value for each in list(requests)):
+                controller.wait_cancelled(WAIT_S)
+            return message(b"%d" % number)
+
+        return serve(upload).address
+
+    def source():
+        yield message(b"hang" if slow == "server" else b"")
+        if slow == "source":
+            over.wait(WAIT_S)
+
+    def fails(_):
+        with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
+            front.Up(source(), timeout_s=1.5)
+
+    over, target = threading.Event(), "list://" + ",".join(map(back, range(3)))
+    with RpcClient(target, wire=wire, set_aside_min_s=30) as backs:
+        front = serve(lambda requests: backs.stub(KINDS).Up(requests, key="k")).client.stub(KINDS)
+        [owner] = {front.Up([message(b"")]).value for _ in range(5)}
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(fails, range(8)))
+            if slow == "server":  # on a busy machine, one round may leave too little time
+                wait_until(lambda: front.Up([message(b"")]).value != owner or fails(None))
+        over.set()
+        assert (front.Up([message(b"")]).value == owner) == (slow == "source")

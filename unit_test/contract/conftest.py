@@ -52,8 +52,9 @@ def shared_site(setup_name, certificates):
 @pytest.fixture
 def site(shared_site):
     shared_site.behaviour = echo
+    stuck = shared_site.server.statistics().in_flight  # from a failed test: it must not fail all
     yield shared_site
-    wait_until(lambda: not shared_site.server.statistics().in_flight)
+    wait_until(lambda: shared_site.server.statistics().in_flight <= stuck)
 
 
 @pytest.fixture

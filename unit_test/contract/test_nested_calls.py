@@ -1,5 +1,6 @@
 """The calls that a handler makes follow its caller's deadline and cancellation while it waits."""
 
+import contextlib
 import contextvars
 import queue
 import threading
@@ -185,3 +186,33 @@ def test_a_detached_stream_outlives_the_cancel(way, backend):
         with pytest.raises(queue.Empty):
             backend.closed.get(timeout=0.05)
     assert backend.closed.get(timeout=WAIT_S) == "watch"
+
+
+@over(["prpc"], ["Worker"])
+@pytest.mark.parametrize("end", ["close", "reset", "upload"])
+def test_a_caller_that_leaves_a_raw_stream_ends_the_streams_of_the_handler(way, backend, end):
+    seen = queue.SimpleQueue()
+
+    @way.behave
+    def _(text, controller):
+        raw = controller.accept_stream(response("welcome"))
+        with backend.client.stream("Backend.watch", timeout_s=3 * WAIT_S) as watch:
+            raw.send(next(watch).encode())
+            if end == "upload":  # its end is no cancel: the handler may still pass it on
+                seen.put((list(raw), next(backend.client.stream("Backend.watch"))))
+            else:
+                with pytest.raises(RpcError) as caught:
+                    next(watch)
+                seen.put(caught.value.code)
+
+    client = way.site.client("prpc")
+    with contextlib.suppress(KeyError), client.open_stream(way.method, request("hi")) as raw:
+        assert raw.receive(WAIT_S) == b"first"
+        if end != "close":
+            raw.send(b"data")
+        if end == "reset":
+            raise KeyError
+    expected = ([b"data"], "first") if end == "upload" else StatusCode.CANCELLED
+    assert seen.get(timeout=WAIT_S) == expected
+    for _ in range(2 if end == "upload" else 1):
+        assert backend.closed.get(timeout=WAIT_S) == "watch"

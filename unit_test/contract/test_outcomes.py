@@ -10,6 +10,7 @@ import pytest
 
 from libevrpc import RpcError, StatusCode
 from unit_test.contract.ways import (
+    MESSAGES,
     OFF_THE_LOOP,
     WITH_CONTROLLER,
     WITH_STATUS,
@@ -108,6 +109,21 @@ def test_a_caught_abort_still_fails_the_call(way):
             next(way.start())
 
 
+@over(handlers=["Inline", "Worker", "Async"])
+def test_an_abort_from_another_thread_fails_a_deferred_call(way):
+    def abort(controller):
+        with contextlib.suppress(RpcError):
+            controller.abort(StatusCode.PERMISSION_DENIED, "no ticket")
+
+    @way.behave
+    def _(text, controller):
+        controller.defer()
+        threading.Timer(0.01, abort, [controller]).start()
+
+    with way.site.counting(calls=1, failed=1):
+        way.fails(StatusCode.PERMISSION_DENIED, "no ticket")
+
+
 @over()
 def test_no_context_variable_reaches_the_next_call(way):
     @way.behave
@@ -157,3 +173,21 @@ def test_a_cancel_reaches_the_handler_and_counts_once(way):
 def test_an_unknown_method_is_refused(site, protocol):
     with site.counting(refused=1), pytest.raises(RpcError, match="Missing"):
         site.client(protocol).call("Values.Missing", "hi")
+
+
+@over(WITH_STREAMS, ["Worker", "Async"])
+def test_a_one_way_call_outlives_its_connection(way):
+    entered, seen = threading.Event(), queue.SimpleQueue()
+
+    @way.behave
+    def _(text, controller):
+        gone = threading.Event()
+        controller.on_disconnect("key", gone.set)
+        entered.set()
+        seen.put((gone.wait(WAIT_S), controller.cancelled))
+        return text
+
+    with way.site.new_client(way.protocol) as client:
+        getattr(client.stub(MESSAGES), way.handler).oneway(request("hi"))
+        assert entered.wait(WAIT_S)
+    assert seen.get(timeout=WAIT_S) == (True, False)

@@ -21,6 +21,7 @@ def run(*arguments, **variables):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)  # the whole suite in one process, beside the other tests
 def test_the_rules_hold_without_the_data_plane_too():
     version = run("libevrpc.cli", "--version")
     if "data plane: C" not in version.stdout + version.stderr:

@@ -137,9 +137,11 @@ class Site(contextlib.ExitStack):
 
     def client(self, protocol):
         if protocol not in self._clients:
-            made = RpcClient(self.server.address, wire=protocol, codec="json", **self._settings)
-            self._clients[protocol] = self.enter_context(made)
+            self._clients[protocol] = self.enter_context(self.new_client(protocol))
         return self._clients[protocol]
+
+    def new_client(self, protocol):
+        return RpcClient(self.server.address, wire=protocol, codec="json", **self._settings)
 
     def async_client(self, protocol):
         return aio.RpcClient(self.server.address, wire=protocol, codec="json", **self._settings)

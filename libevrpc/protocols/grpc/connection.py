@@ -121,6 +121,7 @@ class GrpcClientStream(GrpcStream):
                     with link.locked():
                         link.pump(self._call)
             self._sent_all = True
+            self._begin_peers_turn()
             self.notify()
 
     def settle(self, reply: Reply, code: StatusCode) -> None:

@@ -42,7 +42,7 @@ from libevrpc.protocols.prpc.extensions import (
     read_hello,
     token_frame,
 )
-from libevrpc.protocols.prpc.streams import FIRST_FEEDBACK_S, SPARE_BYTES, ClientStream, StreamTable
+from libevrpc.protocols.prpc.streams import SPARE_BYTES, ClientStream, StreamTable
 
 __all__ = ["Connection"]
 
@@ -126,6 +126,7 @@ class Connection:
         "_last_read_s",
         "_loop",
         "_loop_reads",
+        "_made_oneway_call",
         "_maintained_id",
         "_maintenance",
         "_on_down",
@@ -180,7 +181,8 @@ class Connection:
         self._pending: dict[int, ClientCall] = {}
         self._futures: dict[int, ClientCall] = {}  # those of `_pending` with `on_done`
         self._cancelled: list[int] = []
-        self._sent_oneway = False
+        self._sent_oneway = False  # or opened a raw stream
+        self._made_oneway_call = False
         # the shared reader
         self._reader_lock = threading.Lock()
         self._reader_lock.acquire()
@@ -234,7 +236,7 @@ class Connection:
 
         Until then it is a call like any other: it fails with the dial, or at its deadline.
         """
-        self._sent_oneway = True
+        self._sent_oneway = self._made_oneway_call = True
         self._futures[call.correlation_id] = self._pending[call.correlation_id] = call
         with self._state_lock:
             queued = self._transport is None and self.down is None
@@ -252,7 +254,7 @@ class Connection:
 
     def send_oneway(self, frame: Any) -> CallFailure | None:
         """Send `frame`, which has no reply; return the failure if it was not sent."""
-        self._sent_oneway = True
+        self._sent_oneway = self._made_oneway_call = True
         return None if self._send(None, frame) else self._send_failure()
 
     def keep_open_for(self, stream: ClientStream) -> None:
@@ -273,7 +275,7 @@ class Connection:
 
         call_id, self._sent_oneway = self.next_id(), True  # its messages have no replies either
         self._futures[call_id] = self._pending[call_id] = OnewayCall(call_id, _NEVER_S, on_done)
-        stream.feedback_wait_s = 0.0 if self.extended else FIRST_FEEDBACK_S
+        stream.extended = self.extended
         stream.on_end.append(release)
 
     def probe(self, call: ClientCall) -> None:
@@ -323,7 +325,8 @@ class Connection:
             else:  # the server closes the connection behind the last byte
                 self._loop.post(lambda: transport.finish("client is closed", took_s))
             wait_s = max(until_s - began_s, _IDLE_S) + took_s
-            if closing.wait_for(lambda: last.done or self.down is not None, wait_s):
+            read = closing.wait_for(lambda: last.done or self.down is not None, wait_s)
+            if read or not self._made_oneway_call:  # streams have been confirmed by now
                 return
         if self.down is None or self.down.errno != Errno.STOPPING:  # see `_close_if_drained`
             closing.warn_unread(self.peer)

@@ -52,6 +52,8 @@ SPARE_BYTES = 2**30
 """Beyond `unsent_bytes_max`: each stream may add one message at the same moment."""
 FIRST_FEEDBACK_S = 0.25
 """See `ClientStream._has_room`."""
+HELD_END_S = 0.1
+"""See `ServerStream._emit_end`."""
 CLOSING_MAX = 64
 """Closed streams that a server keeps for a connection: not every client confirms them."""
 
@@ -119,10 +121,6 @@ class StreamTable:
         for stream in list(self.open.values()):
             if stream.connected and stream.streams == UNARY:
                 stream.leave(RpcError.from_errno(Errno.FAILED_SOCKET, reason))
-
-    def unfinished(self) -> int:
-        """Count the streams that the end of the connection would cut short."""
-        return len(self.open) + len(self.closing)
 
     def unconfirmed_bytes(self) -> int:
         """Count the bytes of closed streams that may not have arrived."""
@@ -268,17 +266,21 @@ class _StrmStream(Stream):
         if self.connected and must_arrive and self.unconfirmed_bytes:
             self._table.closing[self._id] = self
         if self.connected and not self._peer_ended:
-            self._emit(CLOSE if self._error is None else RST)
+            self._emit_end()
         self._table.open.pop(self._id, None)
+
+    def _emit_end(self) -> None:
+        self._emit(CLOSE if self._error is None else RST)
 
 
 class ClientStream(_StrmStream):
     """The client's end. It exists before a server is chosen; senders wait until one accepts."""
 
     on_connect: Callable[[], object] | None = None
-    feedback_wait_s = 0.0
-    """How long a full window waits for the first feedback; 0: the server never omits that."""
-    _widening = False
+    extended = True
+    """The server has sent its hello; otherwise it may be brpc's."""
+    _feedback_wait_s = FIRST_FEEDBACK_S
+    _widening = _end_was_reset = False
 
     @property
     def id(self) -> int:
@@ -305,10 +307,16 @@ class ClientStream(_StrmStream):
             if self.connected and not (self._sent_all or self._ended):
                 self._emit(DATA, half_close=True)
             self._sent_all = True
+            self._begin_peers_turn()
             self.notify()
 
     def on_frame(self, meta: StreamFrameMeta, data: bytes) -> Reply | None:
         """See `StreamTable.receive`."""
+        if meta.frame_type == RST and self._ended and not (self.extended or self._end_was_reset):
+            # brpc answers each frame for a stream that it has closed with RST, our CLOSE too
+            # (ParseStreamingMessage). So only a second RST shows that a message was dropped.
+            self._end_was_reset = True
+            return None
         if not meta.has_reply and (self.connected or meta.frame_type != DATA):
             return super().on_frame(meta, data)
         try:
@@ -342,29 +350,39 @@ class ClientStream(_StrmStream):
         # Stream::SetConnected, until more bytes arrive (Stream::Consume). So one more message may
         # pass after a wait. The wait doubles, so a server that does not read gets only a few.
         full = not self._confirmed and self._sent >= self._window_bytes
-        if full and self.feedback_wait_s and not self._widening:
+        if full and not (self.extended or self._widening):
             self._widening, loop = True, self._table.transport.loop
-            loop.post(lambda: loop.call_at(loop.now_s + self.feedback_wait_s, self._widen))
+            loop.post(lambda: loop.call_at(loop.now_s + self._feedback_wait_s, self._widen))
         return self.connected and super()._has_room()
 
     def _widen(self) -> None:
         with self._changed:
             if not self._confirmed:
                 self._window_bytes, self._widening = self._sent + 1, False
-                self.feedback_wait_s *= 2
+                self._feedback_wait_s *= 2
                 self.notify()
 
 
 class ServerStream(_StrmStream):
-    """The server's end, from the offer on. It sends the reply of its call."""
+    """The server's end, from the offer on. It sends the reply of its call.
+
+    Args:
+        extended: the client has sent its hello; otherwise it may be brpc's.
+    """
 
     def __init__(
-        self, table: StreamTable, offer: StreamSettings, call_id: int, body_bytes_max: int
+        self,
+        table: StreamTable,
+        offer: StreamSettings,
+        call_id: int,
+        body_bytes_max: int,
+        extended: bool,
     ) -> None:
         super().__init__((offer.streams_requests, offer.streams_responses), body_bytes_max)
         self._table, self._peer, self._call_id = table, offer, call_id
         self._sent_all = not offer.writable
         self._early: list[bytes] = []  # sent by a handler before its reply
+        self._may_end, self._end_held = extended, False
 
     def accept(self) -> None:
         """See `Stream.accept`. A raw stream is connected with the reply of its call."""
@@ -374,6 +392,28 @@ class ServerStream(_StrmStream):
             self._join(self._table, next(self._table.ids))
             if self.streams != UNARY:
                 self._connect(encode_reply(self._call_id, b""))
+
+    def on_frame(self, meta: StreamFrameMeta, data: bytes) -> Reply | None:
+        """See `StreamTable.receive`."""
+        if not self._may_end:
+            self._allow_end()
+        return super().on_frame(meta, data)
+
+    def on_caller_left(self, hook: Callable[[RpcError], object]) -> None:
+        """Call `hook` when the client or its connection ends a raw stream.
+
+        The orderly end of an upload does not count: the handler may still be passing it on.
+        """
+
+        def on_end(error: RpcError | None) -> None:
+            if error is None:
+                left = self._peer_ended and not (self.first_read_s or self._inbox)
+            else:  # ABORTED without a frame from the peer is the handler's own exception
+                left = self._peer_ended or error.code is not StatusCode.ABORTED
+            if left:
+                hook(RpcError(StatusCode.CANCELLED, "the caller has left its stream"))
+
+        self.on_end.append(on_end)
 
     def on_handler_error(self) -> None:
         """Reset a raw stream: the reply, which would carry the error, may have been sent."""
@@ -408,6 +448,24 @@ class ServerStream(_StrmStream):
         else:
             self._sent += len(data)
             self._early.append(data)
+
+    def _emit_end(self) -> None:
+        # A brpc client queues a reply, but takes CLOSE and RST at once. It fails the call if they
+        # overtake the reply (HandleStreamConnection). Its first frame shows that it has the reply.
+        if self._may_end:
+            super()._emit_end()
+            return
+        self._table.closing[self._id], self._end_held = self, True
+        loop = self._table.transport.loop
+        loop.post(lambda: loop.call_at(loop.now_s + HELD_END_S, self._allow_end))
+
+    def _allow_end(self) -> None:
+        with self._changed:
+            held, self._end_held, self._may_end = self._end_held, False, True
+            if held:
+                self._emit_end()
+        if held and (self._error is not None or not self.unconfirmed_bytes):
+            self._table.settle(self._id)
 
     def _release(self) -> None:
         # The end of a call is its reply, or is known to the client: a reset would hide the status.
