@@ -186,6 +186,9 @@ class Database:
 
     def _rows(self, query: sa.Select[Any], table: sa.Table, ids: Sequence[int]) -> list[Row]:
         with self._transaction() as connection:
+            if table in (HISTORY, AUDIT) and table not in _present_tables(connection):
+                text = f"database {self.name} keeps no such history: it has no table {table.name}"
+                raise DatabaseError(StatusCode.FAILED_PRECONDITION, text)
             return [
                 dict(row) for row in connection.execute(query.where(*_of(table, ids))).mappings()
             ]

@@ -133,7 +133,7 @@ class ConsulAnnounceSession:
         # "TTL Check Pass" names no status for an unknown check, so any refusal may mean that.
         if self._pass(service_id).status != 200:
             self._register(service_id)
-            log.info("announced again after the agent lost the entry: %s", service_id)
+            log.info("announced again, since the agent did not have the entry: %s", service_id)
 
     def _pass(self, service_id: str) -> HttpAnswer:
         return self._link.ask("PUT", {}, below=f"check/pass/{quote(service_id)}")

@@ -10,6 +10,7 @@ import sys
 import threading
 from typing import NoReturn
 
+from libevrpc.observe.oneline import visible
 from libevrpc.observe.scope import current_scope
 from libevrpc.observe.tracebacks import escape_traceback
 
@@ -64,6 +65,9 @@ def end_child(outcome: object) -> NoReturn:
     try:
         if isinstance(outcome, SystemExit) and isinstance(outcome.code, int | None):
             status = (outcome.code or 0) & 0xFF
+        elif isinstance(outcome, SystemExit):  # Python prints the text, too
+            status = 1
+            sys.stderr.write(visible(str(outcome.code)) + "\n")
         elif isinstance(outcome, BaseException):
             status = 1
             log.error("forked child of a handler failed pid=%d", os.getpid(), exc_info=outcome)

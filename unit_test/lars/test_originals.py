@@ -111,6 +111,9 @@ def test_the_six_tables_of_lars_are_enough(each_site, caplog):
         each_site.change([port])
     assert caplog.text.count("has no table") == 2
     each_site.database.prune_history(0)
+    for history in (each_site.database.call_history, each_site.database.audit_trail):
+        with pytest.raises(RpcError, match="keeps no such history"):
+            history((), 10)
 
 
 class LowerCase(Process):

@@ -20,8 +20,8 @@ def forked(leave):
         return None
     if child := os.fork():
         return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
-    if leave == "exit":
-        sys.exit(3)
+    if leave != "return":
+        sys.exit(3 if leave == "exit" else leave)
 class Jobs:
     def terminate(self):
         child = multiprocessing.get_context("fork").Process(target=signal.pause)
@@ -88,14 +88,14 @@ class Feed:
 
 
 @contextlib.contextmanager
-def jobs(processes=1):
+def jobs(processes=1, errors=""):
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen([*PYTHON, SERVER, str(processes)], **pipes) as process:
         try:
             with RpcClient(process.stdout.readline().strip(), timeout_s=WAIT_S) as client:
                 yield client
             process.terminate()
-            assert process.communicate(timeout=WAIT_S) == ("", "")
+            assert process.communicate(timeout=WAIT_S) == ("", errors)
         finally:
             process.kill()
 
@@ -114,6 +114,11 @@ def test_a_child_ends_when_it_leaves_the_handler(method):
             assert client.call(f"Jobs.{method}", leave) == status
             for _ in range(200):  # the next fork is on the fastest path
                 client.call(f"Jobs.{method}", "")
+
+
+def test_a_child_that_exits_with_a_text_prints_no_traceback():
+    with jobs(errors="disk full\n") as client:
+        assert client.call("Jobs.worker", "disk full") == 1
 
 
 @pytest.mark.parametrize("wire", ["prpc", "grpc"])

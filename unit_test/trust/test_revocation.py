@@ -5,6 +5,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from h2 import events
 
 from libevrpc import Errno, RpcError, StatusCode
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, token_frame
@@ -170,3 +171,14 @@ def test_a_grpc_call_with_the_removed_token_may_be_repeated_beside_one_with_the_
     peer.end_stream(3)
     error = peer.status()
     assert (error.code, error.errno) == (StatusCode.UNAUTHENTICATED, Errno.STOPPING)
+
+
+def test_a_stream_of_reflection_ends_with_its_token(serve, write, monkeypatch):
+    monkeypatch.setattr("libevrpc.server.revocation.CHECK_EVERY_S", 3600)
+    peer = Peer(serve(token_file=write("server", OLD)).raw().sock)
+    path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+    peer.call(EMPTY, {":path": path, "authorization": f"Bearer {OLD}"}, end=False)
+    peer.until(events.DataReceived)
+    write("server", NEW)
+    peer.send_data(1, EMPTY, end_stream=True)
+    assert peer.status().code is StatusCode.UNAUTHENTICATED

@@ -185,6 +185,10 @@ class ServerLink(Link[_Call], BodyWriter):
             super()._on_message(call, message)
 
     def _answer_builtin(self, call: _Call, message: bytes, last: bytes | None = None) -> None:
+        token = bearer_of(call.headers) or b""
+        if call.builtin != builtin.CHECK and not self._context.token_fits(token):
+            self.fail(call, RpcError(StatusCode.UNAUTHENTICATED, "the token has been removed"))
+            return
         try:
             if isinstance(message, Compressed):
                 message = decompress(call.encoding, message, builtin.REQUEST_BYTES_MAX)
