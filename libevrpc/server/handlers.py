@@ -52,13 +52,16 @@ def protobuf_handler(method: MethodDescriptor, implementation: object) -> Functi
     exact, other = (_callable_named(implementation, name) for name in names)
     if names[1] in service.methods_by_name:  # it serves another method
         other = None
-    if exact and other and _is_placeholder(exact) and _depth(implementation, names[0]):
-        return other
-    if exact and other and _depth(implementation, names[1]) < _depth(implementation, names[0]):
-        raise UsageError(  # either may hold the check of the caller
-            f"{method.full_name}: {kind.__name__} inherits {names[0]} and also has {names[1]};"
-            f" define {names[0]} beside {names[1]} to show which one serves the calls"
-        )
+    if exact and other and (depth := _depth(implementation, names[0])):
+        nearer = _depth(implementation, names[1]) < depth
+        # A class that has both spellings has switched the method off on purpose.
+        if _is_placeholder(exact) and (nearer or not hasattr(kind.__mro__[depth], names[1])):
+            return other
+        if nearer:  # either may hold the check of the caller
+            raise UsageError(
+                f"{method.full_name}: {kind.__name__} inherits {names[0]} and also has {names[1]};"
+                f" define {names[0]} beside {names[1]} to show which one serves the calls"
+            )
     if (handler := exact or other) is None:
         raise UsageError(
             f"{service.full_name}: no handler for {method.name};"

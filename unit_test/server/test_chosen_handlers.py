@@ -18,7 +18,9 @@ from libevrpc import (
     service_base,
     tinyrpc,
 )
-from unit_test.fix_rpc import ECHO, WAIT_S, Foo, body, echo_pb2, request
+from libevrpc.protocols.grpc.link import PREFIX
+from unit_test.fix_http2 import Peer
+from unit_test.fix_rpc import ECHO, Foo, body, echo_pb2, request
 
 pytestmark = pytest.mark.live
 
@@ -57,6 +59,12 @@ def test_snake_case_replaces_only_the_placeholder_of_a_base(answer, base):
     assert answer(subclass(base, Echo=Guarded.Echo)) == "guard"
     assert answer(subclass(base)) == "snake"
     assert answer(type("Service", (base, type(subclass(object))), {})()) == "snake"
+
+
+def test_a_method_that_is_switched_off_stays_so_in_a_subclass(answer):
+    switched_off = type(subclass(object, Echo=GrpcioBase.Echo))
+    with pytest.raises(RpcError, match="UNIMPLEMENTED"):
+        answer(type("Subclass", (switched_off,), {})())
 
 
 def test_the_name_in_the_proto_wins_in_a_mapping(answer):
@@ -169,21 +177,22 @@ def test_an_interceptor_replaces_an_abort_only_by_a_response(answer):
 
 
 def test_over_grpc_only_the_exact_path_reaches_a_protobuf_method(serving):
-    with grpc.insecure_channel(serving.address) as channel:
+    peer = Peer(serving.raw().sock)
 
-        def code(path):
-            return channel.unary_unary(path).future(body(path), timeout=WAIT_S).code()
+    def error(path):
+        peer.call(PREFIX.pack(0, len(body(path))) + body(path), {":path": path})
+        return peer.status()
 
-        for path in (
-            "/EchoService/Echo",
-            "/echo.EchoService/%45cho",
-            "/echo.EchoService%2FEcho",
-            "xecho.EchoService/Echo",
-            "//echo.EchoService/Echo",
-            "/grpc.health.v1.Health/%43heck",
-        ):
-            assert code(path) is grpc.StatusCode.UNIMPLEMENTED, path
-        assert code("/echo.EchoService/Echo") is grpc.StatusCode.OK
+    for path in (
+        "/EchoService/Echo",
+        "/echo.EchoService/%45cho",
+        "/echo.EchoService%2FEcho",
+        "xecho.EchoService/Echo",
+        "//echo.EchoService/Echo",
+        "/grpc.health.v1.Health/%43heck",
+    ):
+        assert error(path).code is StatusCode.UNIMPLEMENTED, path
+    assert error("/echo.EchoService/Echo") is None
     assert serving.handler.calls == ["/echo.EchoService/Echo"]
 
 
