@@ -118,7 +118,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
     def __init__(
         self, exchange: Exchange, requests: Iterable[Request] | AsyncIterable[Request] | None = None
     ) -> None:
-        super().__init__(exchange)
+        super().__init__(exchange, requests)
         self._task = asyncio.get_running_loop().create_task(_exchange(exchange, requests))
         # asyncio would log the error of a call that the program has left on purpose.
         self._task.add_done_callback(lambda task: task.cancelled() or task.exception())

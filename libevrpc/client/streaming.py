@@ -55,7 +55,7 @@ class StreamInvocation(CallFuture[Any]):
         self.add_done_callback(self._end_stream)
         if (scope := options.scope) is not None and not stream.closed:
             stream.on_end.append(lambda _: scope.forget(self._abort))
-            scope.on_cancel(self._abort)
+            scope.on_cancel(self._abort, sends=stream.streams != (False, True))
 
     def _abort(self, reason: RpcError) -> None:
         """End the stream of a handler whose own call was cancelled, so that it stops waiting."""
@@ -181,8 +181,8 @@ class Exchange:
 class StreamHandle:
     """What the program holds of a streaming call. Dropping it cancels the call."""
 
-    def __init__(self, exchange: Exchange) -> None:
-        self._exchange = exchange
+    def __init__(self, exchange: Exchange, requests: object) -> None:
+        self._exchange, exchange.stream.takes_turns = exchange, requests is None
 
     def cancel(self) -> bool:
         """Cancel the call, at the server too; False: it has ended otherwise. Any thread."""
@@ -204,7 +204,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
     """
 
     def __init__(self, exchange: Exchange, requests: Iterable[Request] | None = None) -> None:
-        super().__init__(exchange)
+        super().__init__(exchange, requests)
         self._outcome = exchange.outgoing.start(exchange.start)
         self._outcome.add_done_callback(exchange.cancel)
         if requests is not None:

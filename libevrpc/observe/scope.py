@@ -46,7 +46,7 @@ class CallScope:
     """
 
     call: Any = None
-    _cancelled: RpcError | None = None
+    _cancelled: tuple[RpcError, bool] | None = None
 
     def inherited(self) -> tuple[float | None, Mapping[str, str]]:
         """Return the deadline for a call made now, None if it inherits none, and the metadata."""
@@ -61,19 +61,22 @@ class CallScope:
         hooks: dict[CancelHook, bool] = vars(self).setdefault("hooks", {})  # atomic
         return hooks
 
-    def on_cancel(self, hook: CancelHook) -> None:
-        """Call `hook` with the reason when the served call is cancelled, at once if it has been."""
-        self._hooks[hook] = True
+    def on_cancel(self, hook: CancelHook, *, sends: bool) -> None:
+        """Call `hook` with the reason when the served call is cancelled, at once if it has been.
+
+        `sends`: the hook ends a stream that may carry data of the handler.
+        """
+        self._hooks[hook] = sends
         if self._cancelled is not None:
-            self.cancel(self._cancelled)
+            self.cancel(*self._cancelled)
 
     def forget(self, hook: CancelHook) -> None:
         """Remove a hook of `on_cancel`."""
         self._hooks.pop(hook, None)
 
-    def cancel(self, reason: RpcError) -> None:
-        """Run each hook once."""
-        self._cancelled = reason
-        for hook in list(self._hooks):
-            if self._hooks.pop(hook, False):
+    def cancel(self, reason: RpcError, senders_too: bool = True) -> None:
+        """Run each hook once; without `senders_too`, only those of streams that are only read."""
+        self._cancelled = reason, senders_too
+        for hook, sends in list(self._hooks.items()):
+            if (senders_too or not sends) and self._hooks.pop(hook, None) is not None:
                 hook(reason)

@@ -39,6 +39,8 @@ class Stream(ABC):
         first_read_s: when the program took the first message; 0 before. Not for users.
         peers_turn_s: since when the sender has waited for room, or has sent its last message; 0
             while the program has yet to give the next one. Not for users.
+        takes_turns: the program sends each message itself, so its wait for an answer is the peer's
+            turn too. Not for users.
     """
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
@@ -54,6 +56,7 @@ class Stream(ABC):
         self._error_known = False  # the program has got `_error`, or has caused it
         self._steps = 0
         self.first_read_s = self.peers_turn_s = 0.0
+        self.takes_turns = False
         watch_forks(self)
 
     @property
@@ -197,7 +200,10 @@ class Stream(ABC):
         self.peers_turn_s = self.peers_turn_s or monotonic()
 
     def _readable(self) -> bool:
-        return bool(self._inbox) or self._received_all or self._ended
+        ready = bool(self._inbox) or self._received_all or self._ended
+        if not ready and self.takes_turns:
+            self._begin_peers_turn()
+        return ready
 
     def _put(self, data: bytes) -> None:
         if self._ended or self._sent_all:

@@ -889,8 +889,9 @@ class Session:
         for timer in filter(None, (self._deadline_timer, self._timer_check)):
             self._thread.loop.cancel(timer)
         self._transport.release()
-        # One-way calls go on: their callers do not wait, and may close the connection.
-        calls = self._pop_calls(lambda call: not call.oneway)
+        # One-way calls go on: their callers do not wait, and may close the connection. A stream
+        # cannot go on without it.
+        calls = self._pop_calls(lambda call: not call.oneway or any(call.entry.streams))
         self._cancel(calls)
         observe_no_reply(calls, reason)
         if any(not call.entry.usual for call in list(self.in_flight)):

@@ -92,8 +92,39 @@ def test_an_upload_counts_only_the_time_that_it_waits_for_the_server(rpc_serve, 
         front = serve(lambda requests: backs.stub(KINDS).Up(requests, key="k")).client.stub(KINDS)
         [owner] = {front.Up([message(b"")]).value for _ in range(5)}
         with ThreadPoolExecutor(8) as pool:
-            list(pool.map(fails, range(8)))
-            if slow == "server":  # on a busy machine, one round may leave too little time
-                wait_until(lambda: front.Up([message(b"")]).value != owner or fails(None))
+            # On a busy machine, one round may leave the back server too little of its time.
+            for _ in range(10 if slow == "server" else 1):
+                list(pool.map(fails, range(8)))
+                if moved := front.Up([message(b"")]).value != owner:
+                    break
         over.set()
-        assert (front.Up([message(b"")]).value == owner) == (slow == "source")
+    assert moved == (slow == "server")
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+def test_a_server_that_hangs_in_a_dialogue_is_set_aside(rpc_serve, wire):
+    def back(number):
+        def talk(requests, controller):
+            for _ in requests:
+                if number in hanging:
+                    controller.wait_cancelled(WAIT_S)
+                yield message(number)
+
+        methods = {each.name: talk if each.server_streaming else len for each in KINDS.methods}
+        return rpc_serve((methods, KINDS)).address
+
+    class Dialogue:
+        def ask(self):
+            with backs.stub(KINDS).Both(key="k") as call:
+                call.send(message())
+                answer = next(call).value
+                call.done_sending()
+                return answer, *call
+
+    hanging, target = set(), "list://" + ",".join(map(back, [b"a", b"b", b"c"]))
+    with RpcClient(target, wire=wire, set_aside_min_s=30) as backs:
+        client = rpc_serve(Dialogue()).client
+        hanging.update([client.call("Dialogue.ask")[0] for _ in range(10)])
+        assert client.future("Dialogue.ask", timeout_s=0.3).exception()
+        wait_until(lambda: not client.future("Dialogue.ask", timeout_s=0.3).exception())
+        assert client.call("Dialogue.ask")[0] not in hanging

@@ -11,6 +11,7 @@ import libevrpc
 from libevrpc import RpcError, StatusCode
 from unit_test.contract.ways import (
     HANDLERS,
+    MESSAGES,
     OFF_THE_LOOP,
     WITH_CONTROLLER,
     WITH_STATUS,
@@ -216,3 +217,19 @@ def test_a_caller_that_leaves_a_raw_stream_ends_the_streams_of_the_handler(way, 
     assert seen.get(timeout=WAIT_S) == expected
     for _ in range(2 if end == "upload" else 1):
         assert backend.closed.get(timeout=WAIT_S) == "watch"
+
+
+@over(["prpc"], ["Worker"])
+def test_an_orderly_close_of_a_raw_stream_cancels_no_upload_of_the_handler(way):
+    seen, client = queue.SimpleQueue(), way.site.client("prpc")
+
+    @way.behave
+    def _(given, controller):
+        if given != "hi":
+            return " ".join(each.request for each in given)
+        assert not list(controller.accept_stream(response("welcome")))
+        seen.put(client.stub(MESSAGES).Upload([request("audit")]).response)
+        return None
+
+    client.open_stream(way.method, request("hi")).close()
+    assert seen.get(timeout=WAIT_S) == "audit"

@@ -191,3 +191,12 @@ def test_a_one_way_call_outlives_its_connection(way):
         getattr(client.stub(MESSAGES), way.handler).oneway(request("hi"))
         assert entered.wait(WAIT_S)
     assert seen.get(timeout=WAIT_S) == (True, False)
+
+
+def test_a_stream_that_is_called_one_way_ends_with_its_connection(site):
+    entered, seen = threading.Event(), queue.SimpleQueue()
+    site.behaviour = lambda _, context: entered.set() or seen.put(context.wait_cancelled(WAIT_S))
+    with site.new_client("grpc") as client:
+        client.oneway("Values.Stream", "hi")
+        assert entered.wait(WAIT_S)
+    assert seen.get(timeout=2 * WAIT_S) is True

@@ -399,19 +399,21 @@ class ServerStream(_StrmStream):
             self._allow_end()
         return super().on_frame(meta, data)
 
-    def on_caller_left(self, hook: Callable[[RpcError], object]) -> None:
-        """Call `hook` when the client or its connection ends a raw stream.
+    def on_caller_left(self, hook: Callable[[RpcError, bool], object]) -> None:
+        """Call `hook` when the client or its connection ends a raw stream; with True if it failed.
 
-        The orderly end of an upload does not count: the handler may still be passing it on.
+        The orderly end of an upload does not count: the handler may still be working on it.
         """
 
         def on_end(error: RpcError | None) -> None:
-            if error is None:
-                left = self._peer_ended and not (self.first_read_s or self._inbox)
-            else:  # ABORTED without a frame from the peer is the handler's own exception
-                left = self._peer_ended or error.code is not StatusCode.ABORTED
+            with self._changed:
+                if error is None:
+                    left = self._peer_ended and not (self.first_read_s or self._inbox)
+                else:  # ABORTED without a frame from the peer is the handler's own exception
+                    left = self._peer_ended or error.code is not StatusCode.ABORTED
             if left:
-                hook(RpcError(StatusCode.CANCELLED, "the caller has left its stream"))
+                reason = RpcError(StatusCode.CANCELLED, "the caller has left its stream")
+                hook(reason, error is not None)
 
         self.on_end.append(on_end)
 
