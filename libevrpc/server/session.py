@@ -16,6 +16,7 @@ from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, stat
 from libevrpc.net.pieces import Frame
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import Transport
+from libevrpc.observe.failures import DroppedFrames
 from libevrpc.observe.metrics import QUICK_S
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.adapter import (
@@ -81,8 +82,6 @@ log = logging.getLogger(__name__)
 log.addFilter(escape_traceback)
 
 _NEVER_S = float("inf")
-_WARN_EVERY_S = 10.0
-"""Shortest time between two warnings of the same kind."""
 # A global is read several times as fast as a member of an Enum.
 _REQUEST_ALONE = Handling.REQUEST
 _SHORT_REPLY_BYTES = 16 * 1024
@@ -141,7 +140,6 @@ class Session:
         "_joined",
         "_link",
         "_next_deadline_s",
-        "_next_drop_warning_s",
         "_paused",
         "_replying",
         "_resuming",
@@ -192,8 +190,7 @@ class Session:
         self._adapter_used = False  # the peer has used another protocol than PRPC
         self._adapter_answers = 0
         self._resuming = self._paused = False
-        self._dropped_frames = 0
-        self._next_drop_warning_s = 0.0
+        self._dropped_frames = DroppedFrames(log, self.peer)
         self.end_hooks = EndHooks()
 
     def start(self) -> tuple[object, ...]:
@@ -386,10 +383,7 @@ class Session:
                 self._timers.message_received = True
                 self._send_error(correlation_id, errno, text)
             case Dropped(reason):
-                self._dropped_frames += 1
-                if now_s >= self._next_drop_warning_s:
-                    self._next_drop_warning_s = now_s + _WARN_EVERY_S
-                    self._warn_dropped(reason)
+                self._dropped_frames.add(reason, now_s)
             case Broken(error):
                 log.warning("closing peer=%s: %s", self.peer, error)
                 self._send_joined()
@@ -418,10 +412,6 @@ class Session:
                 self._transport.end_plainly()
             case _:
                 raise AssertionError(f"a server decoder made {event!r}")
-
-    def _warn_dropped(self, reason: str) -> None:
-        count, self._dropped_frames = self._dropped_frames, 0
-        log.warning("frames dropped peer=%s count=%d reason=%s", self.peer, count, reason)
 
     def _authenticate(
         self, authenticator: Authenticator, events: Sequence[Event], now_s: float
@@ -898,7 +888,6 @@ class Session:
             self._end_expired_calls()  # sets the timer again: they hold tasks or limiter places
         if self._streams is not None:
             self._streams.end_all(reason)
-        if self._dropped_frames:
-            self._warn_dropped("since the last warning")
+        self._dropped_frames.flush("since the last warning")
         self._thread.remove(self, reason)
         self.end_hooks.run()
