@@ -462,9 +462,10 @@ def test_unread_replies_end_the_connection(
     serving = serve(body_bytes_max=1 << 20, unsent_bytes_max=1 << 20, unsent_pause_bytes=1 << 20)
     serving.server.add_object(Later())
     peer = talk(serving)
-    for _ in range(16):
-        peer.send("MANY Later.long : [1000000]\n")
-    wait_until(lambda: serving.server.statistics().connections == 0)
+    # In one piece: once replies wait, the server reads no further requests.
+    peer.send("MANY Later.long : [1000000]\n" * 32)
+    statistics = serving.server.statistics
+    wait_until(lambda: statistics().calls and not statistics().connections)
 
 
 def test_protocols_are_chosen_by_name(
