@@ -198,13 +198,13 @@ class RouteService(Service):
             if not self._complete.is_set():
                 self._deleted |= old.keys() - table.keys()
             self._tables = {**self._tables, source: table}
-            completed = len(self._tables) > len(self._registries) and not self._complete.is_set()
-            if completed:
+            if len(self._tables) > len(self._registries) and not self._complete.is_set():
+                # Requests for modules without hosts have waited for this. The push comes before
+                # the event, which starts the server: its first agents would get an answer twice.
+                self._server.post(lambda loop: self._push(list(self._subscribers[loop]), loop))
                 self._complete.set()
-        if completed:  # requests for modules without hosts have waited for this
-            self._server.post(lambda loop: self._push(list(self._subscribers[loop]), loop))
-        elif changed:
-            self._server.post(lambda loop: self._push(changed.copy(), loop))
+            elif changed:
+                self._server.post(lambda loop: self._push(changed.copy(), loop))
 
     # -- the loops ----------------------------------------------------------------------
 

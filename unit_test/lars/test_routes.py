@@ -2,12 +2,14 @@
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from threading import Event
 
 import pytest
 from launch.centers import CenterCluster
 
 from libevrpc import ConfigError, RpcError, RpcServer
 from libevrpc.cli.main import main
+from libevrpc.lars import TcpServer
 from libevrpc.protocols.lars import codec
 from unit_test.fix_net import dead_address
 from unit_test.fix_rpc import wait_until
@@ -37,6 +39,15 @@ def test_edits_by_hand_with_an_unchanged_version(site, version, reload_s, monkey
         site.sql(f"{INSERT} (1, 1, {LOCAL}, {port})")
         site.sql(f"UPDATE RouteVersion SET version = {version}")
         assert peer.next_ports()[-1] == port
+
+
+def test_the_first_load_is_not_pushed_to_agents_that_have_it(site, monkeypatch):
+    post = TcpServer.post
+    monkeypatch.setattr(TcpServer, "post", lambda *given: Event().wait(0.2) or post(*given))
+    peer = site.connect(site.routes(reload_s=3600))
+    assert peer.ask(1, 1) == []
+    site.change([1])
+    assert peer.next_ports() == [1]
 
 
 def test_absurd_rows_are_counted_once_and_never_served(each_site, caplog, capsys):
