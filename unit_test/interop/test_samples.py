@@ -141,7 +141,11 @@ def test_an_inline_server_answers_and_stops_by_a_signal(tmp_path: Path) -> None:
         server.end()
 
 
-def test_the_cluster_sample_goes_on_without_one_of_its_nodes() -> None:
+def test_the_cluster_sample_goes_on_without_one_of_its_nodes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    # The default balancer avoids a node that a busy machine has made slow.
+    monkeypatch.setenv("LIBEVRPC_CLIENT_BALANCER", "round_robin")
     before, after = run("samples/center_cluster/run.py").stdout.split("node 1 is killed")
     assert "without a key were answered by nodes [1, 2, 3]" in before
     assert "without a key were answered by nodes [2, 3]" in after
