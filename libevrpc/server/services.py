@@ -242,7 +242,7 @@ def _object_handler(
     # Behind a decorator without functools.wraps, a caller could otherwise pass the controller.
     behind = signatures_behind(function, [method])
     if behind:
-        text = "%s: a decorator hides its parameters and annotations; give that functools.wraps"
+        text = "%s: a decorator hides its parameters and annotations; use functools.wraps"
         log.warning(text, label)
     signature = next((each for each in behind if "controller" in each.parameters), signature)
     names = list(signature.parameters)

@@ -197,6 +197,6 @@ def test_a_stream_that_is_called_one_way_ends_with_its_connection(site):
     entered, seen = threading.Event(), queue.SimpleQueue()
     site.behaviour = lambda _, context: entered.set() or seen.put(context.wait_cancelled(WAIT_S))
     with site.new_client("grpc") as client:
-        client.oneway("Values.Stream", "hi")
+        client.oneway("Values.Stream", "hi", timeout_s=10 * WAIT_S)  # a deadline would cancel too
         assert entered.wait(WAIT_S)
     assert seen.get(timeout=2 * WAIT_S) is True

@@ -22,11 +22,13 @@ def run(*arguments, **variables):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)  # the whole suite in one process, beside the other tests
-def test_the_rules_hold_without_the_data_plane_too():
+def test_the_rules_hold_without_the_data_plane_too(tmp_path):
     version = run("libevrpc.cli", "--version")
     if "data plane: C" not in version.stdout + version.stderr:
         pytest.skip("this run is on the Python path itself")
-    done = run("pytest", "-qx", HERE, "--ignore", __file__, LIBEVRPC_PURE="1")
+    # Runs that share pytest's temporary folder can fail while they remove its old entries.
+    own = f"--basetemp={tmp_path / 'run'}"
+    done = run("pytest", "-qx", own, HERE, "--ignore", __file__, LIBEVRPC_PURE="1")
     assert done.returncode == 0, done.stdout
 
 
@@ -37,5 +39,13 @@ def test_an_uncaught_exception_in_a_thread_fails_the_run(tmp_path):
         "    (thread := threading.Thread(target=lambda: 1 / 0)).start()\n"
         "    thread.join()\n"
     )
-    done = run("pytest", "-c", "setup.cfg", "-p", "no:cacheprovider", path)
+    done = run(
+        "pytest",
+        "-c",
+        "setup.cfg",
+        "-p",
+        "no:cacheprovider",
+        f"--basetemp={tmp_path / 'run'}",
+        path,
+    )
     assert (done.returncode, "ZeroDivisionError" in done.stdout) == (1, True)
