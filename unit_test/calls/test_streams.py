@@ -106,7 +106,7 @@ def test_a_slow_reader_holds_the_sender_and_its_end_leaves_nothing(served, end):
     del call
     assert served.handler.ended.get(timeout=WAIT_S) == "down"
     wait_until(lambda: gc.collect() >= 0 and stream() is None)
-    assert served.server.statistics().in_flight == 0
+    wait_until(lambda: not served.server.statistics().in_flight)
 
 
 def test_many_streams_share_a_crowded_connection(rpc_serve, monkeypatch):
