@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from libevrpc import ConfigError, Deferred, RpcError, RpcServer, ServerController, UsageError
+from libevrpc.gen import internal_pb2
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.protocols.prpc.extensions import CLIENT_HELLO, GOAWAY_FIELD, HELLO_FIELD, NOTICE_ID
 from libevrpc.server import connection_timers
@@ -324,6 +325,20 @@ def test_blocking_inline_handler_is_named_and_may_not_call(
         slow.client = client
         assert "use .future" in client.call("Slow.work")
     assert "inline handler blocked its pool thread method=Slow.work" in caplog.text
+
+
+def test_a_delayed_heartbeat_is_not_blamed_on_a_handler(serving, monkeypatch, caplog):
+    made = internal_pb2.PingResponse
+    monkeypatch.setattr(
+        internal_pb2,
+        "PingResponse",
+        lambda **fields: threading.Event().wait(0.02) or made(**fields),
+    )
+    raw = serving.raw()
+    for call_id in (1, 2):  # the warning would follow the first reply
+        raw.call("evrpc.Internal.Ping", b"", call_id)
+        assert raw.reply().error_code == 0
+    assert "blocked its pool thread" not in caplog.text
 
 
 def test_services_come_and_go_while_serving(serving: Serving) -> None:
