@@ -57,6 +57,9 @@ class Wakeup:
 def wakeup() -> Iterator[Wakeup]:
     made = Wakeup()
     yield made
+    for thread in threading.enumerate():  # a look-up writes to the pipe when it ends
+        if thread.name.startswith("center-lookup-"):
+            thread.join(WAIT_S)
     made.close()
 
 
@@ -452,6 +455,7 @@ def test_a_name_that_is_being_looked_up_stops_nothing(
             bus.flush()
             assert not bus.wait(0.001)
         assert bus.counts.dropped == 20
+        until(lambda: bool(zone.asked), bus)
         assert zone.asked == ["two.test"]
         zone.released.set()
         until(lambda: bus.wait(WAIT_S), bus)

@@ -135,7 +135,7 @@ def test_compressed_requests_of_inline_methods_are_inflated_by_workers(method: s
         raw.call(f"ThreadName.{method}", squeezed, content_type=1001, compress_type=2)
         assert b"libevrpc-work" in raw.reply().payload
         raw.close()
-        assert server.statistics().calls == 2
+        assert [each.calls for each in server.statistics().methods] == [2]
 
 
 def test_internal_requests_are_short_and_not_compressed(serving: Serving) -> None:
