@@ -77,7 +77,7 @@ def test_it_ends_while_the_name_of_another_center_is_looked_up(tmp_path: Path, z
     made = load_center(1, listed, settings=settings).runner()
     made.start()
     made.stop()
-    assert zone.asked == ["two.test"]
+    wait_until(lambda: zone.asked == ["two.test"])
     assert not zone.released.is_set()
 
 

@@ -222,7 +222,7 @@ def test_a_call_that_is_on_its_way_at_the_end_of_idleness_is_answered(
     loop.post(lambda: held.wait(WAIT_S))  # it reads nothing until then
     wait_until(lambda: serving.server.statistics().timed_out)
     future = client.future("Foo.Sum", 2)
-    wait_until(lambda: serving.server.statistics().calls == 2)
+    wait_until(lambda: sum(each.calls for each in serving.server.statistics().methods) == 2)
     held.set()
     assert future.result(WAIT_S) == 2
 
