@@ -501,7 +501,8 @@ def note_duration(session: Session, entry: MethodEntry, started_s: float) -> Non
 def warn_slow(entry: MethodEntry, started_s: float) -> None:
     """Log an inline handler that blocked its pool thread, not more often than every 10 s."""
     now_s = monotonic()
-    # A heartbeat is slow only while other threads or processes run, which users cannot mend here.
+    # Internal methods, such as the heartbeat, are no handlers of the program: users cannot act on
+    # a warning about them. They seem slow whenever the pool thread waits for the interpreter.
     if now_s >= entry.warn_again_s and not entry.internal:
         entry.warn_again_s = now_s + _WARN_EVERY_S
         log.warning(
