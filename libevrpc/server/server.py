@@ -484,9 +484,11 @@ class RpcServer:
         until_s = monotonic_s() + drain_s
         for event in drained:
             self._wait_until(event, until_s)
-        until_s = min(until_s, monotonic_s() + _LEAVE_S)
-        for thread in self._pool:
-            self._wait_until(thread.close_connections(), until_s)
+        leave_s = min(until_s, monotonic_s() + _LEAVE_S)
+        for event in [thread.close_connections() for thread in self._pool]:
+            self._wait_until(event, leave_s)
+        for event in drained:  # a call may have begun after its thread's last one had ended
+            self._wait_until(event, until_s)
         for thread in self._pool:
             thread.stop(_JOIN_S)
         self._workers.stop(0.0 if self._stop_now.is_set() else _JOIN_S)

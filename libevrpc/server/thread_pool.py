@@ -275,7 +275,7 @@ class PoolThread:
     # -- stopping -----------------------------------------------------------------------
 
     def drain(self, except_call: ServerCall | None = None) -> threading.Event:
-        """Refuse new calls and notify the peers; the event is set once all calls have ended.
+        """Refuse new calls and notify the peers; the event is set while no call is left.
 
         Thread-safe. `except_call` is not waited for.
         """
@@ -294,7 +294,7 @@ class PoolThread:
         return drained
 
     def close_connections(self) -> threading.Event:
-        """Close the connections whose peers do not; the event is set once none is left.
+        """Close idle connections whose peers do not; the event is set once none is left.
 
         Thread-safe. A peer that supports GOAWAY closes its connection once it has its replies.
         If the server closed first, it could cut off a request that is on its way, which it
@@ -303,11 +303,8 @@ class PoolThread:
         all_closed = threading.Event()
 
         def begin() -> None:
-            for session in list(self.sessions):
-                # Some protocols have no place for the notice before their handshake is over.
-                if not session.supports_goaway and not session.send_goaway():
-                    session.abort()
             self._all_closed = all_closed
+            self._check_drained()
 
         if not self.loop.post(begin):
             all_closed.set()
@@ -339,8 +336,15 @@ class PoolThread:
         if self.loop.now_s != self._drain_from_s:  # what has arrived is read first
             for session in list(self.sessions):
                 session.close_between_calls()
+        for session in list(self.sessions) if all_closed is not None else ():
+            # Some protocols have no place for the notice before their handshake is over.
+            notified = session.supports_goaway or session.send_goaway()
+            if not notified and session.is_idle(self._drain_except):
+                session.abort()
         idle = not self.batch and all(each.is_idle(self._drain_except) for each in self.sessions)
         if drained is not None and idle:
             drained.set()
+        elif drained is not None:  # protocols without GOAWAY are served until they are closed
+            drained.clear()
         if all_closed is not None and not self.sessions:
             all_closed.set()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import http.client
 import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import closing
 
 import pytest
 
@@ -20,6 +22,7 @@ from libevrpc.server import server as server_module
 from libevrpc.server import session as session_module
 from libevrpc.server.calls import ServerCall
 from libevrpc.server.session import Session
+from libevrpc.server.thread_pool import PoolThread
 from unit_test.fix_net import free_ports
 from unit_test.fix_rpc import ECHO, WAIT_S, Serving, body, request, wait_until
 
@@ -123,6 +126,31 @@ def test_a_stop_waits_for_the_first_request_of_a_new_connection(
     assert raw.sock.recv(100) == body("x")
     stopper.join(WAIT_S)
     assert serving.server.wait(0.0)
+
+
+def test_a_call_that_begins_after_the_last_one_ended_is_waited_for(serve, monkeypatch):
+    serving = serve(threads=1, drain_s=WAIT_S)
+    close_connections = PoolThread.close_connections
+
+    def after_a_request(thread):
+        headers = {"Content-Type": "application/proto"}
+        caller.request("POST", "/echo.EchoService/Echo", body("hold"), headers)
+        serving.handler.entered.wait(WAIT_S)
+        return close_connections(thread)
+
+    monkeypatch.setattr(PoolThread, "close_connections", after_a_request)
+    monkeypatch.setattr(server_module, "_LEAVE_S", 0.01)
+    with closing(http.client.HTTPConnection(serving.server.address, timeout=WAIT_S)) as caller:
+        caller.connect()
+        wait_until(lambda: serving.server.statistics().connections)
+        stopper = threading.Thread(target=serving.server.stop)
+        stopper.start()
+        assert serving.handler.entered.wait(WAIT_S)
+        stopped_early = serving.server.wait(0.2)
+        serving.handler.release.set()
+        stopper.join(WAIT_S)
+        with caller.getresponse() as answer:
+            assert (answer.status, stopped_early) == (200, False)
 
 
 @pytest.mark.parametrize(
