@@ -482,23 +482,22 @@ class RpcServer:
         own_call = running_call()  # if a handler stops the server
         drained = [thread.drain(own_call) for thread in self._pool]
         until_s = monotonic_s() + drain_s
-        for event in drained:
-            self._wait_until(event, until_s)
-        leave_s = min(until_s, monotonic_s() + _LEAVE_S)
-        for event in [thread.close_connections() for thread in self._pool]:
-            self._wait_until(event, leave_s)
-        for event in drained:  # a call may have begun after its thread's last one had ended
-            self._wait_until(event, until_s)
+        self._wait_until(drained, until_s)
+        closed = [thread.close_connections() for thread in self._pool]
+        self._wait_until(closed, min(until_s, monotonic_s() + _LEAVE_S))
+        self._wait_until(drained, until_s)  # a further call may have begun in the meantime
         for thread in self._pool:
             thread.stop(_JOIN_S)
         self._workers.stop(0.0 if self._stop_now.is_set() else _JOIN_S)
         self._policy.stop(0.0 if self._stop_now.is_set() else _JOIN_S)
         log.info("stopped")
 
-    def _wait_until(self, event: threading.Event, until_s: float) -> None:
-        """Wait for `event` until `until_s`, or until the server has to stop at once."""
-        while not (event.is_set() or self._stop_now.is_set() or monotonic_s() >= until_s):
-            event.wait(min(until_s - monotonic_s(), 0.1))
+    def _wait_until(self, events: list[threading.Event], until_s: float) -> None:
+        """Wait until all `events` are set together, `until_s` comes, or the stop is hurried."""
+        while unset := [event for event in events if not event.is_set()]:
+            if self._stop_now.is_set() or monotonic_s() >= until_s:
+                return
+            unset[0].wait(min(until_s - monotonic_s(), 0.1))
 
     def run(self) -> None:
         """Start, serve until SIGTERM or SIGINT, then drain and stop. Main thread only.

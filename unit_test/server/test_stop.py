@@ -17,7 +17,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.mprpc.codec import encode_request as encode_mprpc
-from libevrpc.protocols.prpc.extensions import ONEWAY_FIELD
+from libevrpc.protocols.prpc.extensions import CLIENT_HELLO, HELLO_FIELD, ONEWAY_FIELD
 from libevrpc.server import server as server_module
 from libevrpc.server import session as session_module
 from libevrpc.server.calls import ServerCall
@@ -151,6 +151,49 @@ def test_a_call_that_begins_after_the_last_one_ended_is_waited_for(serve, monkey
         stopper.join(WAIT_S)
         with caller.getresponse() as answer:
             assert (answer.status, stopped_early) == (200, False)
+
+
+@pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
+def test_a_stop_waits_until_all_threads_are_idle_at_once(serve, monkeypatch, first, second):
+    entered, released = ([threading.Event(), threading.Event()] for _ in range(2))
+
+    class Jobs:
+        def run(self, number):
+            entered[number].set()
+            released[number].wait(WAIT_S)
+
+    serving = serve(threads=2, drain_s=WAIT_S)
+    serving.server.add_object(Jobs())
+    peers = [serving.raw(), serving.raw()]
+    for peer in peers:  # after a hello, the server leaves it to the peer to close
+        peer.call(NAME, body("x"), user_fields={HELLO_FIELD: CLIENT_HELLO.field()})
+        peer.reply()
+    assert serving.server.statistics().connections_per_loop == (1, 1)
+
+    def begin(number):
+        fields = {ONEWAY_FIELD: "1"}
+        peers[number].call("Jobs.run", b"[%d]" % number, content_type=1, user_fields=fields)
+        assert entered[number].wait(WAIT_S)
+
+    def after_a_call(thread):
+        if not entered[first].is_set():
+            begin(first)
+        return close_connections(thread)
+
+    close_connections = PoolThread.close_connections
+    monkeypatch.setattr(PoolThread, "close_connections", after_a_call)
+    monkeypatch.setattr(server_module, "_LEAVE_S", 0.2)
+    stopper = threading.Thread(target=serving.server.stop)
+    stopper.start()
+    assert entered[first].wait(WAIT_S)
+    assert not serving.server.wait(0.4)
+    begin(second)
+    assert not serving.server.wait(0.2)
+    released[first].set()
+    assert not serving.server.wait(0.2)
+    released[second].set()
+    stopper.join(WAIT_S)
+    assert serving.server.statistics().cancelled == 0
 
 
 @pytest.mark.parametrize(
