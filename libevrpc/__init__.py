@@ -31,6 +31,9 @@ from libevrpc.errors import (
 if TYPE_CHECKING:
     from libevrpc.balancing.balancers import Balancer, EndpointState
     from libevrpc.balancing.endpoints import Endpoint
+    from libevrpc.call.interception import Call
+    from libevrpc.call.scope import detached
+    from libevrpc.call.stream import Stream
     from libevrpc.client.client import RpcClient
     from libevrpc.client.controller import ClientController
     from libevrpc.client.future import CallFuture
@@ -42,16 +45,13 @@ if TYPE_CHECKING:
         Stub,
         StubMethod,
     )
-    from libevrpc.observe.interception import Call
-    from libevrpc.observe.scope import detached
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
-    from libevrpc.protocols.stream import Stream
-    from libevrpc.server.controller import Deferred, ServerController
-    from libevrpc.server.handler_times import MethodStatistics
+    from libevrpc.server.calls.controller import Deferred, ServerController
+    from libevrpc.server.calls.handler_times import MethodStatistics
+    from libevrpc.server.calls.services import inline, service_base
     from libevrpc.server.http_registry import HttpRegistry
+    from libevrpc.server.monitoring.statistics import ServerStatistics
     from libevrpc.server.server import RpcServer
-    from libevrpc.server.services import inline, service_base
-    from libevrpc.server.statistics import ServerStatistics
 
 __all__ = [
     "Balancer",
@@ -95,29 +95,29 @@ __version__ = "0.1.0"
 _MODULES = {
     "Balancer": "balancing.balancers",
     "BidiStreamingMethod": "client.stubs",
-    "Call": "observe.interception",
+    "Call": "call.interception",
     "CallFuture": "client.future",
     "ClientController": "client.controller",
     "ClientStreamingMethod": "client.stubs",
-    "Deferred": "server.controller",
+    "Deferred": "server.calls.controller",
     "Endpoint": "balancing.endpoints",
     "EndpointState": "balancing.balancers",
     "HttpRegistry": "server.http_registry",
     "HttpReply": "protocols.http.messages",
     "HttpRequest": "protocols.http.messages",
-    "MethodStatistics": "server.handler_times",
+    "MethodStatistics": "server.calls.handler_times",
     "RpcClient": "client.client",
     "RpcServer": "server.server",
-    "ServerController": "server.controller",
-    "ServerStatistics": "server.statistics",
+    "ServerController": "server.calls.controller",
+    "ServerStatistics": "server.monitoring.statistics",
     "ServerStreamingMethod": "client.stubs",
-    "Stream": "protocols.stream",
+    "Stream": "call.stream",
     "StreamCall": "client.streaming",
     "Stub": "client.stubs",
     "StubMethod": "client.stubs",
-    "detached": "observe.scope",
-    "inline": "server.services",
-    "service_base": "server.services",
+    "detached": "call.scope",
+    "inline": "server.calls.services",
+    "service_base": "server.calls.services",
 }
 """Modules of the public names, which are imported at first use: a server or a center never imports
 the client, and a client never the server."""

@@ -16,6 +16,7 @@ from typing import Any, Generic, Self, Unpack, overload
 
 from google.protobuf.descriptor import ServiceDescriptor
 
+from libevrpc.call.stream import Stream
 from libevrpc.client import stubs
 from libevrpc.client.broadcast import Mode, broadcast, refuse_key
 from libevrpc.client.client import ClientBase
@@ -26,7 +27,6 @@ from libevrpc.client.streaming import Exchange, StreamHandle, StreamInvocation, 
 from libevrpc.client.stubs import CallArguments, MethodBase, StreamArguments
 from libevrpc.errors import RpcError
 from libevrpc.net.asyncio_bridge import Waiter
-from libevrpc.protocols.stream import Stream
 
 __all__ = [
     "BidiStreamingMethod",

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from libevrpc.call.interception import Call
 from libevrpc.errors import ConfigError, RpcError, StatusCode
-from libevrpc.observe.interception import Call
 from libevrpc.observe.metrics import BUCKETS_S
 from libevrpc.observe.oneline import one_line
 

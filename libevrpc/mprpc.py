@@ -45,11 +45,11 @@ from libevrpc.config.inifile import plain_value, unquoted
 from libevrpc.config.loading import parse_value
 from libevrpc.config.settings import ClientSettings, ServerSettings, rules_of
 from libevrpc.config.textfile import decode_text
+from libevrpc.encoding.protobufs import message_class
 from libevrpc.errors import ConfigError, Errno, EvrpcError, RpcError, UsageError, with_article
-from libevrpc.protocols.protobufs import message_class
 from libevrpc.registry.targets import parse_targets
+from libevrpc.server.calls.services import service_base
 from libevrpc.server.server import RpcServer
-from libevrpc.server.services import service_base
 
 __all__ = [
     "MprpcApplication",

@@ -11,15 +11,15 @@ from time import monotonic
 from typing import Any, Self, cast
 
 from libevrpc import aio
+from libevrpc.call.interception import Call, Chain, Interceptor
 from libevrpc.client.client import RpcClient
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, UsageError
-from libevrpc.observe.interception import Call, Chain, Interceptor
 from libevrpc.protocols.events import Request
-from libevrpc.server.calls import ServerCall
-from libevrpc.server.controller import EndHooks, ServerController
-from libevrpc.server.methods import MethodEntry, MethodTable
-from libevrpc.server.policy import patterns_of
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.controller import EndHooks, ServerController
+from libevrpc.server.calls.methods import MethodEntry, MethodTable
+from libevrpc.server.calls.policy import patterns_of
 from libevrpc.server.server import RpcServer
 from libevrpc.server.session import Session
 

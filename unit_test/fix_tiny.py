@@ -8,9 +8,9 @@ import threading
 from dataclasses import dataclass, field
 from typing import Any, Self
 
+from libevrpc.encoding.gob import GobEncoded, Uint
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.protocols.tinyrpc.codec import DIALECTS, ClientStream, Dialect, Message, Option
-from libevrpc.protocols.tinyrpc.gob import GobEncoded, Uint
 from unit_test.fix_rpc import WAIT_S
 
 BODY_BYTES_MAX = 64 << 20

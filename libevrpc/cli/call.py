@@ -31,9 +31,9 @@ from libevrpc.cli.lookup import FoundService, find_service
 from libevrpc.cli.output import ExitStatus, print_json, print_line
 from libevrpc.client.method import split_method
 from libevrpc.config.textfile import decode_text, read_text
+from libevrpc.encoding.objects import BASE64_KEY
+from libevrpc.encoding.protobufs import check_parsed, message_class
 from libevrpc.errors import Errno, RpcError, UsageError, with_article
-from libevrpc.protocols.objects import BASE64_KEY
-from libevrpc.protocols.protobufs import check_parsed, message_class
 
 __all__ = ["BoundCall", "ObjectCall", "ProtobufCall", "add_arguments", "prepare", "run"]
 

@@ -11,9 +11,9 @@ from enum import IntEnum
 from io import TextIOWrapper
 from typing import Any, TextIO
 
+from libevrpc.encoding.byte_places import to_base64
 from libevrpc.errors import Errno, EvrpcError, RpcError, StatusCode, UsageError, errno_of
 from libevrpc.observe.oneline import visible
-from libevrpc.protocols.byte_places import to_base64
 
 __all__ = [
     "ExitStatus",

@@ -9,12 +9,12 @@ from time import monotonic
 from typing import Any, Literal, cast
 
 from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.channel.channel import Channel
 from libevrpc.client.future import CallFuture
 from libevrpc.client.invocation import no_server_error
 from libevrpc.client.options import CallOptions
 from libevrpc.client.router import Router
 from libevrpc.errors import RpcError, UsageError
-from libevrpc.protocols.channel import Channel
 
 __all__ = ["AT_ONCE_MAX", "Mode", "broadcast", "refuse_key"]
 

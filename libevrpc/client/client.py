@@ -22,6 +22,10 @@ from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
 from libevrpc.balancing.breaker import BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.retry import RetryBudget, RetryPolicy
+from libevrpc.call.interception import Chain, Interceptor
+from libevrpc.call.scope import current_scope
+from libevrpc.call.stream import UNARY, Stream
+from libevrpc.channel.channel import Channel
 from libevrpc.client.broadcast import Mode, broadcast, refuse_key
 from libevrpc.client.controller import ClientController, check_metadata
 from libevrpc.client.future import CallFuture, Response, send_oneway
@@ -36,17 +40,13 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ClientSettings, tls_mode
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
 from libevrpc.net.dialer import DialTimes, Secure
 from libevrpc.net.eventloop import EventLoop, on_any_loop
-from libevrpc.observe.interception import Chain, Interceptor
-from libevrpc.observe.scope import current_scope
-from libevrpc.protocols.channel import Channel
 from libevrpc.protocols.client_connection import ConnectionOptions
 from libevrpc.protocols.events import MessageLimits
-from libevrpc.protocols.protobufs import ContentType
-from libevrpc.protocols.stream import UNARY, Stream
 from libevrpc.registry.base import ChoosingResolver, Resolver, open_resolver, require_adapter
 from libevrpc.registry.targets import parse_target
 

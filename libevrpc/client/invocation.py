@@ -19,6 +19,7 @@ from libevrpc.client.controller import (
 )
 from libevrpc.client.method import MethodSpec
 from libevrpc.client.options import CallOptions
+from libevrpc.encoding.compress import compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.observe.observer import CallObserver
 from libevrpc.protocols.client_connection import (
@@ -26,7 +27,6 @@ from libevrpc.protocols.client_connection import (
     ClientCall,
     ClientConnection,
 )
-from libevrpc.protocols.compress import compress, decompress
 from libevrpc.protocols.events import Reply
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.protocols.prpc.extensions import HELLO_FIELD

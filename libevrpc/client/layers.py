@@ -10,13 +10,13 @@ from copy import copy
 from time import monotonic
 from typing import Any
 
+from libevrpc.call.interception import Call
 from libevrpc.client.controller import ClientController
 from libevrpc.client.future import CallFuture
 from libevrpc.client.invocation import invoke
 from libevrpc.client.options import CallOptions
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.net import background_loop
-from libevrpc.observe.interception import Call
 
 __all__ = ["OuterFuture", "Outgoing", "cancel_error", "start_call", "wait_for_call", "waited"]
 

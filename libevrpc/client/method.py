@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Protocol
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError
 
+from libevrpc.call.stream import UNARY, Streams
 from libevrpc.config.settings import ClientSettings
+from libevrpc.encoding.protobufs import ContentType, message_class, parse_text, parser_of
 from libevrpc.errors import ConfigError, Errno, ProtocolError, RpcError, UsageError, with_article
 from libevrpc.protocols.client_connection import ConnectionFactory
-from libevrpc.protocols.protobufs import ContentType, message_class, parse_text, parser_of
 from libevrpc.protocols.prpc.codec import RequestEncoder
 from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
-from libevrpc.protocols.stream import UNARY, Streams
 from libevrpc.registry.targets import Target
 
 if TYPE_CHECKING:
@@ -148,7 +148,7 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
     Raises:
         UsageError: the name has no service or no method, or results cannot have that type.
     """
-    from libevrpc.protocols.objects import decode_value
+    from libevrpc.encoding.objects import decode_value
 
     service, method = split_method(name)
 
@@ -162,8 +162,8 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
 
 def _typed(parse: Callable[[bytes], Any], label: str, hint: Any) -> Callable[[bytes], Any]:
     """Return a function that decodes a result and converts it to the type of a type hint."""
-    from libevrpc.protocols.tinyrpc.gob import schema_of
-    from libevrpc.protocols.typed_values import to_type
+    from libevrpc.encoding.gob import schema_of
+    from libevrpc.encoding.typed_values import to_type
 
     schema = schema_of(hint)
 
@@ -248,7 +248,7 @@ class _Prpc:
     @cached_property
     def encode_arguments(self) -> Callable[[tuple[Any, ...], dict[str, Any], int], bytes]:
         """The encoder. JSON and msgpack are imported at the first call of a plain object."""
-        from libevrpc.protocols.objects import encode_arguments
+        from libevrpc.encoding.objects import encode_arguments
 
         return encode_arguments
 

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from types import MappingProxyType
 
 from libevrpc.balancing.retry import RetryBudget
+from libevrpc.call.interception import Chain
+from libevrpc.call.scope import CallScope
 from libevrpc.client.controller import (
     TIMEOUT_S_MAX,
     ClientController,
@@ -18,13 +20,11 @@ from libevrpc.client.controller import (
 from libevrpc.client.method import MethodSpec
 from libevrpc.client.router import Router
 from libevrpc.config.settings import ClientSettings
+from libevrpc.encoding.compress import CompressType
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.call_log import ClientCallLog
-from libevrpc.observe.interception import Chain
 from libevrpc.observe.observer import Observe
-from libevrpc.observe.scope import CallScope
 from libevrpc.protocols.client_connection import ClientCall, RepeatableCall
-from libevrpc.protocols.compress import CompressType
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 from libevrpc.protocols.prpc.extensions import CLIENT_HELLO
 

@@ -14,12 +14,12 @@ from libevrpc.balancing.endpoints import Endpoint, EndpointSet, second_transport
 from libevrpc.balancing.hangs import HangDetector
 from libevrpc.balancing.outliers import FAILED
 from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
+from libevrpc.channel.channel import Channel
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.oneline import one_line
 from libevrpc.observe.tracebacks import escape_traceback
-from libevrpc.protocols.channel import Channel
 from libevrpc.protocols.client_connection import ClientCall
 
 __all__ = ["Router"]

@@ -10,6 +10,7 @@ from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, Self
 
+from libevrpc.call.stream import UNARY
 from libevrpc.client.future import CallFuture, Request, Response
 from libevrpc.client.invocation import Outcome
 from libevrpc.client.layers import Encode, OuterFuture, Outgoing, cancel_error
@@ -19,7 +20,6 @@ from libevrpc.protocols.client_connection import ClientCall, ClientConnection
 from libevrpc.protocols.events import Reply
 from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.protocols.prpc.streams import ClientStream
-from libevrpc.protocols.stream import UNARY
 
 if TYPE_CHECKING:
     from libevrpc.protocols.grpc.connection import GrpcClientStream

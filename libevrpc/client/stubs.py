@@ -20,8 +20,8 @@ from libevrpc.client.invocation import invoke
 from libevrpc.client.layers import Outgoing, start_call, wait_for_call
 from libevrpc.client.options import CallOptions
 from libevrpc.client.streaming import Exchange, StreamCall
+from libevrpc.encoding.protobufs import message_class
 from libevrpc.errors import UsageError, with_article
-from libevrpc.protocols.protobufs import message_class
 
 if TYPE_CHECKING:
     from libevrpc.client.client import ClientBase

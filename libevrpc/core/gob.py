@@ -1,4 +1,4 @@
-"""gob under its documented name; it lies in `libevrpc.protocols.tinyrpc.gob`."""
+"""gob under its documented name; it lies in `libevrpc.encoding.gob`."""
 
-from libevrpc.protocols.tinyrpc.gob import *  # noqa: F403
-from libevrpc.protocols.tinyrpc.gob import __all__  # noqa: F401
+from libevrpc.encoding.gob import *  # noqa: F403
+from libevrpc.encoding.gob import __all__  # noqa: F401

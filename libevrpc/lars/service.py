@@ -15,7 +15,7 @@ from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.listener import is_loopback
 from libevrpc.observe.oneline import one_line
 from libevrpc.observe.tracebacks import escape_traceback
-from libevrpc.server.signals import StopSignals
+from libevrpc.server.processes.signals import StopSignals
 
 __all__ = ["JOIN_S", "Counters", "Service", "check_security", "start_thread"]
 

@@ -32,8 +32,8 @@ from libevrpc.protocols.events import (
 from libevrpc.protocols.prpc.codec import MAGIC_BYTES, MAGICS, PrpcDecoder
 
 if TYPE_CHECKING:
-    from libevrpc.protocols.objects import ByteArguments
-    from libevrpc.protocols.tinyrpc.gob.schema import Schema
+    from libevrpc.encoding.gob.schema import Schema
+    from libevrpc.encoding.objects import ByteArguments
 
 __all__ = [
     "EXPIRED",

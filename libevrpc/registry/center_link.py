@@ -14,12 +14,12 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from libevrpc.balancing.endpoints import parse_endpoint
+from libevrpc.channel.channel import Channel
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, StatusCode, status_of
 from libevrpc.gen import center_pb2
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.net.dialer import DialTimes, Outcome, Secure, dial_in_background
-from libevrpc.protocols.channel import Channel
 from libevrpc.protocols.client_connection import ClientCall, ConnectionOptions
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.prpc.codec import encode_request

@@ -37,7 +37,7 @@ from libevrpc.registry.state_file import StateFile
 from libevrpc.server.pages import MethodPage
 
 if TYPE_CHECKING:
-    from libevrpc.server.controller import Deferred, ServerController
+    from libevrpc.server.calls.controller import Deferred, ServerController
     from libevrpc.server.server import RpcServer
 
 __all__ = ["SERVICE", "HttpRegistry"]

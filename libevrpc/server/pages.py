@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.protocols.http.pages import MethodPage
-from libevrpc.server.internal import Offer, types_of
-from libevrpc.server.statistics import ServerStatistics
+from libevrpc.server.calls.internal import Offer, types_of
+from libevrpc.server.monitoring.statistics import ServerStatistics
 
 __all__ = ["MethodPage", "services_text"]
 

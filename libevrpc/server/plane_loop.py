@@ -15,18 +15,18 @@ import threading
 from time import monotonic
 from typing import TYPE_CHECKING, Any
 
+from libevrpc.call.scope import SCOPE, CallScope
 from libevrpc.errors import RpcError
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.failures import log_failure
-from libevrpc.observe.scope import SCOPE, CallScope
 from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.prpc._plane import Poller
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, encode_reply
-from libevrpc.server.calls import ServerCall, note_duration, too_long, warn_slow
-from libevrpc.server.forks import end_child
-from libevrpc.server.methods import FAST_HANDLER_S, MethodEntry
+from libevrpc.server.calls.call import ServerCall, note_duration, too_long, warn_slow
+from libevrpc.server.calls.methods import FAST_HANDLER_S, MethodEntry
+from libevrpc.server.executors.workers import WorkerPool
+from libevrpc.server.processes.forks import end_child
 from libevrpc.server.session import Session
-from libevrpc.server.workers import WorkerPool
 
 if TYPE_CHECKING:
     from libevrpc.server.thread_pool import PoolThread

@@ -13,8 +13,8 @@ from libevrpc.errors import ConfigError
 from libevrpc.net.dialer import resolve
 from libevrpc.registry.base import Announcement, Registrar, open_registrar
 from libevrpc.registry.targets import Target, parse_targets
-from libevrpc.server.internal import Offer
-from libevrpc.server.statistics import LoadSampler, ServerStatistics
+from libevrpc.server.calls.internal import Offer
+from libevrpc.server.monitoring.statistics import LoadSampler, ServerStatistics
 
 __all__ = ["Registration", "advertised_address"]
 

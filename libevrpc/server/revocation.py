@@ -10,8 +10,8 @@ from libevrpc.config.credentials import Tokens
 from libevrpc.errors import Errno
 from libevrpc.protocols.adapter import AdapterRequest
 from libevrpc.protocols.prpc.extensions import IDLE
-from libevrpc.server.authentication import REVOKED, Authenticator
-from libevrpc.server.calls import ServerCall
+from libevrpc.server.calls.authentication import REVOKED, Authenticator
+from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.session import STOP_NOTICE_S, Session
 
 if TYPE_CHECKING:

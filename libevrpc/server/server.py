@@ -19,32 +19,32 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc.balancing.endpoints import Endpoint, format_address, is_host_name, parse_endpoint
+from libevrpc.call.interception import Interceptor
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ServerSettings, tls_mode
+from libevrpc.encoding.protobufs import JsonRules
 from libevrpc.errors import ConfigError, EvrpcError, UsageError
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.listener import bind_endpoints, is_loopback, unbind
-from libevrpc.observe.interception import Interceptor
 from libevrpc.protocols.adapter_context import AdapterContext
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.http.pages import MonitorPage, Pages
-from libevrpc.protocols.protobufs import JsonRules
 from libevrpc.server.adapters import open_adapters, prepare_listener
-from libevrpc.server.authentication import Authenticator
-from libevrpc.server.calls import running_call
+from libevrpc.server.calls.authentication import Authenticator
+from libevrpc.server.calls.call import running_call
+from libevrpc.server.calls.internal import Offer, internal_entries, signatures_of
+from libevrpc.server.calls.methods import MethodEntry, MethodTable
+from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.calls.services import object_entries, service_entries
 from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
-from libevrpc.server.internal import Offer, internal_entries, signatures_of
-from libevrpc.server.methods import MethodEntry, MethodTable
+from libevrpc.server.executors.workers import WorkerPool
+from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.pages import services_text
-from libevrpc.server.policy import CallPolicy
+from libevrpc.server.processes.signals import StopSignals
 from libevrpc.server.registration import Registration
-from libevrpc.server.services import object_entries, service_entries
-from libevrpc.server.signals import StopSignals
-from libevrpc.server.statistics import ServerStatistics
 from libevrpc.server.thread_pool import PoolThread
-from libevrpc.server.workers import WorkerPool
 
 if TYPE_CHECKING:
     import ssl
@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from libevrpc.gen.arguments import ServerArguments
     from libevrpc.net.tls import ServerTls
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
-    from libevrpc.server.processes import ProcessGroup
+    from libevrpc.server.processes.group import ProcessGroup
 
 __all__ = ["RpcServer"]
 
@@ -176,7 +176,7 @@ class RpcServer:
 
     def _make_pages(self) -> Pages:
         def make(request: HttpRequest) -> HttpReply:
-            from libevrpc.server.monitor import Monitor
+            from libevrpc.server.monitoring.monitor import Monitor
 
             return Monitor(self.address, self._pool, self.statistics()).page(request, pages)
 
@@ -590,8 +590,8 @@ class RpcServer:
 
     def _start_processes(self) -> None:
         """Open the common sockets and fork the processes that serve them."""
-        from libevrpc.server.fork_server import require_one_thread
-        from libevrpc.server.processes import ChildServer, ProcessGroup
+        from libevrpc.server.processes.fork_server import require_one_thread
+        from libevrpc.server.processes.group import ChildServer, ProcessGroup
 
         size = self.settings.processes
         require_one_thread(size)

@@ -58,8 +58,8 @@ from libevrpc.protocols.prpc.extensions import (
     read_hello,
 )
 from libevrpc.protocols.prpc.streams import ServerStream, StreamTable
-from libevrpc.server.authentication import REVOKED, Authenticator, PeerCredentials
-from libevrpc.server.calls import (
+from libevrpc.server.calls.authentication import REVOKED, Authenticator, PeerCredentials
+from libevrpc.server.calls.call import (
     ServerCall,
     dropped_frame,
     note_duration,
@@ -68,10 +68,10 @@ from libevrpc.server.calls import (
     run_direct,
     warn_slow,
 )
-from libevrpc.server.chained import ChainedCall
+from libevrpc.server.calls.chain import ChainedCall
+from libevrpc.server.calls.controller import EndHooks
+from libevrpc.server.calls.methods import Handling, MethodEntry
 from libevrpc.server.connection_timers import TIMEOUT_NOTICE_S, ConnectionTimers
-from libevrpc.server.controller import EndHooks
-from libevrpc.server.methods import Handling, MethodEntry
 
 if TYPE_CHECKING:
     from libevrpc.server.thread_pool import PoolThread

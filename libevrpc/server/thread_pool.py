@@ -21,17 +21,17 @@ from libevrpc.protocols.events import MessageLimits, Request
 from libevrpc.protocols.prpc import plane
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE, is_oneway
-from libevrpc.server.authentication import REVOKED, Authenticator, PeerCredentials, TlsCheck
-from libevrpc.server.calls import ServerCall
-from libevrpc.server.chained import ChainedCall
+from libevrpc.server.calls.authentication import REVOKED, Authenticator, PeerCredentials, TlsCheck
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.chain import ChainedCall
+from libevrpc.server.calls.history import CallHistory
+from libevrpc.server.calls.internal import internal_refusal
+from libevrpc.server.calls.methods import MethodEntry, MethodTable
+from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.connection_timers import TimerLimits
-from libevrpc.server.history import CallHistory
-from libevrpc.server.internal import internal_refusal
-from libevrpc.server.methods import MethodEntry, MethodTable
-from libevrpc.server.policy import CallPolicy
+from libevrpc.server.executors.workers import WorkerPool
 from libevrpc.server.revocation import ONEWAY_GRACE_S, TokenWatch
 from libevrpc.server.session import STOPPING, Session
-from libevrpc.server.workers import WorkerPool
 
 if TYPE_CHECKING:
     from libevrpc.net.tls import ServerTls

@@ -31,7 +31,7 @@ from libevrpc.protocols.events import (
 )
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.server.adapters import ADAPTERS, AdapterEntry, open_adapters
-from libevrpc.server.methods import Handling, MethodEntry
+from libevrpc.server.calls.methods import Handling, MethodEntry
 
 __all__ = ["Readers"]
 

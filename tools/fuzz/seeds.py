@@ -7,8 +7,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from libevrpc.encoding.objects import encode_arguments
 from libevrpc.protocols.mprpc.codec import encode_request as encode_mprpc
-from libevrpc.protocols.objects import encode_arguments
 from libevrpc.protocols.prpc.codec import encode_request as encode_prpc
 from libevrpc.protocols.tinyrpc.bodies import CODECS, GOB
 from libevrpc.protocols.tinyrpc.codec import ClientStream, Dialect, Option

@@ -9,8 +9,8 @@ import pytest
 from libevrpc import Endpoint
 from libevrpc.balancing.balancers import balancer_named
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.balancing.limiter import AutoLimiter, Limiter
 from libevrpc.balancing.outliers import FAILED
+from libevrpc.server.calls.limiter import AutoLimiter, Limiter
 
 
 def goodput(limiter, workers, work_s, loads):

@@ -93,6 +93,6 @@ def test_one_server_that_answers_suffices(serving: Any, capsys: Any) -> None:
 def test_text_of_a_server_is_escaped(run: Any, serving: Any, monkeypatch: Any) -> None:
     response = DescribeResponse()
     response.services.add(name="A\x1b[2J", plain=True).methods.add(name="b", signature="(\n)")
-    monkeypatch.setattr("libevrpc.server.internal._describe", lambda *_: response)
+    monkeypatch.setattr("libevrpc.server.calls.internal._describe", lambda *_: response)
     assert run("describe", serving.address).out == "A\\x1b[2J  (plain object)\n  b(\\n)\n"
     assert run("health", serving.address, "B").out.endswith("services: A\\x1b[2J\n")

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from libevrpc import RpcClient, RpcError
-from libevrpc.protocols.objects import ContentType
+from libevrpc.encoding.objects import ContentType
 from unit_test.fix_streams import KINDS, Kinds
 
 pytestmark = pytest.mark.live

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from libevrpc.core import gob as documented
-from libevrpc.protocols.tinyrpc import gob
+from libevrpc.encoding import gob
 
 
 def test_gob_has_all_its_names_at_the_documented_place() -> None:

@@ -20,8 +20,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libevrpc import HttpRegistry, RpcClient, RpcError, RpcServer, StatusCode
-from libevrpc.protocols.tinyrpc.codec import Dialect
-from libevrpc.protocols.tinyrpc.gob import (
+from libevrpc.encoding.gob import (
     BinaryMarshaled,
     GobEncoded,
     GobReader,
@@ -29,6 +28,7 @@ from libevrpc.protocols.tinyrpc.gob import (
     Typed,
     Uint,
 )
+from libevrpc.protocols.tinyrpc.codec import Dialect
 from libevrpc.registry.http_table import DIALECTS as REGISTRIES
 from unit_test.fix_rpc import WAIT_S
 from unit_test.fix_services import require

@@ -17,13 +17,13 @@ from types import SimpleNamespace
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
+from libevrpc.encoding.objects import encode_arguments
 from libevrpc.protocols.client_connection import CallStage
 from libevrpc.protocols.events import MessageLimits, Reply
-from libevrpc.protocols.objects import encode_arguments
 from libevrpc.protocols.prpc import codec, plane
 from libevrpc.protocols.prpc.connection import Connection
+from libevrpc.server.executors.workers import WorkerPool
 from libevrpc.server.session import Session
-from libevrpc.server.workers import WorkerPool
 from unit_test.fix_rpc import ECHO, WAIT_S, Raw, body, echo_pb2, request, wait_until
 
 pytestmark = pytest.mark.skipif(not plane.IN_USE, reason=f"data plane: {plane.DESCRIPTION}")
@@ -286,7 +286,7 @@ def test_a_forked_child_ends_with_its_handler_and_runs_no_other_call(start, over
 def test_a_slow_log_of_a_failed_handler_does_not_hold_the_loop(start, monkeypatch):
     service, logs, release = start(), threading.Event(), threading.Event()
     filters = [lambda _: logs.set() or not release.wait(WAIT_S)]
-    monkeypatch.setattr(logging.getLogger("libevrpc.server.calls"), "filters", filters)
+    monkeypatch.setattr(logging.getLogger("libevrpc.server.calls.call"), "filters", filters)
     future = act(service, lambda: 1 // 0)
     try:
         assert logs.wait(WAIT_S)
@@ -299,7 +299,9 @@ def test_a_slow_log_of_a_failed_handler_does_not_hold_the_loop(start, monkeypatc
 def test_a_warning_that_fails_does_not_end_the_loop(start, monkeypatch):
     service = start(inline=True, inline_warn_s=0.001)
     service.client.call("Service.divide", 2)  # the first call takes the Python path
-    monkeypatch.setattr(logging.getLogger("libevrpc.server.calls"), "filters", [lambda _: 1 // 0])
+    monkeypatch.setattr(
+        logging.getLogger("libevrpc.server.calls.call"), "filters", [lambda _: 1 // 0]
+    )
     assert act(service, lambda: threading.Event().wait(0.01)).result() is False
 
 

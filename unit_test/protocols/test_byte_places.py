@@ -7,10 +7,10 @@ from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, Ty
 
 import pytest
 
+from libevrpc.encoding.byte_places import from_base64, places_of, to_base64
+from libevrpc.encoding.protobufs import ContentType, parse_text
 from libevrpc.errors import ProtocolError, RpcError
 from libevrpc.gen.internal_pb2 import DescribeResponse
-from libevrpc.protocols.byte_places import from_base64, places_of, to_base64
-from libevrpc.protocols.protobufs import ContentType, parse_text
 
 RAW, TEXT = b"\x00\xff", "AP8="
 

@@ -10,11 +10,11 @@ import pytest
 
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.balancing.endpoints import parse_endpoint
+from libevrpc.channel.channel import Channel
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.dialer import DialTimes
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.protocols.channel import Channel
 from libevrpc.protocols.client_connection import ClientCall, ClientConnection
 from libevrpc.protocols.prpc.codec import encode_reply, encode_request
 from libevrpc.protocols.prpc.connection import Connection

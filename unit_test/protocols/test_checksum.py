@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libevrpc.protocols import checksum
-from libevrpc.protocols.checksum import checksum_fault, crc32c, masked_crc32c
+from libevrpc.encoding import checksum
+from libevrpc.encoding.checksum import checksum_fault, crc32c, masked_crc32c
 
 VECTOR = bytes.fromhex("0a0b68656c6c6f20776f726c64")
 

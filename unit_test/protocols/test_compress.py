@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.protocols.compress import CompressType, compress, decompress
 
 KINDS = list(CompressType)
 PACKED = [CompressType.GZIP, CompressType.ZLIB]

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from libevrpc.encoding.compress import CompressType
+from libevrpc.encoding.objects import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode, status_of
-from libevrpc.protocols.compress import CompressType
 from libevrpc.protocols.http.call_mapping import (
     bearer_of,
     compression_of,
@@ -18,7 +19,6 @@ from libevrpc.protocols.http.call_mapping import (
     timeout_ms_of,
     utf8_json,
 )
-from libevrpc.protocols.objects import ContentType
 
 
 @pytest.mark.parametrize(

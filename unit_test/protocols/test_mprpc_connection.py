@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from libevrpc.balancing.endpoints import parse_endpoint
+from libevrpc.channel.channel import Channel
 from libevrpc.errors import Errno
 from libevrpc.net.dialer import DialTimes
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.protocols.channel import Channel
 from libevrpc.protocols.client_connection import ClientCall, OnewayCall
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.mprpc.connection import PrefixedConnections, ShortConnections

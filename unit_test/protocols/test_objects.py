@@ -9,9 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libevrpc.errors import Errno, RpcError
-from libevrpc.gen import internal_pb2
-from libevrpc.protocols.objects import (
+from libevrpc.encoding.objects import (
     KEYWORDS_KEY,
     ContentType,
     decode_arguments,
@@ -19,6 +17,8 @@ from libevrpc.protocols.objects import (
     encode_arguments,
     encode_value,
 )
+from libevrpc.errors import Errno, RpcError
+from libevrpc.gen import internal_pb2
 
 JSON, MSGPACK = ContentType.JSON, ContentType.MSGPACK
 BOTH = pytest.mark.parametrize("kind", [JSON, MSGPACK])

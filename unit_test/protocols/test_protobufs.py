@@ -16,10 +16,10 @@ from google.protobuf import (
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libevrpc.encoding.objects import ContentType
+from libevrpc.encoding.protobufs import format_text, message_class, parse_text
 from libevrpc.errors import Errno, RpcError
 from libevrpc.gen.internal_pb2 import CancelRequest, DescribeResponse, ServiceDescription
-from libevrpc.protocols.objects import ContentType
-from libevrpc.protocols.protobufs import format_text, message_class, parse_text
 
 JSON, PROTO_JSON, TEXT = ContentType.JSON, ContentType.PROTO_JSON, ContentType.PROTO_TEXT
 TEXTUAL = (JSON, PROTO_JSON, TEXT)

@@ -161,7 +161,7 @@ def test_checksum_over_the_attachment_too_where_the_peer_says_so() -> None:
 
 
 def prpc_checksum(data: bytes) -> bytes:
-    from libevrpc.protocols.checksum import masked_crc32c
+    from libevrpc.encoding.checksum import masked_crc32c
 
     return masked_crc32c(data)
 

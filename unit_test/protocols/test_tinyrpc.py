@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libevrpc.encoding.gob import Uint
 from libevrpc.errors import ProtocolError
 from libevrpc.protocols.tinyrpc.bodies import CODECS, GOB, JSON, MSGPACK, Header
 from libevrpc.protocols.tinyrpc.codec import (
@@ -27,7 +28,6 @@ from libevrpc.protocols.tinyrpc.codec import (
     TooLongMessageError,
     go_duration,
 )
-from libevrpc.protocols.tinyrpc.gob import Uint
 
 LIMIT = 100_000
 EACH = pytest.mark.parametrize("codec", CODECS)

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
+from libevrpc.encoding import typed_values
+from libevrpc.encoding.gob import GobEncoded, Typed, Uint, schema_of
+from libevrpc.encoding.typed_values import to_plain, to_plain_json, to_type
 from libevrpc.errors import ProtocolError
-from libevrpc.protocols import typed_values
-from libevrpc.protocols.tinyrpc.gob import GobEncoded, Typed, Uint, schema_of
-from libevrpc.protocols.typed_values import to_plain, to_plain_json, to_type
 
 
 @dataclass

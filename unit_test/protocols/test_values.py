@@ -14,12 +14,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libevrpc.encoding import values
+from libevrpc.encoding.objects import ContentType
+from libevrpc.encoding.protobufs import parse_text
+from libevrpc.encoding.values import VALUES_MAX, BoundError, check_json, load_json, load_msgpack
 from libevrpc.errors import Errno, RpcError
 from libevrpc.gen import center_pb2
-from libevrpc.protocols import values
-from libevrpc.protocols.objects import ContentType
-from libevrpc.protocols.protobufs import parse_text
-from libevrpc.protocols.values import VALUES_MAX, BoundError, check_json, load_json, load_msgpack
 
 TEXTS = st.text(max_size=3) | st.sampled_from(['"', "\\", '\\"', "],[", "{}", "x" * 40, "é,\u2028"])
 PLAIN = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats(allow_nan=False,

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from libevrpc.protocols.objects import ContentType, encode_arguments
+from libevrpc.encoding.objects import ContentType, encode_arguments
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.protocols.prpc.extensions import HELLO_FIELD
 from unit_test.fix_rpc import WAIT_S, Raw, Serving, body, echo_pb2, wait_until

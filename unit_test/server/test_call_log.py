@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from libevrpc import RpcError, ServerController
-from libevrpc.protocols.objects import encode_arguments
+from libevrpc.encoding.objects import encode_arguments
 from libevrpc.protocols.prpc.codec import encode_request
 from unit_test.fix_net import dead_address
 from unit_test.fix_rpc import Serving, body, request, wait_until

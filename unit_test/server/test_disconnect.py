@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from libevrpc import RpcServer, ServerController
-from libevrpc.protocols.objects import ContentType, encode_arguments
+from libevrpc.encoding.objects import ContentType, encode_arguments
 from libevrpc.protocols.prpc.codec import encode_request
 
 pytestmark = pytest.mark.live

@@ -11,8 +11,8 @@ import pytest
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from libevrpc import RpcClient, RpcError, RpcServer
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.protocols.events import Request
-from libevrpc.protocols.protobufs import ContentType
 from libevrpc.protocols.prpc.codec import encode_reply
 from unit_test.cli.foreign_peer import ForeignPeer
 from unit_test.fix_rpc import WAIT_S, Raw

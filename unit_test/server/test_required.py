@@ -11,7 +11,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
 from libevrpc import RpcClient, RpcError, RpcServer, ServerController, UsageError
 from libevrpc.client.method import protobuf_method
-from libevrpc.protocols.protobufs import ContentType, parser_of
+from libevrpc.encoding.protobufs import ContentType, parser_of
 from unit_test.fix_rpc import WAIT_S, Raw
 from unit_test.server.http.http_peer import JSON, HttpPeer
 

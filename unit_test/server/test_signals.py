@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from libevrpc import RpcServer, UsageError
-from libevrpc.server.signals import StopSignals
+from libevrpc.server.processes.signals import StopSignals
 
 
 def nothing() -> None:

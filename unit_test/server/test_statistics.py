@@ -11,8 +11,8 @@ import pytest
 
 from center.core.planning import SlotPlanner
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
-from libevrpc.server import statistics
-from libevrpc.server.statistics import (
+from libevrpc.server.monitoring import statistics
+from libevrpc.server.monitoring.statistics import (
     REREAD_S,
     CpuQuota,
     LoadSampler,

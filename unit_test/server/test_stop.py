@@ -20,7 +20,7 @@ from libevrpc.protocols.mprpc.codec import encode_request as encode_mprpc
 from libevrpc.protocols.prpc.extensions import CLIENT_HELLO, HELLO_FIELD, ONEWAY_FIELD
 from libevrpc.server import server as server_module
 from libevrpc.server import session as session_module
-from libevrpc.server.calls import ServerCall
+from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.session import Session
 from libevrpc.server.thread_pool import PoolThread
 from unit_test.fix_net import free_ports

@@ -17,7 +17,7 @@ import pytest
 from libevrpc import HttpReply, RpcClient, RpcServer, StatusCode
 from libevrpc.net.eventloop import EventLoop, WakeupPipe
 from libevrpc.net.serial_thread import SerialThread
-from libevrpc.server.calls import ServerCall
+from libevrpc.server.calls.call import ServerCall
 from unit_test.fix_rpc import WAIT_S, request, wait_until
 
 pytestmark = pytest.mark.live

@@ -14,10 +14,10 @@ import pytest
 
 from libevrpc import RpcServer, ServerController, inline
 from libevrpc.config.credentials import write_secret
+from libevrpc.encoding.gob.stream import Walk
 from libevrpc.errors import UsageError
 from libevrpc.protocols.tinyrpc.bodies import CODECS, GOB, JSON
 from libevrpc.protocols.tinyrpc.codec import STOPPING, Dialect, Option
-from libevrpc.protocols.tinyrpc.gob.stream import Walk
 from libevrpc.server import session as session_module
 from unit_test.fix_rpc import WAIT_S, Serving, wait_until
 from unit_test.fix_tiny import Args, Caller, Everything, Foo, Point

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from libevrpc import ClientController, RpcClient, RpcError, RpcServer
-from libevrpc.protocols import values
-from libevrpc.protocols.compress import CompressType
+from libevrpc.encoding import values
+from libevrpc.encoding.compress import CompressType
 from unit_test.fix_rpc import Serving
 from unit_test.server.http.http_peer import JSON, HttpPeer, error_of
 

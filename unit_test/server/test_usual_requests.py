@@ -10,7 +10,7 @@ from dataclasses import dataclass
 import pytest
 
 from libevrpc import RpcError, StatusCode
-from libevrpc.protocols.objects import encode_arguments
+from libevrpc.encoding.objects import encode_arguments
 from libevrpc.protocols.prpc import codec
 from unit_test.fix_rpc import ECHO, request, wait_until
 from unit_test.protocols.prpc_frames import plain

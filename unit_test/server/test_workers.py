@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from libevrpc.server.workers import WorkerPool
+from libevrpc.server.executors.workers import WorkerPool
 from unit_test.fix_rpc import WAIT_S
 
 pytestmark = pytest.mark.live

@@ -13,7 +13,7 @@ from libevrpc import RpcError, RpcServer, StatusCode
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.gen import center_pb2
-from libevrpc.server.services import service_base
+from libevrpc.server.calls.services import service_base
 from tools.demo_observer import Counts, Findings, Observer, judge
 from unit_test.fix_rpc import wait_until
 

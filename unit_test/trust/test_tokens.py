@@ -25,7 +25,7 @@ from libevrpc.protocols.events import (
 from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_request, encode_signed
 from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.protocols.prpc.extensions import token_frame
-from libevrpc.server.authentication import MISSING, WRONG, Authenticator
+from libevrpc.server.calls.authentication import MISSING, WRONG, Authenticator
 from unit_test.fix_rpc import ECHO, WAIT_S, Raw, Serving, body, request, wait_until
 
 TOKEN = "the-token-of-this-cluster"

@@ -15,11 +15,12 @@ from h2 import events
 from h2.errors import ErrorCodes
 
 from libevrpc.balancing.endpoints import Endpoint, format_address
+from libevrpc.call.stream import Streams
+from libevrpc.encoding.compress import CompressType
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import HasOffset, Transport
 from libevrpc.protocols.client_connection import CallFailure, ClientCall, ConnectionOptions
-from libevrpc.protocols.compress import CompressType
 from libevrpc.protocols.events import Reply
 from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING,
@@ -34,7 +35,6 @@ from libevrpc.protocols.http.call_mapping import compression_of
 from libevrpc.protocols.prpc.closing import wait_while_sending
 from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, IDLE, ONEWAY_FIELD, OWN_PREFIX
-from libevrpc.protocols.stream import Streams
 
 _ENCODINGS: Mapping[int, str] = {
     0: "identity",

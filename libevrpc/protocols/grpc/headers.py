@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable, Mapping
 from urllib.parse import quote, unquote
 
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import (
     ERROR_TEXT_BYTES_MAX,
     STATUS_ERRNO_BASE,
@@ -13,7 +14,6 @@ from libevrpc.errors import (
     StatusCode,
     errno_of,
 )
-from libevrpc.protocols.protobufs import ContentType
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 
 Headers = list[tuple[str, str]]

@@ -23,13 +23,13 @@ from h2.errors import ErrorCodes
 from h2.exceptions import DenialOfServiceError, H2Error
 from h2.settings import SettingCodes, Settings
 
+from libevrpc.call.stream import Stream, Streams
+from libevrpc.encoding.compress import decompress
 from libevrpc.errors import STATUS_ERRNO_BASE, ProtocolError, RpcError, StatusCode
 from libevrpc.net.transport import Transport
 from libevrpc.observe.oneline import one_line
-from libevrpc.protocols.compress import decompress
 from libevrpc.protocols.events import Broken, Event, MessageLimits
 from libevrpc.protocols.grpc.headers import Headers, joined
-from libevrpc.protocols.stream import Stream, Streams
 
 PREFIX = struct.Struct(">BI")
 """Before each message: whether it is compressed, and its length."""

@@ -12,11 +12,12 @@ from google.protobuf.message import DecodeError
 from h2 import events
 from h2.errors import ErrorCodes
 
+from libevrpc.call.stream import UNARY
+from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.adapter import AdapterRequest, BodyWriter, Callee, MissingMethod, Out
 from libevrpc.protocols.adapter_context import AdapterContext
-from libevrpc.protocols.compress import CompressType, compress, decompress
 from libevrpc.protocols.events import Event, Multiplexed, SendNow
 from libevrpc.protocols.grpc import builtin
 from libevrpc.protocols.grpc.headers import (
@@ -39,7 +40,6 @@ from libevrpc.protocols.grpc.link import (
 )
 from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, timeout_ms_of
 from libevrpc.protocols.prpc.extensions import ONEWAY_FIELD
-from libevrpc.protocols.stream import UNARY
 
 WATCH_EVERY_S = 0.5
 """How often the health of watched services is compared with what was sent."""

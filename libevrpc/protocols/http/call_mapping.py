@@ -8,9 +8,9 @@ from binascii import a2b_base64
 from collections.abc import Mapping
 from typing import Any, Final
 
+from libevrpc.encoding.compress import CompressType
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.protocols.compress import CompressType
-from libevrpc.protocols.protobufs import ContentType
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 
 __all__ = [

@@ -13,6 +13,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
+from libevrpc.encoding.compress import CompressType, compress, decompress
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError
 from libevrpc.observe.oneline import visible
 from libevrpc.observe.tracebacks import escape_traceback
@@ -28,7 +30,6 @@ from libevrpc.protocols.adapter import (
     attachment_error,
 )
 from libevrpc.protocols.adapter_context import AdapterContext
-from libevrpc.protocols.compress import CompressType, compress, decompress
 from libevrpc.protocols.events import Event, PageRequest
 from libevrpc.protocols.http.call_mapping import (
     ERROR_HEADER,
@@ -51,7 +52,6 @@ from libevrpc.protocols.http.http1 import HttpConnection, probe_http
 from libevrpc.protocols.http.messages import HttpFault, HttpHead, HttpLimits, HttpReply, HttpRequest
 from libevrpc.protocols.http.page_maker import PageMaker
 from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
-from libevrpc.protocols.protobufs import ContentType
 
 __all__ = ["HttpSession", "http_adapter"]
 

@@ -30,10 +30,10 @@ from typing import Any, Final, Literal
 
 from google.protobuf.message import DecodeError
 
+from libevrpc.encoding.checksum import CRC32C, checksum_fault, masked_crc32c
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, ProtocolError, RpcError
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta, RpcRequestMeta, StreamFrameMeta, StreamSettings
 from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
-from libevrpc.protocols.checksum import CRC32C, checksum_fault, masked_crc32c
 from libevrpc.protocols.events import (
     BadRequest,
     Broken,

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from libevrpc.call.stream import UNARY, Stream, Streams
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.gen.rpc_meta_pb2 import StreamFrameMeta, StreamSettings
 from libevrpc.net.pieces import Frame
@@ -28,7 +29,6 @@ from libevrpc.protocols.prpc.codec import (
     encode_stream_frame,
     with_stream,
 )
-from libevrpc.protocols.stream import UNARY, Stream, Streams
 
 __all__ = ["ClientStream", "ServerStream", "StreamTable"]
 

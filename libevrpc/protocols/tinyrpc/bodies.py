@@ -21,8 +21,7 @@ from typing import Any, Final, Protocol
 
 import msgpack
 
-from libevrpc.errors import ProtocolError
-from libevrpc.protocols.tinyrpc.gob import (
+from libevrpc.encoding.gob import (
     EncodedValue,
     GobReader,
     GobTooLongError,
@@ -35,8 +34,9 @@ from libevrpc.protocols.tinyrpc.gob import (
     record_schema,
     schema_of,
 )
-from libevrpc.protocols.typed_values import to_plain, to_plain_json, to_type
-from libevrpc.protocols.values import BoundError, load_json, load_msgpack
+from libevrpc.encoding.typed_values import to_plain, to_plain_json, to_type
+from libevrpc.encoding.values import BoundError, load_json, load_msgpack
+from libevrpc.errors import ProtocolError
 
 __all__ = [
     "CODECS",

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from libevrpc.protocols.tinyrpc.gob import GobReader, RawValue, Uint
+from libevrpc.encoding.gob import GobReader, RawValue, Uint
 
 GOLDEN = Path(__file__).resolve().parent.parent.parent / "golden" / "gob" / "values.txt"
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libevrpc.protocols.tinyrpc.gob import GobReader, GobWriter
+from libevrpc.encoding.gob import GobReader, GobWriter
 from unit_test.protocols.gob.gob_streams import (
     All,
     Args,

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from libevrpc.protocols.tinyrpc.gob import (
+from libevrpc.encoding.gob import (
     GobError,
     GobReader,
     GobTooLongError,
@@ -21,7 +21,7 @@ from libevrpc.protocols.tinyrpc.gob import (
     schema_of,
     stream,
 )
-from libevrpc.protocols.tinyrpc.gob.primitives import put_int, put_uint, uint_at
+from libevrpc.encoding.gob.primitives import put_int, put_uint, uint_at
 from unit_test.protocols.gob.gob_streams import Args, Group, golden, message, values_of
 
 GROUPS = golden()

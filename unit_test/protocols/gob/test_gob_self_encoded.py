@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from libevrpc.errors import UsageError
-from libevrpc.protocols.tinyrpc.gob import (
+from libevrpc.encoding.gob import (
     BinaryMarshaled,
     GobEncoded,
     GobError,
@@ -20,7 +19,8 @@ from libevrpc.protocols.tinyrpc.gob import (
     Uint,
     schema_of,
 )
-from libevrpc.protocols.tinyrpc.gob.schema import Kind
+from libevrpc.encoding.gob.schema import Kind
+from libevrpc.errors import UsageError
 from unit_test.protocols.gob.gob_streams import values_of
 
 

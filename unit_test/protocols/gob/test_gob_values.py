@@ -11,8 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libevrpc.errors import UsageError
-from libevrpc.protocols.tinyrpc.gob import (
+from libevrpc.encoding.gob import (
     GobError,
     GobWriter,
     Uint,
@@ -21,6 +20,7 @@ from libevrpc.protocols.tinyrpc.gob import (
     record_schema,
     schema_of,
 )
+from libevrpc.errors import UsageError
 from unit_test.protocols.gob.gob_streams import All, Args, Inner, Node, values_of
 
 INTS = st.integers(-(2**63), 2**63 - 1)

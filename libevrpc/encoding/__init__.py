@@ -1,0 +1,1 @@
+"""The bodies of messages: protobuf, plain values, gob, compression and checksums. Pure."""

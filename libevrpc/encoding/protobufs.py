@@ -1,0 +1,223 @@
+"""Bodies with protobuf messages: their classes, and how each content type writes them.
+
+Only what is stable from protobuf 5.29 to 7: descriptors and `message_factory`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import lru_cache
+from typing import Any
+
+from google.protobuf import message_factory
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import DecodeError, Message
+
+from libevrpc.errors import Errno, RpcError, with_article
+
+__all__ = [
+    "ContentType",
+    "JsonRules",
+    "check_parsed",
+    "format_text",
+    "message_class",
+    "parse_text",
+    "parser_of",
+]
+
+
+class ContentType(IntEnum):
+    """RpcMeta.content_type: how a body is written."""
+
+    PROTOBUF = 0
+    JSON = 1
+    PROTO_JSON = 2
+    PROTO_TEXT = 3
+    MSGPACK = 1001
+
+
+@dataclass(frozen=True, slots=True)
+class JsonRules:
+    """How a server reads and writes messages as JSON, where clients differ. Immutable.
+
+    Fields are read by either of their names.
+
+    Attributes:
+        camel_case: lowerCamelCase names in content type 1 too. brpc's clients expect the
+            names of the .proto there, and lowerCamelCase in content type 2 alone.
+        refuse_unknown: a field that the message does not have is an error. brpc ignores it, as
+            serialized messages are always read.
+    """
+
+    camel_case: bool = False
+    refuse_unknown: bool = False
+
+
+_USUAL_RULES = JsonRules()
+_WELL_KNOWN_FILES = frozenset(
+    f"google/protobuf/{name}.proto"
+    for name in ("any", "duration", "field_mask", "struct", "timestamp", "wrappers")
+)
+"""Their messages have JSON forms of their own (protobuf's ProtoJSON format)."""
+_BASE64 = re.compile(r"[\w+/\r\n-]*+[=\r\n]*+", re.ASCII)
+"""ProtoJSON allows both alphabets, with or without padding; many encoders break lines."""
+
+
+def message_class(descriptor: Descriptor) -> type[Message]:
+    """Return the class of a message, the same as in its generated module. Thread-safe."""
+    return message_factory.GetMessageClass(descriptor)
+
+
+def parser_of(descriptor: Descriptor) -> Callable[[bytes], Message]:
+    """Return the function that reads serialized messages of a type. Thread-safe.
+
+    It raises DecodeError, also for a message that lacks a `required` field of proto2, which the
+    runtime itself accepts. Only types that have such fields pay for that check.
+    """
+    from_string = message_class(descriptor).FromString
+    if not _has_required(descriptor):
+        return from_string
+
+    def parse(body: bytes) -> Message:
+        message = from_string(body)
+        if not message.IsInitialized():
+            raise DecodeError(_missing(message))
+        return message
+
+    return parse
+
+
+@lru_cache(maxsize=1024)
+def _has_required(descriptor: Descriptor) -> bool:
+    """Return whether a message of this type, or one within it, can lack a required field."""
+    found = {descriptor.full_name: descriptor}
+    waiting = [descriptor]
+    while waiting:
+        each = waiting.pop()
+        # an empty message lacks its required fields; an extension may be a message with some
+        if each.is_extendable or not message_class(each)().IsInitialized():
+            return True
+        for field in each.fields:
+            inner = field.message_type
+            if inner is not None and inner.full_name not in found:
+                found[inner.full_name] = inner
+                waiting.append(inner)
+    return False
+
+
+def _missing(message: Message) -> str:
+    """Return the error text for required fields that a message lacks.
+
+    Only its own fields are named: there may be millions of messages within it.
+    """
+    empty: Any = type(message)()
+    required = empty.FindInitializationErrors()
+    names = ", ".join(name for name in required if not message.HasField(name))
+    return f"required fields are missing: {names or 'in a message within'}"
+
+
+def parse_text(
+    cls: type[Message], body: bytes, content_type: int, rules: JsonRules = _USUAL_RULES
+) -> Message:
+    """Read a body that is JSON or protobuf text.
+
+    Raises:
+        RpcError: 1003, the body is not one, or lacks a required field, or the content type is
+            unknown.
+    """
+    import json
+
+    from google.protobuf import json_format, text_format
+
+    from libevrpc.encoding.values import check_json
+
+    try:
+        if content_type in (ContentType.JSON, ContentType.PROTO_JSON):
+            check_json(body)
+            text = body.decode("utf-8-sig")
+            message = json_format.Parse(text, cls(), ignore_unknown_fields=not rules.refuse_unknown)
+            check_parsed(json.loads(text), cls.DESCRIPTOR)
+        elif content_type == ContentType.PROTO_TEXT:
+            message = text_format.Parse(body, cls())
+        else:
+            raise _unsupported(content_type)
+        if not message.IsInitialized():
+            raise ValueError(_missing(message))
+        return message
+    except (json_format.ParseError, text_format.ParseError, ValueError, RecursionError) as exc:
+        name = cls.DESCRIPTOR.full_name
+        raise RpcError.from_errno(
+            Errno.BAD_REQUEST, f"body is not {with_article(name)}: {exc}"
+        ) from None
+
+
+def check_parsed(value: Any, descriptor: Any) -> None:
+    """Raise ValueError where `json_format` has ignored a part of the JSON that it parsed.
+
+    In bytes (`descriptor` is None) it skips what is not base64. Of a string or array in place of a
+    message, it takes the characters or items for the names of unknown fields.
+    Empty ones lose nothing and stay accepted: PHP and Lua write an empty object as [].
+    """
+    if descriptor is None or descriptor.full_name == "google.protobuf.BytesValue":
+        if isinstance(value, str) and not _BASE64.fullmatch(value):
+            raise ValueError(f"{value[:60]!r} is not base64")
+        return
+    if not value or descriptor.file.name in _WELL_KNOWN_FILES:
+        return
+    if not isinstance(value, dict):
+        raise ValueError(f"{descriptor.name} must be a JSON object")
+    for name, inner, is_map in _checked_fields(descriptor):
+        if found := value.get(name):
+            for each in found.values() if is_map else found if isinstance(found, list) else [found]:
+                check_parsed(each, inner)
+
+
+@lru_cache(maxsize=1024)
+def _checked_fields(descriptor: Any) -> list[tuple[str, Any, bool]]:
+    """Return each JSON name of fields with messages or bytes, their type, and if it is a map."""
+    found = []
+    for field in descriptor.fields:
+        inner = field.message_type
+        is_map = inner is not None and inner.GetOptions().map_entry
+        held = inner.fields_by_name["value"] if is_map else field
+        if held.message_type is not None or held.type == held.TYPE_BYTES:
+            found += [(name, held.message_type, is_map) for name in {field.name, field.json_name}]
+    return found
+
+
+def format_text(message: Any, content_type: int, rules: JsonRules = _USUAL_RULES) -> bytes:
+    """Write a message as JSON or protobuf text.
+
+    Raises:
+        RpcError: 1003, the content type is unknown; 2002, a required field is missing, or a
+            value that JSON cannot carry: an instant out of range, an `Any` of an unknown type, an
+            infinite number.
+    """
+    from google.protobuf import json_format, text_format
+
+    try:
+        if not message.IsInitialized():
+            raise ValueError(_missing(message))
+        if content_type in (ContentType.JSON, ContentType.PROTO_JSON):
+            proto_names = content_type == ContentType.JSON and not rules.camel_case
+            return json_format.MessageToJson(
+                message, indent=None, preserving_proto_field_name=proto_names
+            ).encode()
+        if content_type == ContentType.PROTO_TEXT:
+            return text_format.MessageToString(message).encode()
+    except (json_format.Error, ValueError, TypeError, RecursionError) as exc:
+        name = message.DESCRIPTOR.full_name
+        text = f"{name} cannot be sent as text: {exc}"
+        raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
+    raise _unsupported(content_type)
+
+
+def _unsupported(content_type: int) -> RpcError:
+    text = (
+        f"content_type {content_type} is not for protobuf services;"
+        " send 0 (protobuf), 1 or 2 (JSON) or 3 (protobuf text). From Python: client.stub(...)"
+    )
+    return RpcError.from_errno(Errno.BAD_REQUEST, text)

@@ -1,0 +1,1 @@
+"""The calls of a server: their methods, admission, execution and end."""

@@ -1,0 +1,283 @@
+"""The controller of a call on the server's side, and replies that are sent later."""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from libevrpc.call.scope import detached
+from libevrpc.call.stream import Stream
+from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
+from libevrpc.observe.failures import log_failure
+from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.protocols.prpc.extensions import OWN_PREFIX
+from libevrpc.server.calls.grpcio_context import GrpcioContext, Pairs
+
+if TYPE_CHECKING:
+    from libevrpc.protocols.prpc.streams import ServerStream
+    from libevrpc.server.calls.call import ServerCall
+
+__all__ = ["Deferred", "EndHooks", "ServerController"]
+
+log = logging.getLogger(__name__)
+log.addFilter(escape_traceback)
+
+_END_HOOKS_MAX = 64
+
+
+class ServerController(GrpcioContext):
+    """What a handler can read and set of its call: deadline, metadata, attachment, failure.
+
+    For the thread of the handler; `cancelled` and a deferred reply are thread-safe.
+    """
+
+    __slots__ = (
+        "_cancel_event",
+        "_cancel_hooks",
+        "compress_type",
+        "deferred",
+        "response_attachment",
+    )
+
+    def __init__(self, call: ServerCall) -> None:
+        self._call = call
+        self._cancel_event: threading.Event | None = None  # made when needed: it is expensive
+        self._cancel_hooks: list[Callable[[], object]] = []
+        self._failure: RpcError | None = None
+        self.aborted = False
+        self.deferred: Deferred | None = None
+        self.response_attachment = b""
+        """Raw bytes to send beside the reply."""
+        self.response_fields: dict[str, str] = {}
+        """String metadata to send with the reply or the error."""
+        self.compress_type = 0
+        """How to compress the reply: 0 none, 2 gzip, 3 zlib."""
+
+    # -- the request --------------------------------------------------------------------
+
+    @property
+    def service(self) -> str:
+        """Full name of the service called."""
+        return self._call.entry.service
+
+    @property
+    def method(self) -> str:
+        """Name of the method called."""
+        return self._call.entry.method
+
+    @property
+    def peer(self) -> str:
+        """Address of the caller."""
+        return self._call.session.peer
+
+    @property
+    def identity(self) -> str:
+        """Name of the caller's token, else the first name in its certificate; empty: none."""
+        return next(iter(self.identities), "")
+
+    @property
+    def identities(self) -> tuple[str, ...]:
+        """All these names."""
+        return self._call.session.credentials.identities(self._call.request)
+
+    @property
+    def attachment(self) -> bytes:
+        """Raw bytes that came beside the request."""
+        return self._call.request.attachment
+
+    @property
+    def metadata(self) -> Mapping[str, str]:
+        """String metadata that came with the request; it may be sent on with another call."""
+        fields = self._call.request.user_fields or {}
+        return {key: value for key, value in fields.items() if not key.startswith(OWN_PREFIX)}
+
+    @property
+    def log_id(self) -> int:
+        """The caller's number for its logs; 0 if it sent none."""
+        return self._call.request.log_id
+
+    # -- deadline and cancellation ------------------------------------------------------
+
+    @property
+    def deadline_s(self) -> float:
+        """Monotonic instant at which the caller stops waiting."""
+        return self._call.deadline_s
+
+    def time_remaining_s(self) -> float:
+        """Return the seconds until the deadline, never negative. Thread-safe."""
+        return max(0.0, self._call.deadline_s - time.monotonic())
+
+    @property
+    def cancelled(self) -> bool:
+        """True once the caller no longer waits: cancelled, out of time, or disconnected."""
+        return self._call.cancelled
+
+    def wait_cancelled(self, timeout_s: float | None = None) -> bool:
+        """Block until the call is cancelled or `timeout_s` is over; return `cancelled`.
+
+        Thread-safe.
+        """
+        event = self._cancel_event
+        if event is None:
+            event = self._cancel_event = threading.Event()
+            self.on_cancel(event.set)
+        event.wait(timeout_s)
+        return self._call.cancelled
+
+    def on_cancel(self, hook: Callable[[], object]) -> None:
+        """Run `hook` once when the call is cancelled, at once if it is already.
+
+        Hooks run in the order in which they were set, on a pool thread, and must not block.
+        They see the handler's context variables, and their calls inherit no deadline.
+        """
+        self._cancel_hooks.append(_isolated(hook))
+        if self._call.cancelled:
+            self.run_cancel_hooks()
+
+    def run_cancel_hooks(self) -> None:
+        """Run each hook once. For `ServerCall`, not for handlers."""
+        while self._cancel_hooks:
+            try:
+                hook = self._cancel_hooks.pop(0)  # atomic: two threads may be here
+            except IndexError:
+                return
+            hook()
+
+    def on_disconnect(self, key: object, hook: Callable[[], object]) -> bool:
+        """Run `hook` once when the caller's connection ends, also after this call.
+
+        Thread-safe. The hook runs on a pool thread and must not block. It replaces the last hook
+        of that connection with an equal `key`. Return False, and run no hook, if the connection
+        has ended already or has 64 hooks.
+        """
+        return self._call.session.end_hooks.add(key, _isolated(hook))
+
+    # -- the outcome --------------------------------------------------------------------
+
+    def set_failed(self, text: str, code: StatusCode | int = StatusCode.UNKNOWN) -> None:
+        """Fail the call with `text`; what the handler returns is then ignored."""
+        if (failure := RpcError(code, text)).code is StatusCode.OK:
+            raise UsageError("set_failed with OK: pass the code that says what went wrong")
+        self._fail(failure)
+
+    def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
+        """See `GrpcioContext.abort`. A deferred call fails at once: its handler may be over."""
+        try:
+            super().abort(code, details, trailing_metadata)
+        except RpcError as error:
+            if self.deferred is not None:
+                self.deferred.fail(error)
+            raise
+
+    def failed(self) -> bool:
+        """Return True once `set_failed` was called."""
+        return self._failure is not None
+
+    def error_text(self) -> str:
+        """Return the text given to `set_failed`; empty if it was not called."""
+        return "" if self._failure is None else self._failure.text
+
+    @property
+    def failure(self) -> RpcError | None:
+        """The error that `set_failed` made, None without one."""
+        return self._failure
+
+    def defer(self) -> Deferred:
+        """Reply later: what the handler returns is ignored, and its worker is free at once.
+
+        Return the object to reply with, from any thread. The deadline still holds.
+        """
+        if self.deferred is None:
+            self.deferred = Deferred(self._call, self)
+        return self.deferred
+
+    def accept_stream(self, *response: Any) -> Stream:
+        """Accept the raw stream that the caller has offered; it outlives the call.
+
+        It opens with the reply. Pass that as `response` to go on with the stream in this handler;
+        otherwise return it, and leave the stream to another thread or task.
+
+        Raises:
+            RpcError: the caller has offered none.
+        """
+        stream: ServerStream | None = self._call.request.stream
+        if stream is None or self._call.request.offer is None or any(stream.streams):
+            raise RpcError.from_errno(Errno.BAD_REQUEST, "no stream is offered; use open_stream()")
+        stream.accept()
+        stream.on_caller_left(self._call.scope.cancel)
+        if response and self.defer().reply(*response):
+            self._call.deadline_s = math.inf  # a raw stream has no deadline
+        return stream
+
+
+class Deferred:
+    """The reply that a handler sends later. Thread-safe; the first answer counts."""
+
+    __slots__ = ("_call", "_controller")
+
+    def __init__(self, call: ServerCall, controller: ServerController) -> None:
+        self._call = call
+        self._controller = controller
+
+    def reply(self, response: Any) -> bool:
+        """Send `response`; return False if the call was answered or has ended before.
+
+        After `set_failed`, `set_code` or `abort` of the controller, that failure is sent instead.
+        """
+        if self._controller.failure is not None:
+            return self.fail(self._controller.failure)
+        if sent := self._call.reply(response, self._controller):
+            self._call.replied_early = True
+            self._call.settled(response, None)
+        return sent
+
+    def fail(self, error: RpcError) -> bool:
+        """Send an error; return False if the call was answered or has ended before."""
+        if sent := not self._call.replied_early and self._call.fail_with(error):
+            self._call.replied_early = True
+            self._call.settled(None, error)
+        return sent
+
+
+class EndHooks:
+    """What to run when a connection ends. Thread-safe."""
+
+    __slots__ = ("_hooks",)
+
+    def __init__(self) -> None:
+        self._hooks: dict[object, Callable[[], object]] | None = {}
+
+    def add(self, key: object, hook: Callable[[], object]) -> bool:
+        """See `ServerController.on_disconnect`."""
+        hooks = self._hooks
+        if hooks is None or (key not in hooks and len(hooks) >= _END_HOOKS_MAX):
+            return False
+        hooks[key] = hook
+        # If the connection has ended meanwhile, either `run` takes the hook or it is removed.
+        return self._hooks is not None or hooks.pop(key, None) is None
+
+    def run(self) -> None:
+        """Run the hooks, and take no more."""
+        hooks, self._hooks = self._hooks, None
+        for key in list(hooks or ()):
+            if hooks and (hook := hooks.pop(key, None)) is not None:
+                hook()
+
+
+def _isolated(hook: Callable[[], object]) -> Callable[[], None]:
+    """Return a function that runs a handler's hook in a copy of the present context."""
+    return partial(copy_context().run, _run_hook, hook)
+
+
+def _run_hook(hook: Callable[[], object]) -> None:
+    try:
+        with detached():
+            hook()
+    except BaseException:  # noqa: BLE001 - sys.exit() must not end the loop
+        log_failure(log, "hook of a call failed hook=%r", hook)

@@ -1,0 +1,290 @@
+"""Find the functions that serve calls in a program's objects, and the arguments that they take."""
+
+from __future__ import annotations
+
+import contextlib
+import dis
+import functools
+import inspect
+import keyword
+import logging
+import re
+from collections.abc import Callable, Collection, Iterable, Mapping
+from types import MethodType, ModuleType, SimpleNamespace
+from typing import Any
+
+from google.protobuf.descriptor import MethodDescriptor
+
+from libevrpc.config.inifile import nearest
+from libevrpc.errors import UsageError, with_article
+from libevrpc.server.calls.methods import Handling
+
+__all__ = ["protobuf_handler", "public_methods", "signatures_behind", "with_handling"]
+
+log = logging.getLogger(__name__)
+
+Function = Callable[..., Any]
+
+_CONTROLLER_NAME = re.compile(
+    r"_*((rpc|grpc|call|servicer|unused)_)?(controller|context|ctx|cntl)_*"
+)
+_CONTROLLER_TYPE = re.compile(r"\b(ServerController|ServicerContext)\b")
+_METHOD_MAKERS = (classmethod, functools.partialmethod, functools.singledispatchmethod)
+"""Descriptors that give a method and are not callable themselves."""
+_UNIMPLEMENTED = frozenset({"NotImplementedError", "UNIMPLEMENTED", "NO_METHOD"})
+_DECORATORS_MAX = 8
+
+
+# -- protobuf services -----------------------------------------------------------------------
+
+
+def protobuf_handler(method: MethodDescriptor, implementation: object) -> Function:
+    """Return the function with the method's name in the .proto, or else the one in snake_case.
+
+    Raises:
+        UsageError: there is none, or either of the two could be meant.
+    """
+    kind, service = type(implementation), method.containing_service
+    if isinstance(implementation, type):
+        name = implementation.__name__
+        raise UsageError(f"{name} is a class: serve an object of it, {name}()")
+    names = _names_of(method)
+    exact, other = (_callable_named(implementation, name) for name in names)
+    if names[1] in service.methods_by_name:  # it serves another method
+        other = None
+    if exact and other and (depth := _depth(implementation, names[0])):
+        nearer = _depth(implementation, names[1]) < depth
+        # A class that has both spellings has switched the method off on purpose.
+        if _is_placeholder(exact) and (nearer or not hasattr(kind.__mro__[depth], names[1])):
+            return other
+        if nearer:  # either may hold the check of the caller
+            raise UsageError(
+                f"{method.full_name}: {kind.__name__} inherits {names[0]} and also has {names[1]};"
+                f" define {names[0]} beside {names[1]} to show which one serves the calls"
+            )
+    if (handler := exact or other) is None:
+        raise UsageError(
+            f"{service.full_name}: no handler for {method.name};"
+            f" write a method {' or '.join(names)}"
+        )
+    return handler
+
+
+def _names_of(method: MethodDescriptor) -> tuple[str, str]:
+    """Return both names that a handler may have: GetFriendsList and get_friends_list."""
+    snake = re.sub(r"(?<=[^A-Z])(?=[A-Z])", "_", method.name).lower()
+    return method.name, snake + "_" * keyword.iskeyword(snake)  # `import_` serves `rpc Import`
+
+
+def _callable_named(owner: object, name: str) -> Function | None:
+    found = owner.get(name) if isinstance(owner, Mapping) else getattr(owner, name, None)
+    return found if callable(found) else None
+
+
+def _depth(owner: object, name: str) -> int:
+    """Return the place of the class that defines an attribute: 0 for the object's own class."""
+    if name in getattr(owner, "__dict__", ()):
+        return 0
+    return next((place for place, each in enumerate(type(owner).__mro__) if name in vars(each)), 0)
+
+
+def _is_placeholder(function: Function) -> bool:
+    """Return True for a method that is empty or only raises "not implemented", as in bases.
+
+    The bases that grpcio and earlier versions of `libevrpc gen` write have no mark to find them by.
+    """
+    code = getattr(function, "__code__", None)
+    if code is None:
+        return False
+    operations = {each.opname for each in dis.get_instructions(code)}
+    returns = not operations.isdisjoint({"RETURN_VALUE", "RETURN_CONST"})
+    empty = not (code.co_names or code.co_freevars or any("_FAST" in each for each in operations))
+    generic = function.__module__ == "google.protobuf.service_reflection"  # py_generic_services
+    unimplemented = "RAISE_VARARGS" in operations and not _UNIMPLEMENTED.isdisjoint(code.co_names)
+    return empty or generic or (unimplemented and not returns)
+
+
+def with_handling(handler: Function, method: MethodDescriptor) -> tuple[Function, Handling]:
+    """Return what to call for a handler, and whether it gets the controller after the request.
+
+    Raises:
+        UsageError: it takes neither (request) nor (request, controller).
+    """
+    try:
+        signature = _effective_signature(handler)
+    except (TypeError, ValueError):  # a builtin that hides its signature
+        return handler, Handling.REQUEST
+    positional = _positional(signature)
+    if sum(p.default is p.empty for p in positional) > 2 or not (positional or _is_open(signature)):
+        raise UsageError(f"{method.full_name}: a handler takes (request) or (request, controller)")
+    behind = _is_open(signature) and signatures_behind(handler, _names_of(method), or_any=True)
+    for each in behind or [signature]:
+        if _takes_second(each):
+            return handler, Handling.REQUEST_AND_CONTROLLER
+        for p in list(each.parameters.values())[1:]:
+            if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY) and _is_controller(p):
+                by_name = functools.partial(_pass_by_name, handler, p.name)
+                return by_name, Handling.REQUEST_AND_CONTROLLER
+        if _is_open(each):
+            return handler, Handling.REQUEST_AND_CONTROLLER
+    return handler, Handling.REQUEST
+
+
+def _effective_signature(handler: Function) -> inspect.Signature:
+    """Return the signature of the outermost wrapper that takes the controller or cannot pass it."""
+    layer, innermost = handler, inspect.signature(handler)
+    while (inner := getattr(layer, "__wrapped__", None)) is not None:
+        with contextlib.suppress(ValueError):  # a wrapper in C has no signature of its own
+            own = inspect.signature(layer, follow_wrapped=False)
+            if _takes_second(own) or (len(own.parameters) == 1 and not _is_open(own)):
+                return own
+        layer = MethodType(inner, layer.__self__) if inspect.ismethod(layer) else inner
+    return innermost
+
+
+def _takes_second(signature: inspect.Signature) -> bool:
+    """Return True if the second positional parameter is for the controller."""
+    return any(p.default is p.empty or _is_controller(p) for p in _positional(signature)[1:2])
+
+
+def _pass_by_name(handler: Function, name: str, request: Any, controller: Any) -> Any:
+    return handler(request, **{name: controller})
+
+
+def _is_controller(parameter: inspect.Parameter) -> bool:
+    # Another default than None is the program's own value, as in `partial(echo, context=app)`.
+    unset = parameter.default is parameter.empty or parameter.default is None
+    named = parameter.name == "controller" or (unset and _CONTROLLER_NAME.fullmatch(parameter.name))
+    return bool(named or _CONTROLLER_TYPE.search(str(parameter.annotation)))
+
+
+def _positional(signature: inspect.Signature) -> list[inspect.Parameter]:
+    return [p for p in signature.parameters.values() if p.kind <= p.POSITIONAL_OR_KEYWORD]
+
+
+def _is_open(signature: inspect.Signature) -> bool:
+    """Return True if a second argument would go to `*args`."""
+    has_rest = any(p.kind is p.VAR_POSITIONAL for p in signature.parameters.values())
+    return has_rest and len(_positional(signature)) < 2
+
+
+def signatures_behind(
+    wrapper: Function, names: Collection[str], *, or_any: bool = False
+) -> list[inspect.Signature]:
+    """Return the signatures of the functions to which a decorator may pass its `*args`.
+
+    Without `functools.wraps`, only the closure or the attributes of a wrapper lead to them. Those
+    with one of `names` count. If there is none, `or_any` takes one that has a controller, or else
+    the one with the fewest parameters: the others may be callbacks of the decorator.
+    """
+    found: list[Function] = []
+    wrappers = [wrapper] if _is_open(inspect.signature(wrapper)) else []
+    for _ in range(_DECORATORS_MAX):
+        held = {each for outer in wrappers for each in _held_functions(outer)}
+        wrappers = [each for each in held if _is_open(inspect.signature(each))]
+        found += held.difference(wrappers)
+    if (named := [each for each in found if each.__name__ in names]) or not or_any:
+        return list(map(inspect.signature, named))
+
+    def rank(signature: inspect.Signature) -> tuple[bool, int]:
+        parameters = signature.parameters.values()
+        return not any(map(_is_controller, parameters)), len(parameters)
+
+    return sorted(map(inspect.signature, found), key=rank)[:1]
+
+
+def _held_functions(wrapper: Function) -> list[Function]:
+    """Return the functions that a wrapper refers to, bound to its object if it is a method."""
+    values = list(getattr(wrapper, "__dict__", {}).values())
+    for cell in getattr(wrapper, "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # the cell is empty
+            values.append(cell.cell_contents)
+    held: list[Function] = []
+    for each in values:
+        if inspect.isfunction(each) and inspect.ismethod(wrapper):
+            each = MethodType(each, wrapper.__self__)
+        if inspect.isfunction(each) or inspect.ismethod(each):
+            with contextlib.suppress(ValueError):  # it has no `self`, so it is not the wrapped one
+                inspect.signature(each)
+                held.append(each)
+    return held
+
+
+# -- plain objects ---------------------------------------------------------------------------
+
+
+def public_methods(target: object, service: str, more: object) -> dict[str, Function]:
+    """Return the public methods of a plain object, and the callables that `more` names, by name.
+
+    No other attribute is evaluated: a property may be slow, or open what a fork must not share.
+
+    Raises:
+        UsageError: it has none, or is data, such as a dict; or `more` is wrong.
+    """
+    kind = type(target)
+    if kind.__module__ == "builtins" and not isinstance(target, type | ModuleType):
+        raise UsageError(
+            f"{with_article(kind.__name__)} has no methods of yours: serve an object of a class"
+        )
+    names, skipped = [], []
+    for name in (each for each in sorted(dir(target)) if not each.startswith("_")):
+        try:
+            found = inspect.getattr_static(target, name)
+        except AttributeError:  # only `__getattr__` has it, and may be as slow as a property
+            skipped.append(name)
+            continue
+        if isinstance(target, type) and inspect.isfunction(found):
+            shown = target.__name__
+            raise UsageError(f"{shown} is a class: serve an object of it, {shown}()")
+        if inspect.ismemberdescriptor(found):  # a slot
+            found = getattr(target, name, None)
+        if isinstance(found, type | property | functools.cached_property):
+            continue
+        if _is_method(target, name) and callable(getattr(target, name)):
+            names.append(name)
+        elif callable(found) or inspect.ismethoddescriptor(found):
+            skipped.append(name)
+    if more is not None:
+        names += _further_names(target, service, names, more)
+    elif skipped:
+        text = "%s: skipped %s: only methods are served; add_object(methods=[...]) adds others,"
+        text += " and methods=[] silences this warning"
+        log.warning(text, service, ", ".join(skipped))
+    if not names:
+        raise UsageError(f"{kind.__name__} object has no public method to serve")
+    return {name: getattr(target, name) for name in sorted(names)}
+
+
+def _is_method(target: object, name: str) -> bool:
+    """Return True if the class defines `name` as a method, or it is a function of a module."""
+    if isinstance(target, ModuleType) or type(target) is SimpleNamespace:
+        held = vars(target).get(name)
+        wraps = inspect.getattr_static(held, "__wrapped__", None) is not None
+        return wraps or inspect.isroutine(held) or isinstance(held, functools.partial)
+    kind = target if isinstance(target, type) else type(target)
+    found = inspect.getattr_static(kind, name, None)
+    if name in getattr(kind, "__dataclass_fields__", ()) or isinstance(
+        found, MethodType | functools.partial
+    ):
+        return False
+    return isinstance(found, _METHOD_MAKERS) or (
+        callable(found) and hasattr(type(found), "__get__")
+    )
+
+
+def _further_names(target: object, service: str, methods: list[str], more: object) -> list[str]:
+    """Check the argument `methods` of `add_object`, and return its names."""
+    if isinstance(more, str) or not isinstance(more, Iterable):
+        raise UsageError(f"methods = {more!r}: write a list of names, such as methods=['refund']")
+    names = list(map(str, more))
+    for name in names:
+        if not callable(getattr(target, name, None)):
+            public = [each for each in dir(target) if not each.startswith("_") and each != name]
+            raise UsageError(f"{service} has no callable {name!r} to serve{nearest(name, public)}")
+    left_out = [name for name in methods if name not in names]
+    if 0 < len(left_out) < len(methods):  # the list looks as if it were meant to hide these
+        raise UsageError(
+            f"methods adds to the public methods of {service}, so {', '.join(left_out)} would be"
+            " served too; name only the other callables, and hide a method by a leading underscore"
+        )
+    return names

@@ -1,0 +1,119 @@
+"""The service `evrpc.Internal`: heartbeats, cancellation, and descriptions of the services."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
+
+from libevrpc.errors import Errno, RpcError
+from libevrpc.gen import internal_pb2
+from libevrpc.protocols.adapter import AdapterRequest
+from libevrpc.protocols.events import Request
+from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.methods import Handling, MethodEntry
+from libevrpc.server.calls.services import service_entries, shown_signature
+
+__all__ = ["Offer", "internal_entries", "internal_refusal"]
+
+_INTERNAL_BYTES_MAX = 4096
+"""Longest request of the internal service, whose messages hold a number or a name."""
+
+Offer = ServiceDescriptor | tuple[str, dict[str, str], set[str]]
+"""A service for its description: a protobuf service, or a plain object's name, its signatures, and
+the methods that take base64."""
+
+
+def internal_entries(offers: Callable[[], dict[str, Offer]]) -> list[MethodEntry]:
+    """Make the entries of the internal service; `offers` returns the services to describe."""
+
+    def ping(request: internal_pb2.PingRequest, call: ServerCall) -> internal_pb2.PingResponse:
+        call.session.expect_heartbeats()
+        return internal_pb2.PingResponse()
+
+    def cancel(
+        request: internal_pb2.CancelRequest, call: ServerCall
+    ) -> internal_pb2.CancelResponse:
+        return internal_pb2.CancelResponse(found=call.session.cancel(request.correlation_id))
+
+    def describe(
+        request: internal_pb2.DescribeRequest, call: ServerCall
+    ) -> internal_pb2.DescribeResponse:
+        return _describe(offers(), request.service)
+
+    descriptor = internal_pb2.DESCRIPTOR.services_by_name["Internal"]
+    assert descriptor.full_name == INTERNAL_SERVICE
+    entries = service_entries(
+        descriptor, {"Ping": ping, "Cancel": cancel, "Describe": describe}, inline=True
+    )
+    for entry in entries:
+        entry.handling, entry.usual = Handling.CALL, False  # it has limits of its own
+    return entries
+
+
+def internal_refusal(request: Request) -> tuple[int, str] | None:
+    """Return number and text if a request is not for the internal service, which runs inline."""
+    if isinstance(request, AdapterRequest):
+        return Errno.NO_SERVICE, f"{INTERNAL_SERVICE} is for PRPC alone"
+    if request.compress_type:
+        return Errno.BAD_REQUEST, f"{INTERNAL_SERVICE} takes no compressed requests"
+    if len(request.payload) > _INTERNAL_BYTES_MAX:
+        text = f"{INTERNAL_SERVICE} takes requests up to {_INTERNAL_BYTES_MAX} bytes"
+        return Errno.BAD_REQUEST, text
+    return None
+
+
+def types_of(method: MethodDescriptor) -> tuple[str, str]:
+    """Return the types of request and response as a .proto has them."""
+    return (
+        "stream " * method.client_streaming + method.input_type.full_name,
+        "stream " * method.server_streaming + method.output_type.full_name,
+    )
+
+
+def _describe(offers: dict[str, Offer], wanted: str) -> internal_pb2.DescribeResponse:
+    names = list(offers)
+    if wanted:
+        names = [name for name in names if wanted in (name, name.rpartition(".")[2])]
+        if len(names) != 1:
+            known = ", ".join(offers) or "none"
+            raise RpcError.from_errno(
+                Errno.NO_SERVICE, f"no service {wanted!r} here; services: {known}"
+            )
+    response = internal_pb2.DescribeResponse()
+    files: dict[str, bytes] = {}
+    for name in names:
+        offer = offers[name]
+        described = response.services.add(name=name)
+        if isinstance(offer, tuple):
+            described.plain = True
+            for method, signature in offer[1].items():
+                described.methods.add(
+                    name=method, signature=signature, takes_base64=method in offer[2]
+                )
+            continue
+        for each in offer.methods:
+            request, result = types_of(each)
+            described.methods.add(name=each.name, input_type=request, output_type=result)
+        _add_file(offer.file, files)
+    response.files.extend(files.values())
+    return response
+
+
+def _add_file(file: FileDescriptor, files: dict[str, bytes]) -> None:
+    """Add a file behind the files that it imports."""
+    if file.name in files:
+        return
+    from google.protobuf.descriptor_pb2 import FileDescriptorProto
+
+    for imported in file.dependencies:
+        _add_file(imported, files)
+    proto = FileDescriptorProto()
+    file.CopyToProto(proto)
+    files[file.name] = proto.SerializeToString()
+
+
+def signatures_of(target: object, entries: list[MethodEntry]) -> dict[str, str]:
+    """Return the signatures of a plain object's methods, for callers."""
+    return {entry.method: shown_signature(getattr(target, entry.method)) for entry in entries}

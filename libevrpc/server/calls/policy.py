@@ -1,0 +1,239 @@
+"""What a server puts around its handlers: access rules, concurrency limits, interceptors."""
+
+from __future__ import annotations
+
+import contextvars
+import logging
+import re
+import threading
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from libevrpc.call.interception import Chain, Interceptor
+from libevrpc.call.stream import UNARY, Streams
+from libevrpc.config.inifile import nearest
+from libevrpc.config.settings import ServerSettings
+from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
+from libevrpc.protocols.events import Request
+from libevrpc.server.calls.limiter import AutoLimiter, Limiter
+from libevrpc.server.calls.methods import MethodEntry
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from libevrpc.server.executors.coroutines import CoroutineRunner
+    from libevrpc.server.session import Session
+
+__all__ = ["CallPolicy", "patterns_of"]
+
+log = logging.getLogger(__name__)
+
+ANY = "*"
+_NO_WILDCARDS = "a rule names one service, one method or *; it cannot name a package or a pattern"
+_SIMILARITY_MIN = 0.75
+"""Of a misspelt name, by difflib: one wrong letter in four."""
+_KINDS: Mapping[Streams, str] = {
+    UNARY: "no stream",
+    (True, False): "a stream of requests",
+    (False, True): "a stream of responses",
+    (True, True): "streams both ways",
+}
+
+
+class CallPolicy:
+    """Decides which calls run, and how. One per server; thread-safe.
+
+    Attributes:
+        context: the context variables at the server's start; each call runs in a copy.
+        gate: returns an error to refuse a call with; for `libevrpc.testing`.
+
+    Raises:
+        ConfigError: `allow` or `concurrency_max` is wrong.
+    """
+
+    def __init__(self, settings: ServerSettings, interceptors: Iterable[Interceptor]) -> None:
+        self.chain = Chain(interceptors)
+        self.context = contextvars.Context()
+        self.limiter_lock = threading.Lock()
+        self.gate: Callable[[Session, MethodEntry], RpcError | None] | None = None
+        self._runner: CoroutineRunner | None = None
+        self._allow = _by_pattern("allow", settings.allow, "Stock.count=billing shop")
+        for pattern, callers in self._allow.items():
+            if pattern != ANY and re.search(r"[*?\[]", pattern):
+                raise ConfigError(f"allow: {pattern}: {_NO_WILDCARDS}")
+            # Comments are removed only from files and variables. Each word here admits a caller.
+            if re.search(r"(^|\s)[#;]|[#;](\s|$)", callers):
+                raise ConfigError(f"allow: {pattern}={callers}: an argument cannot have a comment")
+        self._limits = _by_pattern("concurrency_max", settings.concurrency_max, "Stock.count=8")
+        for value in self._limits.values():
+            if value.lower() not in ("auto", "") and not (value.isdecimal() and len(value) < 10):
+                raise ConfigError(f"concurrency_max = {value}: must be auto or a whole number")
+
+    def check_methods(self, entries: Iterable[MethodEntry]) -> None:
+        """Raise ConfigError if a misspelt rule would leave a service's method to a wider one."""
+        known = [patterns_of(each.service, each.method) for each in entries]
+        wider = {pattern for each in known for pattern in each[2:]}
+        for pattern in set(self._allow).difference(*known):
+            if pattern.rpartition(".")[0] in wider and wider & self._allow.keys():
+                hint = nearest(pattern, [each[1] for each in known])
+                raise ConfigError(f"allow: {pattern} is no method of that service{hint}")
+
+    def check_services(
+        self, entries: Collection[MethodEntry], others: Iterable[MethodEntry] = ()
+    ) -> None:
+        """Raise ConfigError if a rule matches nothing, but nearly a method that a wider rule opens.
+
+        Not before the start: the rule may be for a service with a similar name that is added next.
+        """
+        if not self._allow:
+            return
+        for pattern in sorted(self._allow.keys() - _known_patterns((*entries, *others))):
+            for entry in entries:
+                patterns = patterns_of(entry.service, entry.method)
+                wider = next(filter(self._allow.__contains__, patterns), None)
+                if wider in patterns[2:] and not entry.internal and _is_near(pattern, entry, wider):
+                    raise ConfigError(
+                        f"allow: {pattern} matches nothing here, and {entry.label} is left to the"
+                        f" rule {wider}. Write the exact name or, if it is for another"
+                        f" service, give {entry.service if wider == ANY else entry.label} a rule"
+                    )
+
+    def apply(self, entry: MethodEntry) -> None:
+        """Give a new method its rules.
+
+        Raises:
+            UsageError: an interceptor is async, and the handler is not.
+        """
+        if self.chain.is_async and not entry.is_async:
+            name = f"{entry.service}.{entry.method}"
+            raise UsageError(f"an interceptor is async, so {name} must be `async def` too")
+        callers = _rule_of(self._allow, entry).split()
+        if self._allow and ANY not in callers:
+            entry.callers = frozenset(callers)
+        limit = _rule_of(self._limits, entry).lower()
+        if limit == "auto":  # the duration of a stream shows nothing about the load
+            entry.limiter = AutoLimiter() if entry.streams == UNARY else None
+        elif int(limit or 0):
+            entry.limiter = Limiter(int(limit))
+        if self.chain.interceptors or entry.limiter or entry.callers is not None:
+            entry.usual = False
+
+    def admit(self, session: Session, request: Request, entry: MethodEntry) -> RpcError | None:
+        """Return why a call is refused; otherwise it has its place in the limiter."""
+        names = () if entry.callers is None else session.credentials.identities(request)
+        if entry.callers is not None and entry.callers.isdisjoint(names):
+            caller = next(iter(names), "a caller without an identity")
+            return RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {entry.label}")
+        if request.offer is not None and request.offer.extra_stream_ids:
+            # brpc reads an id for each from the reply, unchecked (HandleStreamConnection).
+            return RpcError.from_errno(Errno.BAD_REQUEST, "several streams are offered; offer one")
+        offered = UNARY if request.stream is None else request.stream.streams
+        if offered != entry.streams:
+            text = f"{entry.label} has {_KINDS[entry.streams]},"
+            text += f" but was called with {_KINDS[offered]}"
+            hint = "; use client.stream() for a generator" if entry.shape else ""
+            return RpcError.from_errno(Errno.BAD_REQUEST, text + hint)
+        if self.gate is not None and not entry.internal and (error := self.gate(session, entry)):
+            return error
+        if entry.limiter is not None:
+            with self.limiter_lock:
+                if not entry.limiter.acquire():
+                    text = f"{entry.label} is at its limit of {entry.limiter.limit} calls at once"
+                    return RpcError.from_errno(Errno.LIMIT, text)
+        return None
+
+    def start(self, entries: Iterable[MethodEntry]) -> None:
+        """Note the context, and log the rules that match no method."""
+        for variable, value in contextvars.copy_context().items():
+            # Handlers change the precision of `decimal` in place, so each call makes its own.
+            if variable.name != "decimal_context":
+                self.context.run(variable.set, value)
+        known = _known_patterns(entries)
+        for name, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
+            for pattern in rules.keys() - known:
+                log.warning("%s: %s is no service or method of this server", name, pattern)
+
+    # -- coroutines: under the server's lock --------------------------------------------
+
+    @property
+    def runner(self) -> CoroutineRunner:
+        """Runs the async handlers; there is one before such a handler can be called."""
+        assert self._runner is not None
+        return self._runner
+
+    def start_runner(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        """Make the runner, unless there is one."""
+        if self._runner is None:
+            from libevrpc.server.executors.coroutines import CoroutineRunner  # loads asyncio
+
+            self._runner = CoroutineRunner(loop)
+
+    def on_runner(self) -> bool:
+        """Return True on the loop of the async handlers."""
+        return self._runner is not None and self._runner.is_current()
+
+    def stop(self, timeout_s: float) -> None:
+        """End the runner."""
+        if self._runner is not None:
+            self._runner.stop(timeout_s)
+
+
+def patterns_of(service: str, method: str) -> tuple[str, ...]:
+    """Return what a rule may call a method, the most exact first."""
+    short = service.rpartition(".")[2]
+    return f"{service}.{method}", f"{short}.{method}", service, short, ANY
+
+
+def _known_patterns(entries: Iterable[MethodEntry]) -> set[str]:
+    """Return the patterns that match one of these methods. No rule covers the internal ones."""
+    served = (each for each in entries if not each.internal)
+    return {ANY}.union(*(patterns_of(each.service, each.method) for each in served))
+
+
+def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:
+    """Return True if `pattern` seems to be meant for a method that the rule `wider` decides."""
+    from difflib import SequenceMatcher  # needed for mistakes only
+
+    def words(name: str) -> list[str]:
+        return [
+            re.sub(r"[\W_]|\B(servicer?|impl)$", "", each)
+            for each in re.split("[.:]+", name.lower())
+        ]
+
+    def similar(one: str, other: str) -> bool:
+        return SequenceMatcher(None, one, other).ratio() >= _SIMILARITY_MIN
+
+    given, (*package, service, method) = words(pattern), words(entry.label)
+    whole = "".join(package) + service
+    given = [service if each == whole else each for each in given]  # such as ShopAdmin
+    of_service = len(given) > 1 and similar(given[-2], service)
+    if given == [method] or (of_service and similar(given[-1], method)):
+        return True
+    return wider == ANY and (
+        of_service or similar(given[-1], service) or set(given) <= set(package)
+    )
+
+
+def _rule_of(rules: Mapping[str, str], entry: MethodEntry) -> str:
+    return next(
+        (rules[each] for each in patterns_of(entry.service, entry.method) if each in rules), ""
+    )
+
+
+def _by_pattern(name: str, items: Iterable[str], example: str) -> dict[str, str]:
+    """Read ``pattern=value`` items. In `allow` a comma between two callers must not mean ``*=``."""
+    rules = {}
+    for item in items:
+        pattern, mark, value = (item if "=" in item or name == "allow" else f"*={item}").partition(
+            "="
+        )
+        pattern = pattern.strip(" /").replace("/", ".").removesuffix(".*")
+        if pattern in rules:
+            raise ConfigError(f"{name}: {pattern} has two rules; write one, such as {example}")
+        if not (mark and pattern) or "=" in value:
+            raise ConfigError(
+                f"{name} = {item}: write one rule for each service or method, such as {example},"
+                " with commas only between rules"
+            )
+        rules[pattern] = value.strip()
+    return rules

@@ -1,0 +1,438 @@
+"""Services: make the method entries of a protobuf service or of a plain object."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+from collections.abc import Callable, Iterable
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
+
+from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
+from google.protobuf.message import DecodeError, EncodeError
+
+from libevrpc.call.interception import is_async
+from libevrpc.config.inifile import nearest
+from libevrpc.encoding.protobufs import (
+    JsonRules,
+    format_text,
+    message_class,
+    parse_text,
+    parser_of,
+)
+from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
+from libevrpc.protocols.adapter import ObjectShape
+from libevrpc.server.calls.handlers import (
+    protobuf_handler,
+    public_methods,
+    signatures_behind,
+    with_handling,
+)
+from libevrpc.server.calls.methods import Handling, MethodEntry
+
+if TYPE_CHECKING:
+    from libevrpc.encoding.gob import Schema
+
+__all__ = ["inline", "object_entries", "service_base", "service_entries", "shown_signature"]
+
+log = logging.getLogger(__name__)
+
+_Handler = TypeVar("_Handler", bound=Callable[..., Any])
+_INLINE_MARK = "__evrpc_inline__"
+_USUAL_JSON = JsonRules()
+_CALL_OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type", "result", "mode")
+"""Arguments of a client's `call`, beside those of the method; see docs/guide.md."""
+
+
+# -- protobuf services -----------------------------------------------------------------------
+
+
+def service_entries(
+    descriptor: ServiceDescriptor,
+    implementation: object,
+    *,
+    inline: bool | Iterable[str] = False,
+    json: JsonRules = _USUAL_JSON,
+) -> list[MethodEntry]:
+    """Make the entries of a protobuf service.
+
+    Args:
+        descriptor: the service, from a generated module or a descriptor pool.
+        implementation: an object with a method, or a mapping with a function, for each
+            method of the service, named as in the .proto or in snake_case.
+        inline: True for all methods, or the names of those that run on the pool thread.
+        json: how its messages are read and written as JSON.
+
+    Raises:
+        UsageError: a method is missing, or does not take (request) or
+            (request, controller), or `inline` names an unknown method.
+    """
+    names = _inline_names(inline, [m.name for m in descriptor.methods], descriptor.full_name)
+    entries = []
+    for method in descriptor.methods:
+        handler = protobuf_handler(method, implementation)
+        called, handling = with_handling(handler, method)
+        if _is_generator(handler) and not method.server_streaming:
+            raise UsageError(f"{method.full_name} is a generator, and the .proto has one response")
+        entries.append(
+            MethodEntry(
+                descriptor.full_name,
+                method.name,
+                called,
+                handling=handling,
+                inline=method.name in names or _is_inline(handler),
+                decode=_protobuf_decoder(method, json),
+                encode=_protobuf_encoder(method, json),
+                is_async=is_async(handler),
+                streams=(method.client_streaming, method.server_streaming),
+                messages=(parser_of(method.input_type), message_class(method.output_type)),
+            )
+        )
+    return entries
+
+
+def _protobuf_decoder(method: MethodDescriptor, json: JsonRules) -> Callable[[bytes, int], Any]:
+    parse = parser_of(method.input_type)
+    request_class = message_class(method.input_type)
+    name = method.input_type.full_name
+
+    def decode(payload: bytes, content_type: int) -> Any:
+        try:
+            if not content_type:  # protobuf
+                return parse(payload)
+            return parse_text(request_class, payload, content_type, json)
+        except DecodeError as exc:
+            text = f"request is not {with_article(name)}: {exc}"
+            raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
+
+    return decode
+
+
+def _protobuf_encoder(method: MethodDescriptor, json: JsonRules) -> Callable[[Any, int], bytes]:
+    result_class = message_class(method.output_type)
+    name = method.output_type.full_name
+
+    def encode(result: Any, content_type: int) -> bytes:
+        if result.__class__ is not result_class:
+            text = f"handler returned {type(result).__name__}, not {with_article(name)}"
+            raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
+        if not content_type:  # protobuf
+            try:
+                return result.SerializeToString()
+            except EncodeError as exc:  # a required field is missing
+                text = f"handler returned {with_article(name)} that cannot be sent: {exc}"
+                raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
+        return format_text(result, content_type, json)
+
+    return encode
+
+
+def service_base(descriptor: ServiceDescriptor) -> type[Any]:
+    """Return a base class for a protobuf service: override its methods, add an instance.
+
+    Methods are named as in the .proto, or in snake_case; those that are not
+    overridden answer UNIMPLEMENTED.
+
+    Example::
+
+        class Echo(service_base(echo_pb2.DESCRIPTOR.services_by_name["EchoService"])):
+            def Echo(self, request): ...
+
+        server.add_service(Echo())
+    """
+    members: dict[str, Any] = {
+        "DESCRIPTOR": descriptor,
+        "__doc__": f"Base of {descriptor.full_name}.",
+    }
+    for method in descriptor.methods:
+        members[method.name] = _unimplemented(method)
+    return type(f"{descriptor.name}Base", (), members)
+
+
+def _unimplemented(method: MethodDescriptor) -> Any:
+    def handler(self: Any, request: Any) -> Any:
+        name = f"{method.containing_service.full_name}.{method.name}"
+        raise RpcError.from_errno(Errno.NO_METHOD, f"{name} is not implemented here")
+
+    return handler
+
+
+# -- plain objects ---------------------------------------------------------------------------
+
+
+def object_entries(
+    target: object,
+    name: str,
+    *,
+    inline: bool | Iterable[str] = False,
+    methods: Iterable[str] | None = None,
+) -> list[MethodEntry]:
+    """Make the entries of a plain object: its public methods under the service `name`.
+
+    A method with a parameter `controller` gets the controller there. If its only other parameter
+    is a dataclass, it gets one, made of a map or of keyword arguments.
+
+    Raises:
+        UsageError: the object has no public method, or one whose parameters or annotations cannot
+            be read, the name is empty, or `inline` names an unknown method.
+    """
+    if not name:
+        raise UsageError("a plain object needs a service name, such as name='Foo'")
+    functions = public_methods(target, name, methods)
+    names = _inline_names(inline, functions, name)
+    entries = []
+    for attribute, function in functions.items():
+        handler, handling = _object_handler(function, f"{name}.{attribute}")
+        _warn_of_options(function, f"{name}.{attribute}")
+        try:
+            shape = _shape_of(function)
+        except UsageError as exc:
+            raise UsageError(f"{name}.{attribute}: {exc}") from None
+        entries.append(
+            MethodEntry(
+                name,
+                attribute,
+                handler,
+                handling=handling,
+                inline=attribute in names or _is_inline(function),
+                decode=_arguments_decoder(shape),
+                encode=_result_encoder(function),
+                shape=shape,
+                is_async=is_async(function),
+                streams=(False, _is_generator(function)),
+            )
+        )
+    return entries
+
+
+def _warn_of_options(function: Callable[..., Any], label: str) -> None:
+    """Log the parameters that a client cannot pass by name, since it reads them as call options."""
+    names = [
+        each.name
+        for each in inspect.signature(function).parameters.values()
+        if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
+        and each.name != "controller"
+    ]
+    if len(names) == 1:  # the fields of a sole dataclass may be passed as keywords
+        names += getattr(_annotation(function, names[0])[0], "__dataclass_fields__", ())
+    for name in filter(_CALL_OPTIONS.__contains__, names):
+        log.warning(
+            "%s: %s= is an option of a client's %s and does not reach the method; rename the"
+            " parameter, or make it positional-only",
+            label,
+            name,
+            "broadcast" if name == "mode" else "call",
+        )
+
+
+def _object_handler(
+    function: Callable[..., Any], label: str
+) -> tuple[Callable[..., Any], Handling]:
+    """Return a handler that passes decoded arguments to `function`, and the controller where it
+    takes one. Arguments that do not fit are refused with 1003.
+    """
+    try:
+        signature = inspect.signature(function)
+    except (TypeError, ValueError):
+        raise UsageError(
+            f"the parameters of {label} cannot be read: write a method that calls it"
+        ) from None
+    method, shown = label.rpartition(".")[2], shown_signature(function)
+    # Behind a decorator without functools.wraps, a caller could otherwise pass the controller.
+    behind = signatures_behind(function, [method])
+    if behind:
+        text = "%s: a decorator hides its parameters and annotations; use functools.wraps"
+        log.warning(text, label)
+    signature = next((each for each in behind if "controller" in each.parameters), signature)
+    names = list(signature.parameters)
+    takes_controller = "controller" in names
+    kind = signature.parameters["controller"].kind if takes_controller else None
+    by_name_only = kind in (None, inspect.Parameter.KEYWORD_ONLY)
+    place = sys.maxsize if by_name_only else names.index("controller")
+    fitted: object = None  # number and names of the last arguments that fitted: `bind` is slow
+
+    def handler(arguments: tuple[list[Any], dict[str, Any]], controller: object = None) -> Any:
+        nonlocal fitted
+        positional, keywords = arguments
+        if len(positional) >= place:
+            positional = [*positional[:place], controller, *positional[place:]]
+        elif takes_controller:
+            keywords = {**keywords, "controller": controller}
+        given = (len(positional), *keywords)
+        try:
+            if given != fitted:
+                signature.bind(*positional, **keywords)
+                fitted = given
+        except TypeError as exc:
+            hint = _option_hint(name for name in keywords if name not in signature.parameters)
+            text = (
+                f"arguments do not fit {getattr(function, '__name__', method)}{shown}: {exc}{hint}"
+            )
+            raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
+        return function(*positional, **keywords)
+
+    return handler, Handling.REQUEST_AND_CONTROLLER if takes_controller else Handling.REQUEST
+
+
+def _option_hint(unknown: Iterable[str]) -> str:
+    """Return a hint if an unknown argument looks like a mistyped option of the client's `call`."""
+    import difflib  # needed for mistakes only
+
+    for name in unknown:
+        close = difflib.get_close_matches(name[:64], _CALL_OPTIONS, n=1, cutoff=0.75)
+        if close:
+            return f"; a caller's own argument is {close[0]}"
+    return ""
+
+
+def shown_signature(function: Callable[..., Any]) -> str:
+    """Return the signature for callers: without the controller, annotations without quotes."""
+    try:
+        signature = inspect.signature(function, eval_str=True)
+    except (NameError, AttributeError, TypeError, SyntaxError):  # imported for a type checker only
+        signature = inspect.signature(function)
+    parameters = [p for p in signature.parameters.values() if p.name != "controller"]
+    return str(signature.replace(parameters=parameters))
+
+
+def _shape_of(function: Callable[..., Any]) -> ObjectShape:
+    """Read a method's signature; annotations that gob cannot express are left out.
+
+    Raises:
+        UsageError: the annotation of its only parameter cannot be read. Without it, the method
+            would get a dict instead of a dataclass.
+    """
+    parameters = [
+        each for each in inspect.signature(function).parameters.values()
+        if each.name != "controller"
+    ]  # fmt: skip
+    names = tuple(
+        p.name for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)
+    )
+    single = len(names) == len(parameters) == 1
+    argument = None
+    if single:
+        annotation, problem = _annotation(function, names[0])
+        if problem:
+            raise UsageError(
+                f"parameter {names[0]}: its annotation cannot be read: {problem}; import it where"
+                " the program runs, not for a type checker alone, or leave the annotation out"
+            )
+        argument = _schema(annotation)
+    takes = names if len(names) == len(parameters) else (*names, "*")
+    result = _schema(_annotation(function, "return")[0])
+    if argument is not None and argument.is_struct:
+        return ObjectShape(takes, single, argument, result)
+    from libevrpc.encoding.objects import ByteArguments
+
+    hinted = [(each, _annotation(function, each.name)[0]) for each in parameters]
+    return ObjectShape(takes, single, argument, result, ByteArguments(hinted))
+
+
+def _result_encoder(function: Callable[..., Any]) -> Callable[[Any, int], bytes]:
+    """Return the encoder of a method's results, or of the items that it yields."""
+    from libevrpc.encoding.byte_places import places_of
+    from libevrpc.encoding.objects import encode_value
+
+    places = places_of(_annotation(function, "return")[0])
+    if places is not None and _is_generator(function):
+        places = places.rest
+    if places is None:
+        return encode_value
+    return lambda result, content_type: encode_value(result, content_type, places)
+
+
+def _annotation(function: Callable[..., Any], name: str) -> tuple[Any, str]:
+    """Return the annotation of a parameter, or of "return", and why it cannot be read."""
+    function = inspect.unwrap(getattr(function, "__func__", function))
+    try:
+        annotations = getattr(function, "__annotations__", {})
+        if name not in annotations:
+            return None, ""
+        alone = SimpleNamespace(__annotations__={name: annotations[name]})
+        known = getattr(function, "__globals__", {})
+        return get_type_hints(alone, known, include_extras=True)[name], ""
+    except (NameError, AttributeError, TypeError, SyntaxError) as exc:
+        return None, str(exc)
+
+
+def _schema(annotation: Any) -> Schema | None:
+    if annotation in (None, type(None)):
+        return None
+    from libevrpc.encoding.gob import schema_of  # for objects with annotations only
+
+    try:
+        return schema_of(annotation)
+    except (UsageError, TypeError):
+        return None
+
+
+def _arguments_decoder(
+    shape: ObjectShape,
+) -> Callable[[bytes, int], tuple[list[Any], dict[str, Any]]]:
+    """Return a decoder of arguments in msgpack or JSON.
+
+    Where the only parameter is a dataclass, it is made of a map, or of keyword arguments named
+    like its fields.
+    """
+    from libevrpc.encoding.objects import decode_arguments
+
+    schema = shape.argument
+    if schema is None or not schema.is_struct:
+        return shape.byte_arguments.decode if shape.byte_arguments else decode_arguments
+    from libevrpc.encoding.typed_values import to_type
+
+    [name] = shape.names
+
+    def decode(payload: bytes, content_type: int) -> tuple[list[Any], dict[str, Any]]:
+        positional, keywords = decode_arguments(payload, content_type)
+        if not positional and keywords:
+            positional = [keywords.pop(name) if keywords.keys() == {name} else dict(keywords)]
+            keywords = {}
+        if len(positional) == 1 and not keywords:
+            try:
+                positional = [to_type(positional[0], schema)]
+            except ProtocolError as exc:
+                raise RpcError.from_errno(Errno.BAD_REQUEST, f"argument {name}: {exc}") from None
+        return positional, keywords
+
+    return decode
+
+
+# -- both ------------------------------------------------------------------------------------
+
+
+def inline(function: _Handler) -> _Handler:
+    """Declare a handler inline: it runs on the pool thread and must not block.
+
+    This saves two thread switches a call. Only for handlers that finish within a fraction of
+    a millisecond: while one runs, every connection of its pool thread waits.
+    """
+    setattr(function, _INLINE_MARK, True)
+    return function
+
+
+def _inline_names(inline: object, methods: Iterable[str], service: str) -> frozenset[str]:
+    """Return which of `methods` run on the pool thread."""
+    known = frozenset(methods)
+    if isinstance(inline, bool):
+        return known if inline else frozenset()
+    if isinstance(inline, str) or not isinstance(inline, Iterable):
+        raise UsageError(
+            f"inline = {inline!r}: write True, or a list of methods of {service}, such as"
+            f" inline=[{min(known)!r}]"
+        )
+    names = frozenset(inline)
+    for name in names - known:
+        raise UsageError(f"{service} has no method {name!r} to inline{nearest(str(name), known)}")
+    return names
+
+
+def _is_inline(handler: Callable[..., Any]) -> bool:
+    return bool(getattr(handler, _INLINE_MARK, False))
+
+
+def _is_generator(function: Callable[..., Any]) -> bool:
+    plain = inspect.unwrap(function)
+    return inspect.isgeneratorfunction(plain) or inspect.isasyncgenfunction(plain)

@@ -1,0 +1,1 @@
+"""The threads on which a server runs its handlers."""

@@ -1,0 +1,109 @@
+"""The asyncio loop on which a server runs its `async def` handlers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import threading
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+from libevrpc.observe.tracebacks import escape_traceback
+
+if TYPE_CHECKING:
+    from libevrpc.server.calls.chain import ChainedCall
+
+__all__ = ["CoroutineRunner"]
+
+
+class CoroutineRunner:
+    """Runs calls as tasks. Thread-safe.
+
+    Args:
+        loop: the program's; None: a new one on a thread of its own, by uvloop if that is installed.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        self._loop = loop or _new_loop()
+        self._tasks: dict[ChainedCall, asyncio.Task[None]] = {}
+        self._stopped = False
+        self._thread: threading.Thread | None = None
+        # asyncio logs the exceptions of tasks that handlers start, with their callers' text.
+        logging.getLogger("asyncio").addFilter(escape_traceback)
+        if loop is None:
+            self._thread = threading.Thread(target=self._run, name="libevrpc-asyncio", daemon=True)
+            self._thread.start()
+
+    def is_current(self) -> bool:
+        """Return True in a coroutine or a callback of this loop."""
+        with contextlib.suppress(RuntimeError):
+            return asyncio.get_running_loop() is self._loop
+        return False
+
+    def submit(self, calls: Sequence[ChainedCall]) -> bool:
+        """Start the calls; return False if the program has closed the loop."""
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._start, calls)
+            return True
+        return False
+
+    def cancel(self, call: ChainedCall) -> None:
+        """Cancel the task of a call."""
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._cancel, call)
+
+    def stop(self, timeout_s: float) -> None:
+        """Wait until the handlers have ended, then end an own loop. For any other thread."""
+        ended = threading.Event()
+
+        def wait() -> None:
+            tasks = asyncio.gather(*self._tasks.values(), return_exceptions=True)
+            tasks.add_done_callback(lambda _: ended.set())
+
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(wait)
+            ended.wait(timeout_s)
+            self._loop.call_soon_threadsafe(self._end)
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+
+    def _end(self) -> None:
+        for call, task in self._tasks.items():
+            call.cancelled = True  # so that it is not logged as a failure of its handler
+            task.cancel()
+        self._stopped = True
+        if self._thread is not None:
+            self._loop.stop()
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self._loop) as runner:
+            while not self._stopped:
+                # asyncio passes these on from any task, also from one that a handler has made.
+                # A handler may also stop the loop.
+                with contextlib.suppress(SystemExit, KeyboardInterrupt):
+                    runner.get_loop().run_forever()
+
+    def _start(self, calls: Sequence[ChainedCall]) -> None:
+        for call in calls:
+            task = self._loop.create_task(call.run_async(), context=call.context)
+            self._tasks[call] = task
+            task.add_done_callback(partial(self._forget, call))
+
+    def _forget(self, call: ChainedCall, _: object) -> None:
+        del self._tasks[call]
+        if not call.started:  # a handler may cancel the tasks of other calls
+            call.end_unstarted(asyncio.CancelledError())
+
+    def _cancel(self, call: ChainedCall) -> None:
+        if call.started and call in self._tasks:  # one that starts later finds its call ended
+            self._tasks[call].cancel()
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()

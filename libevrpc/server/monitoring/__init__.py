@@ -1,0 +1,1 @@
+"""What a server reports about itself: statistics, pages and metrics."""

@@ -1,0 +1,298 @@
+"""The counters of a server, and the load that it reports to registries.
+
+CPU quotas come from the control groups of this process, as a container has one. Version 2 has one
+file `cpu.max` with quota and period ("CPU Interface Files" in
+https://docs.kernel.org/admin-guide/cgroup-v2.html), version 1 a file for each
+(https://docs.kernel.org/scheduler/sched-bwc.html). Both count in `cpu.stat` the periods in which
+a group was stopped because its own quota was used up; quotas of the groups above apply as well.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import os
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, fields, replace
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from libevrpc.clock import monotonic_s
+from libevrpc.registry.base import LoadSample
+from libevrpc.server.calls.handler_times import MethodStatistics, advised_workers, merged
+
+__all__ = ["CpuQuota", "LoadSampler", "ServerStatistics", "summed", "totals_of"]
+
+SPAN_MIN_S = 0.1
+"""Shortest time that a load is measured over: processor times come in steps of 10 ms."""
+CGROUPS = Path("/sys/fs/cgroup")
+OWN_CGROUPS = Path("/proc/self/cgroup")
+REREAD_S = 30.0
+"""How often the quotas are read again: an operator may resize a running container."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServerStatistics:
+    """Counters of one server since its start, summed over its pool threads and processes.
+
+    They are read one after the other while calls go on, so sums may be off by the calls of
+    that moment.
+
+    Attributes:
+        connections: open now.
+        accepted: all connections since the start.
+        overflowed: connections refused because too many were open.
+        timed_out: connections closed by their timers.
+        in_flight: calls that are not answered yet.
+        waiting: of those, calls that wait for a worker.
+        calls: all calls since the start, without the refused ones.
+        failed: calls whose handler failed, or whose request could not be decoded.
+        refused: requests for which no handler was called (unknown method, limits, stopping).
+        expired: calls whose deadline passed before the handler finished.
+        cancelled: calls cancelled by the caller, or by the end of the connection.
+        connections_per_loop: open now, for each pool thread.
+        worker_threads: started so far.
+        worker_busy_s: seconds that all workers together have spent on calls.
+        methods: calls, processor time and waiting time of each method that was called.
+    """
+
+    connections: int
+    accepted: int
+    overflowed: int
+    timed_out: int
+    in_flight: int
+    waiting: int
+    calls: int
+    failed: int
+    refused: int
+    expired: int
+    cancelled: int
+    connections_per_loop: tuple[int, ...]
+    worker_threads: int
+    worker_busy_s: float
+    methods: tuple[MethodStatistics, ...] = ()
+
+    @property
+    def advised_workers(self) -> int | None:
+        """The setting `workers` that would fill each process's core; None: not measured yet."""
+        return advised_workers(self.methods)
+
+    @property
+    def succeeded(self) -> int:
+        """Calls answered with a result."""
+        return max(0, self.calls - self.in_flight - self.failed - self.expired - self.cancelled)
+
+
+def summed(parts: Sequence[ServerStatistics]) -> ServerStatistics:
+    """Return the statistics of several processes together."""
+    values: dict[str, Any] = {
+        "connections_per_loop": tuple(n for part in parts for n in part.connections_per_loop),
+        "methods": merged(each for part in parts for each in part.methods),
+    }
+    for name in {each.name for each in fields(ServerStatistics)} - set(values):
+        values[name] = sum(getattr(part, name) for part in parts)
+    return ServerStatistics(**values)
+
+
+def totals_of(last: ServerStatistics) -> ServerStatistics:
+    """Return what still counts of a process that has ended: its calls in flight are cancelled."""
+    return replace(
+        last,
+        connections=0,
+        in_flight=0,
+        waiting=0,
+        connections_per_loop=(),
+        worker_threads=0,
+        cancelled=last.cancelled + last.in_flight,
+    )
+
+
+class LoadSampler:
+    """Computes the load of a server from its counters and processor times. One thread at a time."""
+
+    def __init__(self, statistics: Callable[[], ServerStatistics], workers: int) -> None:
+        self._statistics = statistics
+        self._workers = workers
+        self._processors = _usable_processors()
+        self._quota = CpuQuota()
+        self._then_s = monotonic_s()
+        self._calls = 0
+        self._busy_s = 0.0
+        self._cpu_s = _cpu_seconds()
+        self._host = _host_seconds()
+        self._rates = (0.0, 0.0, 0.0, 0.0, 0.0)
+
+    def sample(self) -> LoadSample:
+        """Return the load since the previous sample, or the same again within `SPAN_MIN_S`."""
+        import psutil
+
+        statistics = self._statistics()
+        span_s = monotonic_s() - self._then_s
+        if span_s >= SPAN_MIN_S:
+            self._rates = self._measured(statistics, span_s)
+        cpu, busy, throttled, host_load, qps = self._rates
+        return LoadSample(
+            utilisation=utilisation(max(cpu, busy, throttled), host_load),
+            cpu=cpu,
+            memory_bytes=psutil.Process().memory_info().rss,
+            in_flight=statistics.in_flight,
+            qps=qps,
+            connections=statistics.connections,
+            host_load=host_load,
+        )
+
+    def _measured(
+        self, statistics: ServerStatistics, span_s: float
+    ) -> tuple[float, float, float, float, float]:
+        """Return the rates of the last `span_s`: CPU, workers in use, periods that used up a CPU
+        quota, load of the host, calls a second.
+
+        Used-up periods are a load also of a server that did little: the kernel stops all processes
+        of a control group whose quota is used up.
+        """
+        cpu_s, (idle_s, all_s) = _cpu_seconds(), _host_seconds()
+        allowed, throttled = self._quota.measure(span_s)
+        processors_s = span_s * min(self._processors, allowed)
+        own = (cpu_s - self._cpu_s) / processors_s
+        # Some sandboxes report no processor times of the host at all, not even idle ones.
+        free = (idle_s - self._host[0]) / processors_s if all_s > self._host[1] else 1.0
+        host_load = min(1.0, max(0.0, 1.0 - own - min(free, 1.0 - throttled)))
+        # By time: the number of calls that run at this instant says little about a whole second.
+        busy = min(1.0, (statistics.worker_busy_s - self._busy_s) / span_s / self._workers)
+        qps = max(0, statistics.calls - self._calls) / span_s
+        self._then_s += span_s
+        self._cpu_s, self._host = cpu_s, (idle_s, all_s)
+        self._calls, self._busy_s = statistics.calls, statistics.worker_busy_s
+        return min(1.0, own), busy, throttled, host_load, qps
+
+
+def utilisation(own: float, host_load: float) -> float:
+    """Return the load to report, 0..1: the server's own, up to doubled if other programs keep the
+    host busy.
+
+    Two programs that share a processor have half of it each, so the same calls keep the server busy
+    for twice as long. A factor, rather than a sum, leaves idle servers idle whatever their hosts
+    do, and keeps the order of servers on one host.
+    """
+    return own * (1.0 + host_load) / (1.0 + own * host_load)
+
+
+def _cpu_seconds() -> float:
+    times = os.times()
+    return times.user + times.system
+
+
+def _host_seconds() -> tuple[float, float]:
+    """Return the processor time of the host since its start: idle, and all."""
+    import psutil
+
+    times = psutil.cpu_times()
+    return times.idle + getattr(times, "iowait", 0.0), sum(times)
+
+
+def _usable_processors() -> int:
+    """Return how many processors this process can keep busy: one under the GIL."""
+    if getattr(sys, "_is_gil_enabled", lambda: True)():
+        return 1
+    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 1
+
+
+@dataclass
+class _Limit:
+    """The quota of one group.
+
+    Attributes:
+        stat: the group's statistics file.
+        processors: how many processors the group may keep busy on average.
+        period_s: how often the quota is granted.
+        throttled: periods in which the quota was used up, when last read.
+    """
+
+    stat: Path
+    processors: float
+    period_s: float
+    throttled: int
+
+
+class CpuQuota:
+    """Measures the use of the CPU quotas that apply to this process. One thread at a time.
+
+    Args:
+        cgroups: where the control groups are mounted.
+        own: the file that names the groups of this process.
+    """
+
+    def __init__(self, cgroups: Path = CGROUPS, own: Path = OWN_CGROUPS) -> None:
+        self._folders = _folders(cgroups, own)
+        self._limits = _limits(self._folders)
+        self._age_s = 0.0
+
+    def measure(self, span_s: float) -> tuple[float, float]:
+        """Return how many processors may be used, and the share of periods that used up a quota.
+
+        Args:
+            span_s: the time since the previous call, or since this object was made.
+        """
+        throttled_s = 0.0
+        for limit in self._limits:
+            throttled = _throttled(limit.stat)
+            throttled_s = max(throttled_s, (throttled - limit.throttled) * limit.period_s)
+            limit.throttled = throttled
+        self._age_s += span_s
+        if self._age_s >= REREAD_S:
+            self._limits, self._age_s = _limits(self._folders), 0.0
+        processors = min((each.processors for each in self._limits), default=math.inf)
+        return processors, min(1.0, throttled_s / span_s)
+
+
+def _folders(cgroups: Path, own: Path) -> list[Path]:
+    """Return the folders of this process's groups, and of those above them, that may have a quota.
+
+    A container often sees its own group as the root of the mount but the host's path in `own`:
+    the part of that path that does not exist there is left out.
+    """
+    folders: list[Path] = []
+    with contextlib.suppress(OSError, ValueError):
+        for line in own.read_text().splitlines():  # hierarchy-ID:controllers:path
+            _, controllers, path = line.split(":", 2)
+            if controllers and "cpu" not in controllers.split(","):
+                continue
+            mount = cgroups / "cpu" if controllers else cgroups
+            # A path with ".." leads out of what the mount shows: see cgroup_namespaces(7).
+            group = PurePosixPath("" if ".." in path else path.lstrip("/"))
+            folders += [mount / each for each in (group, *group.parents)]
+    return [each for each in folders if _quota(each) is not None]
+
+
+def _limits(folders: list[Path]) -> list[_Limit]:
+    """Return the quotas that are set at present."""
+    found = []
+    for folder in folders:
+        quota_us, period_us = _quota(folder) or (math.inf, 1.0)
+        if 0.0 < quota_us < math.inf:
+            stat = folder / "cpu.stat"
+            found.append(_Limit(stat, quota_us / period_us, period_us / 1e6, _throttled(stat)))
+    return found
+
+
+def _quota(folder: Path) -> tuple[float, float] | None:
+    """Return quota and period of a group in microseconds; None: it has no such files.
+
+    No quota is "max" in version 2, which becomes infinite, and -1 in version 1.
+    """
+    for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
+        with contextlib.suppress(OSError, ValueError):
+            quota, period = " ".join((folder / each).read_text() for each in names).split()
+            return float(quota.replace("max", "inf")), float(period)
+    return None
+
+
+def _throttled(stat: Path) -> int:
+    """Return in how many periods the quota was used up; 0 where that is not counted."""
+    with contextlib.suppress(OSError, ValueError):
+        for line in stat.read_text().splitlines():
+            name, _, value = line.partition(" ")
+            if name == "nr_throttled":
+                return int(value)
+    return 0

@@ -1,0 +1,1 @@
+"""A server's processes: forks, signals, and the parent of several children."""
