@@ -10,7 +10,7 @@ JOBS   ?= 4
 # Interpreters for `make test-all`; empty: one of each other supported version that is found.
 PYTHONS ?=
 
-PLANE      = $(wildcard libevrpc/protocols/prpc/plane_c/*)
+PLANE      = $(wildcard libevrpc/native/*.[ch])
 MYPY_PATHS = $(wildcard libevrpc center tools)
 RUFF_PATHS = $(wildcard libevrpc center samples tools unit_test)
 
@@ -28,7 +28,7 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-plane test-faults test-all test-old check fmt bench sim services install clean python
+.PHONY: help demo test test-plane test-faults test-all test-old check fmt ladder bench sim services install clean python
 
 help:
 	@echo 'make demo      three centers, three servers and a client, while centers and servers are killed'
@@ -39,7 +39,8 @@ help:
 	@echo 'make test-old  quick tests with the oldest allowed releases of the dependencies'
 	@echo 'make check     format, lint, types, import rules, generated files, names in the docs'
 	@echo 'make fmt       format the code'
-	@echo 'make bench     compare with grpcio (in a venv of its own)'
+	@echo 'make ladder    processor time of a call with each feature, beside grpcio (in a venv of its own)'
+	@echo 'make bench     that, and calls per second under load beside other frameworks'
 	@echo 'make sim       simulated clusters: SEEDS=$(SEEDS)'
 	@echo 'make services  Debian packages that further tests need'
 	@echo 'make install   the program under PREFIX=$(PREFIX)'
@@ -109,10 +110,16 @@ fmt: $(STAMP)
 	$(BIN)/ruff format $(RUFF_PATHS)
 	$(BIN)/ruff check --fix $(RUFF_PATHS)
 
-bench: $(STAMP)
-	@$(call need,tools/bench_compare.py)
+.venv-bench/.installed: setup.cfg setup.py $(PLANE) | python
 	@test -x .venv-bench/bin/python || '$(PYTHON)' -m venv .venv-bench
-	@.venv-bench/bin/python -m pip install --quiet --editable '.[bench]'
+	@.venv-bench/bin/python -m pip install --quiet --editable '.[bench,gen,grpc,http]'
+	@touch $@
+
+ladder: .venv-bench/.installed
+	@.venv-bench/bin/python tools/bench/ladder.py $(ARGS)
+
+# ARGS are for the comparison under load, which then runs alone.
+bench: .venv-bench/.installed $(if $(ARGS),,ladder)
 	@.venv-bench/bin/python tools/bench_compare.py $(ARGS)
 
 sim: $(STAMP)
@@ -131,5 +138,5 @@ install: python
 
 clean:
 	rm -rf $(VENV) .venv-* build dist *.egg-info htmlcov .coverage* .pytest_cache .mypy_cache \
-	  .ruff_cache .hypothesis .import_linter_cache libevrpc/protocols/prpc/*.so
+	  .ruff_cache .hypothesis .import_linter_cache libevrpc/native/*.so
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

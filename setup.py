@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import shutil
 import sys
+from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build_py import build_py
 
-FOLDER = "libevrpc/protocols/prpc/plane_c"
+FOLDER = Path("libevrpc/native")
 # Not for the stable ABI, which lacks vectorcall before Python 3.12.
 PLANE = Extension(
-    "libevrpc.protocols.prpc._plane",
-    [f"{FOLDER}/{name}.c" for name in ("module", "server", "client")],
-    depends=[f"{FOLDER}/plane.h"],
+    "libevrpc.native._native",
+    sorted(map(str, FOLDER.glob("*.c"))),
+    depends=[f"{FOLDER}/native.h"],
     libraries=["m"],
     optional=True,
 )

@@ -27,7 +27,6 @@ from __future__ import annotations
 
 import errno
 import itertools
-import logging
 import math
 import sys
 from collections import deque
@@ -47,12 +46,11 @@ from center.lookup import Lookup, is_numeric, own_addresses
 from libevrpc.balancing.endpoints import format_address, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, ProtocolError
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 
 __all__ = ["BatchReader", "Bus", "BusCounts", "DialSchedule", "host_of", "public_key"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 # When to connect
 RETRY_MIN_S = 0.02

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import ipaddress
-import logging
 import socket
 import threading
 from collections.abc import Callable, Sequence
@@ -19,12 +18,11 @@ from center.core.events import DialOutcome, DialResult
 from center.lookup import Names
 from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.errors import ConfigError
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 
 __all__ = ["Dials", "dial", "same_host"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 DIAL_THREADS_MAX = 8
 DIAL_TIMEOUT_S = 0.3

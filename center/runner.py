@@ -68,7 +68,7 @@ from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.errors import ConfigError, Errno, EvrpcError
 from libevrpc.gen import center_pb2
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import MonitorPage
 
@@ -77,8 +77,7 @@ if TYPE_CHECKING:
 
 __all__ = ["JobThread", "Mailbox", "ReadMap", "Runner", "StatusRequest", "timing_of"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 JOIN_S = 5.0
 """How long `stop` waits for the node's thread."""

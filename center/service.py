@@ -8,7 +8,6 @@ own clock and without that thread.
 
 from __future__ import annotations
 
-import logging
 import math
 import queue
 import threading
@@ -34,7 +33,7 @@ from libevrpc import Deferred, RpcError, ServerController, StatusCode
 from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2
 from libevrpc.net.timers import Timer, TimerHeap
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 
 __all__ = [
     "CenterService",
@@ -47,8 +46,7 @@ __all__ = [
     "status_message",
 ]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 WAIT_MAX_S = 60.0
 """Longest time that a client may wait for a newer map."""

@@ -1,7 +1,7 @@
 """The client for asyncio: `libevrpc.RpcClient` with coroutines. See docs/async.md.
 
-The connections belong to the library's own loop thread, so one client serves any number of asyncio
-loops and threads.
+A unary call is sent and read on the loop of its coroutine. The connections belong to the library's
+own loop thread, so one client serves any number of asyncio loops and threads.
 """
 
 from __future__ import annotations
@@ -9,24 +9,29 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import sys
 import threading
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping
 from functools import partial
+from time import monotonic
 from typing import Any, Generic, Self, Unpack, overload
 
 from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc.call.stream import Stream
 from libevrpc.client import stubs
+from libevrpc.client.attempts import Attempts
 from libevrpc.client.broadcast import Mode, broadcast, refuse_key
 from libevrpc.client.client import ClientBase
-from libevrpc.client.future import CallFuture, Request, Response, send_oneway
-from libevrpc.client.layers import Encode, Outgoing, cancel_error, start_call
+from libevrpc.client.drivers import LoopDriver, send_oneway
+from libevrpc.client.future import CallFuture, Request, Response, cancel_error
 from libevrpc.client.options import CallOptions
-from libevrpc.client.streaming import Exchange, StreamHandle, StreamInvocation, new_stream
+from libevrpc.client.outgoing import new_call, run_async
+from libevrpc.client.streaming import Exchange, StreamHandle, new_stream, offer_stream
 from libevrpc.client.stubs import CallArguments, MethodBase, StreamArguments
 from libevrpc.errors import RpcError
-from libevrpc.net.asyncio_bridge import Waiter
+from libevrpc.net import background_loop
+from libevrpc.net.asyncio_bridge import Waiter, running_loop
 
 __all__ = [
     "BidiStreamingMethod",
@@ -50,12 +55,34 @@ async def _awaited(future: CallFuture[Any]) -> Any:
     return future.result()
 
 
-def _call(options: CallOptions, request: Any, encode: Encode) -> Awaitable[Any]:
-    if options.layered:
-        return Outgoing(options, request, encode).run_async(
-            lambda *made: _awaited(start_call(*made))
-        )
-    return _awaited(CallFuture(options, encode(request)).start())
+def _call(options: CallOptions, request: Any) -> Awaitable[Any]:
+    if options.settings.intercepted:
+        return run_async(options, new_call(options, request, True), _drive)
+    return _drive(options, options.spec.encode(request))
+
+
+async def _drive(options: CallOptions, payload: Any) -> Any:
+    """Make a unary call on the running loop; cancel it if this task is cancelled."""
+
+    def on_end(response: Any, error: RpcError | None) -> None:
+        try:
+            ended.set_result((response, error))
+        except (asyncio.InvalidStateError, RuntimeError):
+            return  # the task was cancelled, or its loop is closed
+
+    loop, process = running_loop(), background_loop.process
+    ended: asyncio.Future[tuple[Any, RpcError | None]] = loop.loop.create_future()
+    driver = LoopDriver(Attempts(options, payload, monotonic()), loop, on_end)
+    try:
+        driver.start()
+        response, error = await ended
+    except BaseException:
+        if process == background_loop.process and not sys.is_finalizing():  # see `is_orphaned`
+            driver.cancel()
+        raise
+    if error is not None:
+        raise error
+    return response
 
 
 async def _to_thread(action: Callable[..., Any], *arguments: Any) -> Any:
@@ -70,11 +97,9 @@ async def _to_thread(action: Callable[..., Any], *arguments: Any) -> Any:
     return await running
 
 
-def _on_thread(
-    action: Callable[..., Any], options: CallOptions, request: Any, encode: Encode
-) -> Awaitable[Any]:
+def _on_thread(action: Callable[..., Any], options: CallOptions, request: Any) -> Awaitable[Any]:
     """Make a call that may block until the registry has answered."""
-    return Outgoing(options, request, encode).run_async(partial(_to_thread, action))
+    return run_async(options, new_call(options, request), partial(_to_thread, action))
 
 
 async def _exchange(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[Any] | None) -> Any:
@@ -91,7 +116,7 @@ async def _exchange(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[
             sending.cancel()
 
     try:
-        return await exchange.outgoing.run_async(run)
+        return await run_async(exchange.options, exchange.call, run)
     finally:
         exchange.cancel()
 
@@ -132,6 +157,10 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
                 self._task.result()  # such as the refusal of an interceptor
             raise
 
+    async def initial_metadata(self) -> Mapping[str, str]:
+        """See `libevrpc.StreamCall.initial_metadata`."""
+        return await self._exchange.stream.initial_metadata_async()
+
     async def done_sending(self) -> None:
         """End the stream of requests; the responses go on."""
         self._exchange.stream.half_close()
@@ -167,19 +196,23 @@ class StubMethod(MethodBase[Request, Response]):
 
     async def __call__(self, request: Request, **options: Unpack[CallArguments]) -> Response:
         """Call it; cancelling the task cancels the call."""
-        response: Response = await _call(self.options(**options), request, self.encode)
+        if options:
+            given = self.options(**options)
+        else:
+            given = self.client.call_options(self.spec, None, None, None, None)
+        response: Response = await _call(given, request)
         return response
 
     async def oneway(self, request: Request, **options: Unpack[CallArguments]) -> None:
         """Send the request; there is no reply."""
-        await _on_thread(send_oneway, self.options(**options, oneway=True), request, self.encode)
+        await _on_thread(send_oneway, self.options(**options, oneway=True), request)
 
     async def broadcast(
         self, request: Request, *, mode: Mode = "first_error", **options: Unpack[CallArguments]
     ) -> dict[str, Any]:
         """Call all servers at once."""
         found: dict[str, Any] = await _on_thread(
-            partial(broadcast, mode), self.options(**options), request, self.encode
+            partial(broadcast, mode), self.options(**options), request
         )
         return found
 
@@ -191,7 +224,7 @@ class ServerStreamingMethod(MethodBase[Request, Response]):
         self, request: Request, **options: Unpack[StreamArguments]
     ) -> StreamCall[Request, Response]:
         """Start the call."""
-        return StreamCall(Exchange(self.options(**options), request, self.encode))
+        return StreamCall(Exchange(self.options(**options), request))
 
 
 class ClientStreamingMethod(MethodBase[Request, Response]):
@@ -203,9 +236,7 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
         **options: Unpack[StreamArguments],
     ) -> Response:
         """Send the requests, and return the response."""
-        response: Response = await _exchange(
-            Exchange(self.options(**options), None, self.encode), requests
-        )
+        response: Response = await _exchange(Exchange(self.options(**options), None), requests)
         return response
 
 
@@ -218,7 +249,7 @@ class BidiStreamingMethod(MethodBase[Request, Response]):
         **options: Unpack[StreamArguments],
     ) -> StreamCall[Request, Response]:
         """Start the call. A task sends `requests`; without them, use `StreamCall.send`."""
-        return StreamCall(Exchange(self.options(**options), None, self.encode), requests)
+        return StreamCall(Exchange(self.options(**options), None), requests)
 
 
 class Stub(stubs.Stub):
@@ -269,11 +300,13 @@ class RpcClient(ClientBase):
         self, method: str | MethodBase[Any, Any], /, *arguments: Any, **keywords: Any
     ) -> Stream:
         """Call a method whose handler accepts a raw stream, and return that."""
-        options, request, encode = self._prepare(method, arguments, keywords)
+        options, request = self._prepare(method, arguments, keywords)
         with contextlib.ExitStack() as unless_open:
             unless_open.enter_context(stream := new_stream(options))
-            stream.response = await Outgoing(options, request, encode).run_async(
-                lambda *made: _awaited(StreamInvocation(stream, *made).start())
+            stream.response = await run_async(
+                options,
+                new_call(options, request),
+                lambda *made: _awaited(offer_stream(stream, *made)),
             )
             if stream.connected:
                 unless_open.pop_all()

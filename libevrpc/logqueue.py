@@ -22,7 +22,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Protocol
 
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import escape_traceback
 
 __all__ = ["DailyFiles", "LogLine", "LogQueue", "LogSink", "StreamSink", "install"]
 

@@ -8,20 +8,21 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from math import inf
 from time import monotonic
-from typing import Any, Self, cast
+from typing import Any, Self
 
 from libevrpc import aio
 from libevrpc.call.interception import Call, Chain, Interceptor
+from libevrpc.call.scope import CallScope
 from libevrpc.client.client import RpcClient
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, UsageError
-from libevrpc.protocols.events import Request
-from libevrpc.server.calls.call import ServerCall
+from libevrpc.protocols.events import Head, Request
+from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.controller import EndHooks, ServerController
-from libevrpc.server.calls.methods import MethodEntry, MethodTable
+from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.policy import patterns_of
+from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.server import RpcServer
-from libevrpc.server.session import Session
 
 __all__ = ["Controller", "Faults", "Served", "serve"]
 
@@ -35,8 +36,8 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
         services: plain objects, objects of service bases, or pairs (object, service descriptor).
         interceptors, settings: of the server.
     """
-    usual = asdict(ServerSettings(listen=("127.0.0.1:0",), drain_s=0.0, switch_interval_s=0.0))
-    server = _Server(interceptors, usual | settings)
+    defaults = asdict(ServerSettings(listen=("127.0.0.1:0",), drain_s=0.0, switch_interval_s=0.0))
+    server = _Server(interceptors, defaults | settings)
     for each in services:
         if isinstance(each, tuple):
             server.add_service(*each)
@@ -97,9 +98,7 @@ class Faults:
     """
 
     def __init__(
-        self,
-        entries: Callable[[], Iterable[MethodEntry]],
-        on_add: Callable[[], None] = lambda: None,
+        self, entries: Callable[[], Iterable[MethodEntry]], on_add: Callable[[], None]
     ) -> None:
         self._entries, self._on_add = entries, on_add
         self._lock = threading.Lock()
@@ -137,7 +136,7 @@ class Faults:
         self._faults.append(_Fault(kind, method, times, value))
 
     def take(self, kind: str, service: str, method: str) -> Any:
-        """Return the value of the fault that a request meets, or None. Not for users."""
+        """Use up a fault of this kind for a request; return its value, or None if it has none."""
         with self._lock:
             for each in self._faults:
                 if (
@@ -165,12 +164,11 @@ class _Server(RpcServer):
                     [*policy.chain.interceptors, lambda call: _Delay(call, self.faults)]
                 )
                 for entry in self._methods.by_name.values():
-                    entry.usual = False
-                self._publish(MethodTable().with_entries(self._methods.by_name.values()))
+                    entry.screened, entry.around = True, compose(entry, policy.chain)
 
-    def _refusal(self, session: Session, entry: MethodEntry) -> RpcError | None:
+    def _refusal(self, entry: MethodEntry, close: Callable[[str], None]) -> RpcError | None:
         if self.faults.take("drop", entry.service, entry.method):
-            session.close("dropped by the test")
+            close("dropped by the test")
             return RpcError.from_errno(Errno.FAILED_SOCKET, "dropped by the test")
         code = self.faults.take("refuse", entry.service, entry.method)
         if code is None:
@@ -215,11 +213,10 @@ class Controller(ServerController):
         service: str = "",
         method: str = "",
     ) -> None:
-        request = Request(
-            1, service, method, 0, 0, b"", attachment, user_fields=dict(metadata or {})
-        )
+        request = Request(None, Head(service, method), 1, user_fields=dict(metadata or {}))
+        request.attachment = attachment
         self._local = _LocalCall(request, monotonic() + timeout_s, identity, peer)
-        super().__init__(cast("ServerCall", self._local))
+        super().__init__(self._local)
 
     @property
     def replies(self) -> list[Any]:
@@ -238,23 +235,25 @@ class Controller(ServerController):
 
 
 class _LocalCall:
-    """What a controller uses of a `ServerCall` and its `Session`."""
+    """What a controller uses of a `ServerCall` and its `CallOwner`."""
 
     def __init__(self, request: Request, deadline_s: float, identity: str, peer: str) -> None:
         self.request = self.entry = request
-        self.session = self.credentials = self
+        self.owner, self.scope = self, CallScope()
+        self.stream: ServerStream | None = None
         self.deadline_s, self.peer, self._identity = deadline_s, peer, identity
         self.cancelled = self.replied_early = False
         self.replies: list[Any] = []
         self.end_hooks = EndHooks()
 
-    def identities(self, request: Request) -> tuple[str, ...]:
+    def identities(self, call: object) -> tuple[str, ...]:
         return (self._identity,) if self._identity else ()
 
-    def reply(self, *outcome: object) -> bool:
-        return not (self.replies or self.cancelled)
+    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+        return False
 
-    fail_with = reply
-
-    def settled(self, result: Any, error: RpcError | None) -> None:
+    def finish_deferred(self, result: Any, error: RpcError | None, controller: object) -> bool:
+        if self.replies or self.cancelled:
+            return False
         self.replies.append(result if error is None else error)
+        return True

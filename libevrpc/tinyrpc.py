@@ -35,10 +35,10 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet, parse_endpoint
+from libevrpc.channel.pending import ClientCall
 from libevrpc.client.client import RpcClient
 from libevrpc.client.future import CallFuture
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
-from libevrpc.protocols.client_connection import ClientCall
 from libevrpc.server.server import RpcServer
 
 __all__ = [

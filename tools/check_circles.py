@@ -1,4 +1,4 @@
-"""Check that no files import each other in a circle at run time.
+"""Check that no files import each other in a circle, not even for types.
 
 python tools/check_circles.py [PACKAGE ...]     exit 1 and print a circle if there is one
 
@@ -16,7 +16,7 @@ import grimp
 
 def find_circle(*packages: str) -> list[str]:
     """Return modules of which each imports the next, ending with the first; empty without any."""
-    graph = grimp.build_graph(*packages, exclude_type_checking_imports=True, cache_dir=None)
+    graph = grimp.build_graph(*packages, cache_dir=None)
     importers = {name: graph.find_modules_that_directly_import(name) for name in graph.modules}
     try:
         graphlib.TopologicalSorter(importers).prepare()

@@ -29,9 +29,8 @@ from demo_screen import Meter, Row, Screen, View, open_screen
 from launch.centers import CenterCluster
 from launch.process import ROOT, Process, ServiceError, free_ports
 
-from libevrpc import RpcClient, RpcError
+from libevrpc import RpcClient, RpcError, native
 from libevrpc.gen import center_pb2
-from libevrpc.protocols.prpc import plane
 
 CENTERS = 3
 SERVERS = 3
@@ -400,7 +399,7 @@ def main() -> int:
     )
     given = parser.parse_args()
     seed = random.SystemRandom().randrange(1 << 32) if given.seed is None else given.seed
-    print(f"libevrpc demo: --seed {seed}; data plane: {plane.DESCRIPTION}", flush=True)
+    print(f"libevrpc demo: --seed {seed}; data plane: {native.DESCRIPTION}", flush=True)
     signal.signal(signal.SIGTERM, interrupt)
     rng = random.Random(seed)
     try:

@@ -4,8 +4,9 @@ python tools/fuzz_wires.py [--seconds 300] [--seed N] [--wire NAME ...]
 
 Half of the time, streams go directly to decoders and encoders, thousands a second. The other half,
 they go to a server process, with valid calls in every protocol in between. A fault is an unexpected
-exception, a wrong reply, a traceback in the server's log, a leaked descriptor, or the end of the
-server. It is printed with its stream, and the exit status is 1. The last line is JSON.
+exception, a wrong reply, a traceback in the server's log, a leaked descriptor, the end of the
+server, or a PRPC frame that the `FrameCutter` (in C, unless LIBEVRPC_PURE=1) reads differently from
+protobuf. It is printed with its stream, and the exit status is 1. The last line is JSON.
 
 A new protocol needs one function in tools/fuzz/seeds.py.
 """
@@ -23,9 +24,12 @@ from random import Random
 from typing import Any
 
 from fuzz.live import Live
-from fuzz.readers import Readers
+from fuzz.plain_frames import compare_decoders
+from fuzz.readers import LIMITS, Readers
 from fuzz.seeds import SEEDS
 from fuzz.target import server_of
+
+from libevrpc.protocols.prpc.codec import HEADER, MAGIC
 
 SEED_WORDS = 1 << 32
 CHECK_EVERY = 50
@@ -51,10 +55,23 @@ class FaultError(Exception):
 
 def mutated(rng: Random, seeds: Sequence[bytes]) -> bytes:
     """Return one to four seeds one after the other, edited in up to six places."""
-    data = bytearray().join(rng.choices(seeds, k=rng.choice((1, 1, 1, 2, 3, 4))))
+    chosen = rng.choices(seeds, k=rng.choice((1, 1, 1, 2, 3, 4)))
+    if chosen[-1].startswith(MAGIC) and rng.randrange(2):
+        return b"".join(chosen) + _with_edited_meta(rng, chosen[-1], seeds)
+    data = bytearray().join(chosen)
     for _ in range(rng.randrange(_EDITS_MAX + 1)):
         _edit(rng, data, seeds)
     return bytes(data[:STREAM_BYTES_MAX])
+
+
+def _with_edited_meta(rng: Random, frame: bytes, seeds: Sequence[bytes]) -> bytes:
+    """Edit the meta of a PRPC frame and correct its header, so that the meta is still read."""
+    _, body_bytes, meta_bytes = HEADER.unpack_from(frame)
+    meta = bytearray(frame[HEADER.size : HEADER.size + meta_bytes])
+    for _ in range(rng.randrange(1, 3)):
+        _edit(rng, meta, seeds)
+    header = HEADER.pack(MAGIC, body_bytes - meta_bytes + len(meta), len(meta))
+    return header + meta + frame[HEADER.size + meta_bytes :]
 
 
 def _edit(rng: Random, data: bytearray, seeds: Sequence[bytes]) -> None:
@@ -107,21 +124,26 @@ def until(seconds: float, step: Callable[[], None]) -> int:
 def fuzz_readers(rng: Random, seeds: Sequence[bytes], wires: Sequence[str], seconds: float) -> Any:
     """Feed streams to decoders and encoders, without sockets."""
     readers = Readers(server_of, wires)
-    requests = 0
+    requests = plain_requests = 0
 
     def step() -> None:
-        nonlocal requests
+        nonlocal requests, plain_requests
         pieces = cuts(rng, mutated(rng, seeds))
         began_s = time.thread_time()  # others may keep the processor busy
         try:
             requests += readers.run(pieces)
+            plain_requests += compare_decoders(pieces, LIMITS)
         except Exception as exc:
             raise FaultError("reader", pieces, traceback.format_exc()) from exc
         if (took_s := time.thread_time() - began_s) > SLOW_S:
             raise FaultError("reader", pieces, f"busy for {took_s:.1f} s")
 
     streams = until(seconds, step)
-    return {"reader_streams": streams, "reader_requests": requests}
+    return {
+        "reader_streams": streams,
+        "reader_requests": requests,
+        "plain_requests": plain_requests,
+    }
 
 
 def fuzz_server(rng: Random, seeds: Sequence[bytes], wires: Sequence[str], seconds: float) -> Any:

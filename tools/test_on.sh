@@ -11,7 +11,7 @@ releases=${RELEASES:-newest}
 venv=.venv-$version-$releases
 echo "python $version: $python, $releases releases"
 [ -x "$venv/bin/python" ] || "$python" -m venv "$venv"
-if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.cfg libevrpc/protocols/prpc/plane_c -newer "$venv/.installed")" ]; then
+if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.cfg libevrpc/native/*.[ch] -newer "$venv/.installed")" ]; then
   echo "installing libevrpc and what its tests need in $venv: about a minute" >&2
   : >"$venv/constraints.txt"
   if [ "$releases" = oldest ]; then

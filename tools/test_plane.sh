@@ -20,11 +20,11 @@ copy=$(mktemp -d)
 trap 'rm -r "$copy"' EXIT
 cp -r libevrpc center samples tools unit_test setup.cfg "$copy"
 cd "$copy"
-folder=libevrpc/protocols/prpc
-rm -f "$folder"/_plane.*.so
+folder=libevrpc/native
+rm -f "$folder"/_native.*.so
 cc -g -O1 -Wall -Wextra -Werror -fsanitize=address,undefined -fno-sanitize-recover=all -shared -fPIC \
   -isystem "$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')" \
-  "$folder"/plane_c/*.c -lm -o "$folder/_plane.so"
+  "$folder"/*.c -lm -o "$folder/_native.so"
 # Python's own allocator would hide errors. The interpreter does not free all at its end.
 export PYTHONPATH=$copy PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0
 LD_PRELOAD=$(cc -print-file-name=libasan.so)

@@ -11,12 +11,14 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.channel.connection import Connection
+from libevrpc.channel.interface import ConnectionOptions
+from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.protocols.client_connection import ClientCall
 from libevrpc.protocols.events import MessageLimits, Request
+from libevrpc.protocols.prpc.client import PrpcClient
 from libevrpc.protocols.prpc.codec import PrpcDecoder
-from libevrpc.protocols.prpc.connection import Connection, ConnectionOptions
-from unit_test.fix_rpc import WAIT_S
+from unit_test.fix_rpc import WAIT_S, wait_until
 
 
 class Fake:
@@ -103,15 +105,41 @@ def loop() -> Iterator[EventLoop]:
     started.stop(WAIT_S)
 
 
+def without_hello(endpoint: Endpoint, options: ConnectionOptions) -> PrpcClient:
+    """Return an engine that adds nothing to requests, so that any bytes can be one."""
+    engine = PrpcClient(options.limits, options.stream_buffer_bytes_max)
+    engine._hello_sent = True  # noqa: SLF001
+    return engine
+
+
 class Ends:
     """A connection over a socket pair, whose other end the test holds."""
 
-    def __init__(self, loop: EventLoop) -> None:
+    def __init__(
+        self, loop: EventLoop, options: ConnectionOptions = LIMITS, hello: bool = False
+    ) -> None:
         self.downs: list[Connection] = []
-        self.connection = Connection(Endpoint("peer", 1), loop, LIMITS, self.downs.append)
+        arguments = (Endpoint("peer", 1), loop, options, self.downs.append)
+        self.connection = Connection(*arguments) if hello else Connection(*arguments, without_hello)
         self.near, self.far = socket.socketpair()
         self.near.setblocking(False)
         self.far.settimeout(WAIT_S)
+
+    @property
+    def in_flight(self) -> int:
+        return len(self.connection.pending.calls)
+
+    def connect(self) -> None:
+        """Give the connection its socket, and wait until requests leave at once."""
+        self.connection.connected(self.near)
+        wait_until(lambda: self.connection.open)
+
+    def oneway(self, frame: bytes) -> CallFailure | None:
+        """Send a one-way request; return why it has failed."""
+        call, done = self.future()
+        call.oneway = True
+        assert self.connection.send_oneway(call, frame) or done.wait(WAIT_S)
+        return call.failure
 
     def call(self, timeout_s: float = WAIT_S) -> ClientCall:
         return ClientCall(self.connection.next_id(), time.monotonic() + timeout_s)

@@ -16,8 +16,9 @@ from launch.process import wait_until as wait_until
 
 from libevrpc import RpcClient, RpcServer, ServerController
 from libevrpc.protocols.events import Event, MessageLimits, Reply
-from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_request
+from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_request, encode_signed
 from libevrpc.protocols.prpc.extensions import HELLO_FIELD, INTERNAL_SERVICE, NOTICE_ID, PING_ID
+from libevrpc.server.thread_pool import PoolThread
 
 WAIT_S = 10.0
 """Longest a test waits for what must happen."""
@@ -156,6 +157,16 @@ def body(text: str) -> bytes:
     return encoded
 
 
+def pool_of(server: RpcServer) -> tuple[PoolThread, ...]:
+    """Return the pool threads of a server, for tests that look inside."""
+    return server._threads.pool  # noqa: SLF001
+
+
+def token_frame(token: bytes) -> bytes:
+    """Return the heartbeat with which a client that has a token begins a connection."""
+    return encode_signed(INTERNAL_SERVICE, "Ping", PING_ID, token, 1000)
+
+
 class Serving:
     """A running server, its handler, and what a test opens beside it."""
 
@@ -166,6 +177,7 @@ class Serving:
         self.server.add_object(Foo())
         self.server.start()
         self.address = self.server.address
+        self.pool = pool_of(self.server)
         self._clients: list[RpcClient] = []
         self._raws: list[Raw] = []
 
@@ -207,7 +219,7 @@ def serve() -> Iterator[Callable[..., Serving]]:
 
 @pytest.fixture
 def serving(serve: Callable[..., Serving]) -> Serving:
-    """Give a server with the usual settings."""
+    """Give a server with the default settings."""
     return serve()
 
 

@@ -10,7 +10,7 @@ from typing import Any, Self
 
 from libevrpc.encoding.gob import GobEncoded, Uint
 from libevrpc.errors import RpcError, StatusCode
-from libevrpc.protocols.tinyrpc.codec import DIALECTS, ClientStream, Dialect, Message, Option
+from libevrpc.protocols.tinyrpc.codec import DIALECTS, ClientCodec, Dialect, Message, Option
 from unit_test.fix_rpc import WAIT_S
 
 BODY_BYTES_MAX = 64 << 20
@@ -128,7 +128,7 @@ class Caller:
     ) -> None:
         host, _, port = address.rpartition(":")
         self.sock = socket.create_connection((host, int(port)), WAIT_S)
-        self.stream = ClientStream(dialect, option or Option(), BODY_BYTES_MAX)
+        self.stream = ClientCodec(dialect, option or Option(), BODY_BYTES_MAX)
         self._seq = 0
         self.dialect: Dialect = dialect
 

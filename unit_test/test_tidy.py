@@ -42,6 +42,7 @@ PICKLING = "unit_test/client/test_copies.py"
 STRUCT_USERS: dict[str, str] = {
     "libevrpc/balancing/": "slot tables travel as columns",
     "libevrpc/cluster/": "the map travels as columns",
+    "libevrpc/encoding/": "gob has floats",
     "libevrpc/protocols/": "wire formats live here",
     "center/core/": "wire formats live here",
     "center/store.py": "the record's envelope on disk",
@@ -247,10 +248,10 @@ def test_bytes_are_packed_in_wire_modules_alone() -> None:
 def test_logged_tracebacks_are_escaped() -> None:
     require_none(
         [
-            f"{named(path)}: log.addFilter(escape_traceback): exceptions may hold a peer's text"
+            f"{named(path)}: log = get_logger(__name__): exceptions may hold a peer's text"
             for path in sources(*SHIPPED)
             if re.search(r"log\.exception|exc_info=|log_failure\(", text := path.read_text())
-            and "addFilter(escape_traceback)" not in text
+            and "log = get_logger(" not in text
             and "def log_failure(" not in text  # it is given the logger of its caller
         ]
     )

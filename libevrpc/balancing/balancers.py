@@ -74,12 +74,12 @@ class EndpointState:
         tier: a bit for each preferred tag that it lacks, see `Balancer.prefer_tags`; lower is
             better.
         in_flight: this client's calls that have started and not finished.
+        peak_s: the latency when it was last measured; see `latency_s`.
         calls, failures: since the endpoint was first seen.
         breaker: closed while calls may go there.
     """
 
     __slots__ = (
-        "_latency_s",
         "_measured_s",
         "address",
         "breaker",
@@ -88,6 +88,7 @@ class EndpointState:
         "failures",
         "in_flight",
         "limit",
+        "peak_s",
         "results",
         "tier",
         "weight",
@@ -104,7 +105,7 @@ class EndpointState:
         self.failures = 0
         self.breaker = Breaker(policy)
         self.results = Results()
-        self._latency_s = 0.0
+        self.peak_s = 0.0
         self._measured_s = -NEVER_S
 
     def update(self, endpoint: Endpoint, weight: float) -> None:
@@ -124,25 +125,25 @@ class EndpointState:
         Without new measurements it approaches `mean_s`, the mean over all endpoints: so an endpoint
         that was slow is tried again, and a new one counts as average.
         """
-        return mean_s + (self._latency_s - mean_s) * exp((self._measured_s - now_s) / LATENCY_TAU_S)
+        return mean_s + (self.peak_s - mean_s) * exp((self._measured_s - now_s) / LATENCY_TAU_S)
 
     def add_latency(self, latency_s: float, now_s: float) -> None:
         """Add the latency of a reply: a higher one counts at once, a lower one gradually."""
-        if latency_s >= self._latency_s:
-            self._latency_s = latency_s
+        if latency_s >= self.peak_s:
+            self.peak_s = latency_s
         else:
             keep = exp((self._measured_s - now_s) / LATENCY_TAU_S)
-            self._latency_s = latency_s + (self._latency_s - latency_s) * keep
+            self.peak_s = latency_s + (self.peak_s - latency_s) * keep
         self._measured_s = now_s
 
     def forget_latency(self) -> None:
         """Count as average again."""
-        self._latency_s, self._measured_s = 0.0, -NEVER_S
+        self.peak_s, self._measured_s = 0.0, -NEVER_S
 
     def add_wait(self, latency_s: float, now_s: float, mean_s: float) -> None:
         """Add the time that a call waited in vain: the latency is at least as high."""
         if latency_s > self.latency_s(now_s, mean_s):
-            self._latency_s = latency_s
+            self.peak_s = latency_s
             self._measured_s = now_s
 
 
@@ -600,22 +601,20 @@ class P2cBalancer(Balancer):
         sums: Sequence[float] = ()
         if ready is self._prepared:
             ready, sums = self._drawn_from, self._sums
-        count = len(ready)
-        if count == 1:
+        last, random = len(ready) - 1, self.rng.random
+        if not last:
             return ready[0]
-        random = self.rng.random
+        first = bisect(sums, random() * sums[-1], 0, last) if sums else int(random() * (last + 1))
+        one = ready[first]
+        if not one.in_flight and one.peak_s <= LATENCY_SLACK_S >= self.mean_s:
+            return one  # it is idle and quick, so no other one is better
         if sums:
-            total = sums[-1]
-            first = min(bisect(sums, random() * total), count - 1)
-            second = min(bisect(sums, random() * total), count - 1)
-            if second == first:
-                second = first - 1
+            second = bisect(sums, random() * sums[-1], 0, last)
+            second -= second == first
         else:
-            first = int(random() * count)
-            second = int(random() * (count - 1))
-            if second >= first:
-                second += 1
-        return self.better(ready[first], ready[second], now_s)
+            second = int(random() * last)
+            second += second >= first
+        return self.better(one, ready[second], now_s)
 
     def better(self, one: EndpointState, two: EndpointState, now_s: float) -> EndpointState:
         """Return the one that will probably answer sooner."""

@@ -10,21 +10,27 @@ An interceptor takes a `Call` and yields once, where the call happens::
             print(call.method, time.monotonic() - began)
 
 It does not make the call itself, so the same function fits blocking calls, futures, coroutines and
-streams. One that does not yield only runs before; it may also return a context manager.
+streams. One that does not yield only runs before; it may also return a context manager. On a
+client, one that yields again repeats a unary call.
 """
 
+# ruff: noqa: SLF001 - the functions of this file share the state of `Call`, which users must not
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Literal
 
 from libevrpc.errors import UsageError
 
-__all__ = ["Call", "Chain", "Interceptor", "is_async"]
+__all__ = ["Call", "Chain", "Interceptor", "has_replaced", "is_async"]
 
 Interceptor = Callable[["Call"], object]
+REPEATS_MAX = 16
+"""How often the interceptors may repeat one call."""
+_DONE = object()
+_GENERATORS = GeneratorType, AsyncGeneratorType
 
 
 class Call:
@@ -37,22 +43,22 @@ class Call:
         metadata: may be changed before the `yield`.
         request: likewise. Of a plain object ``(arguments, keywords)``; None for a stream.
         deadline_s: in `time.monotonic` seconds; on a client it may be changed before the `yield`.
-        controller: the `ClientController` or `ServerController`.
         answered: `response` is set.
-        replaced: the server controller's failure when `response` was set last. Not for users.
         on_request, on_response: functions to call with each message of a stream; append yours.
     """
 
     __slots__ = (
+        "_entered",
+        "_holder",
+        "_repeats_left",
+        "_replaced",
         "_response",
         "answered",
-        "controller",
         "deadline_s",
         "metadata",
         "method",
         "on_request",
         "on_response",
-        "replaced",
         "request",
         "service",
         "side",
@@ -63,25 +69,36 @@ class Call:
     def __init__(
         self,
         side: Literal["client", "server"],
-        names: tuple[str, str],
-        streams: tuple[bool, bool],
+        method: Any,
         request: Any,
         metadata: dict[str, str],
         deadline_s: float,
-        controller: Any,
+        holder: Any,
+        repeatable: bool = False,
     ) -> None:
         self.side = side
-        self.service, self.method = names
-        self.streams_requests, self.streams_responses = streams
+        self.service, self.method = method.service, method.method
+        self.streams_requests, self.streams_responses = method.streams
         self.request = request
         self.metadata = metadata
         self.deadline_s = deadline_s
-        self.controller = controller
+        self._holder = holder  # has the controller, or makes it: most interceptors need none
         self.answered = False
-        self.replaced: object = None
         self.on_request: list[Callable[[Any], object]] = []
         self.on_response: list[Callable[[Any], object]] = []
         self._response: Any = None
+        self._replaced: BaseException | None = None
+        self._entered: list[Any] = []  # what each interceptor has returned, while it is entered
+        self._repeats_left = REPEATS_MAX if repeatable else 0
+
+    @property
+    def controller(self) -> Any:
+        """The `ClientController` or `ServerController`."""
+        return self._holder.controller or self._holder.new_controller()
+
+    @controller.setter
+    def controller(self, value: Any) -> None:
+        self._holder.controller = value
 
     @property
     def response(self) -> Any:
@@ -91,13 +108,13 @@ class Call:
     @response.setter
     def response(self, value: Any) -> None:
         self._response, self.answered = value, True
-        self.replaced = getattr(self.controller, "failure", None)
+        if self.side == "server":
+            self._replaced = self.controller.failure
 
-    def passed(self, hooks: Iterable[Callable[[Any], object]], message: Any) -> Any:
-        """Call the hooks with a message of a stream, and return it. Not for users."""
-        for hook in hooks:
-            hook(message)
-        return message
+
+def has_replaced(call: Call, failure: BaseException) -> bool:
+    """Return True if an interceptor has caught a controller's failure, and then set a response."""
+    return call._replaced is failure and failure.__traceback__ is not None
 
 
 def is_async(function: Callable[..., Any]) -> bool:
@@ -108,22 +125,11 @@ def is_async(function: Callable[..., Any]) -> bool:
     )
 
 
-_around = contextmanager(lambda generator: generator)
-_around_async = asynccontextmanager(lambda generator: generator)
-
-
-def _require_answer(call: Call, error: RuntimeError) -> None:
-    """Raise unless `error` only says that a generator has answered and returned without a yield."""
-    if str(error) != "generator didn't yield":  # contextlib has no class for it
-        raise error
-    if not call.answered:  # it may have meant to refuse the call
-        raise UsageError(
-            "an interceptor has returned without a yield: it must yield, raise or set call.response"
-        ) from None
-
-
 class Chain:
     """The interceptors of a client or a server; the first one is the outermost. Immutable.
+
+    A call is `enter`ed, made, and then `leave`s, also if `enter` has raised. The generators are
+    driven directly: with contextlib, an interceptor that only yields cost as much as the call.
 
     Raises:
         UsageError: they are not a list of functions.
@@ -137,35 +143,99 @@ class Chain:
             raise UsageError("argument interceptors: must be a list of functions that take a call")
         self.is_async = any(map(is_async, self.interceptors))
 
-    def enter(self, call: Call, stack: ExitStack) -> None:
-        """Run each interceptor up to its `yield`; closing `stack` runs the rest."""
-        try:
-            for interceptor in self.interceptors:
-                if not call.answered:
-                    _enter(interceptor(call), stack)
-        except RuntimeError as exc:
-            _require_answer(call, exc)
+    def enter(self, call: Call) -> bool:
+        """Run each interceptor that is not entered up to its `yield`; False: one has answered."""
+        entered = call._entered
+        for interceptor in self.interceptors[len(entered) :] if entered else self.interceptors:
+            if call.answered:
+                break
+            made = interceptor(call)
+            if type(made) is not GeneratorType:
+                entered.append(_enter(made))
+            elif next(made, _DONE) is not _DONE:
+                entered.append(made)
+            else:
+                _check_answered(call)
+        return not call.answered
 
-    async def enter_async(self, call: Call, stack: AsyncExitStack) -> None:
+    def leave(self, call: Call, error: BaseException | None) -> bool:
+        """Run the rest of the interceptors; return True if one repeats the call from `enter` on.
+
+        Raises:
+            BaseException: `error`, or what the interceptors have made of it.
+        """
+        entered = call._entered
+        while entered:
+            made = entered[-1]
+            try:
+                if error is None and type(made) is GeneratorType:
+                    if next(made, _DONE) is not _DONE:
+                        return _repeat(call)
+                elif _leave(made, error):
+                    return _repeat(call)
+                error = None
+            except BaseException as exc:  # noqa: BLE001 - it goes to the next interceptor
+                error = exc
+            entered.pop()
+        if error is None:
+            return False
+        try:
+            raise error
+        finally:
+            del error  # its traceback refers to this frame, which would make a cycle
+
+    async def enter_async(self, call: Call) -> bool:
         """See `enter`."""
-        try:
-            for interceptor in self.interceptors:
-                made: Any = None if call.answered else interceptor(call)
-                if inspect.isasyncgen(made):
-                    made = _around_async(made)
-                if hasattr(made, "__aenter__"):
-                    await stack.enter_async_context(made)
+        entered = call._entered
+        for interceptor in self.interceptors[len(entered) :]:
+            if call.answered:
+                break
+            made: Any = interceptor(call)
+            if type(made) in _GENERATORS:
+                first = (
+                    next(made, _DONE) if type(made) is GeneratorType else await anext(made, _DONE)
+                )
+                if first is not _DONE:
+                    entered.append(made)
                 else:
-                    _enter(await made if inspect.isawaitable(made) else made, stack)
-        except RuntimeError as exc:
-            _require_answer(call, exc)
+                    _check_answered(call)
+            elif hasattr(made, "__aenter__"):
+                await made.__aenter__()
+                entered.append(_AsyncExit(made))
+            else:
+                entered.append(_enter(await made if inspect.isawaitable(made) else made))
+        return not call.answered
+
+    async def leave_async(self, call: Call, error: BaseException | None) -> bool:
+        """See `leave`."""
+        entered = call._entered
+        while entered:
+            made = entered[-1]
+            try:
+                waits = type(made) is AsyncGeneratorType or type(made) is _AsyncExit
+                if await _leave_async(made, error) if waits else _leave(made, error):
+                    return _repeat(call)
+                error = None
+            except BaseException as exc:  # noqa: BLE001 - it goes to the next interceptor
+                error = exc
+            entered.pop()
+        try:
+            return self.leave(call, error)
+        finally:
+            del error  # see `leave`
 
 
-def _enter(made: Any, stack: ExitStack | AsyncExitStack) -> None:
-    if inspect.isgenerator(made):
-        made = _around(made)
+class _AsyncExit:
+    """An async context manager that was entered; it may be a plain one as well."""
+
+    def __init__(self, manager: Any) -> None:
+        self.exit = manager.__aexit__
+
+
+def _enter(made: Any) -> Any:
+    """Enter the context manager that an interceptor has returned, if any, and return it."""
     if hasattr(made, "__enter__"):
-        stack.enter_context(made)
+        made.__enter__()
     elif made is not None:  # such as False, or a coroutine: a check that was meant to refuse
         if inspect.iscoroutine(made):
             made.close()
@@ -173,3 +243,67 @@ def _enter(made: Any, stack: ExitStack | AsyncExitStack) -> None:
             f"an interceptor has returned {type(made).__name__}: it must yield, raise or return"
             " None, and only async calls can have an async one"
         )
+    return made
+
+
+def _check_answered(call: Call) -> None:
+    if not call.answered:  # it may have meant to refuse the call
+        raise UsageError(
+            "an interceptor has returned without a yield: it must yield, raise or set call.response"
+        )
+
+
+def _leave(made: Any, error: BaseException | None) -> bool:
+    """Leave one interceptor; return True if it yields again. Raises `error` unless it is caught."""
+    try:
+        if type(made) is GeneratorType:
+            if error is None:
+                return next(made, _DONE) is not _DONE
+            try:
+                made.throw(error)
+            except StopIteration:
+                return False
+            except RuntimeError as exc:  # a generator turns a StopIteration into this (PEP 479)
+                if not (isinstance(error, StopIteration) and exc.__cause__ is error):
+                    raise
+            else:
+                return True
+        elif made is not None and made.__exit__(*_details(error)):
+            return False
+        if error is not None:
+            raise error
+        return False
+    finally:
+        del error  # see `Chain.leave`
+
+
+async def _leave_async(made: Any, error: BaseException | None) -> bool:
+    """See `_leave`."""
+    try:
+        if type(made) is _AsyncExit:
+            if await made.exit(*_details(error)) or error is None:
+                return False
+            raise error
+        await (made.asend(None) if error is None else made.athrow(error))
+    except StopAsyncIteration:
+        return False
+    finally:
+        del error  # see `Chain.leave`
+    return True
+
+
+def _details(error: BaseException | None) -> tuple[Any, ...]:
+    return (None, None, None) if error is None else (type(error), error, error.__traceback__)
+
+
+def _repeat(call: Call) -> bool:
+    if not call._repeats_left:
+        if type(generator := call._entered[-1]) is GeneratorType:
+            generator.close()
+        raise UsageError(
+            "an interceptor has yielded again: only the unary calls of a client can be repeated,"
+            f" up to {REPEATS_MAX} times"
+        )
+    call._repeats_left -= 1
+    call._response, call.answered = None, False
+    return True

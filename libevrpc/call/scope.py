@@ -36,25 +36,26 @@ class detached:  # noqa: N801 - used like a function, as `contextlib.suppress` i
 
 
 class CallScope:
-    """Links the calls that a handler makes to the call that it serves. Thread-safe.
+    """Connects the calls that a handler makes with the call that it serves. Thread-safe.
 
-    It has no constructor, since every call makes one and few calls use it.
+    It has no constructor, since every call makes one and few calls use it. It is not the call
+    itself, since a copy of the context may live much longer than the request should.
 
     Attributes:
-        call: a `ServerCall`, or only the deadline of a call on the fast path, which has no
-            metadata; None once the handler has returned and no deferred reply is pending.
+        call: the `ServerCall`; None once the handler has returned and no deferred reply is pending.
     """
 
-    call: Any = None
+    __slots__ = ("__dict__", "call")
+
+    call: Any
     _cancelled: tuple[RpcError, bool] | None = None
 
     def inherited(self) -> tuple[float | None, Mapping[str, str]]:
         """Return the deadline for a call made now, None if it inherits none, and the metadata."""
-        call = self.call
-        follows = _detached.get() is not self
-        if call is None or isinstance(call, float):
-            return call if follows else None, {}
-        return call.deadline_s if follows and call.awaited else None, call.request.user_fields or {}
+        if (call := self.call) is None:
+            return None, {}
+        follows = _detached.get() is not self and call.awaited
+        return call.deadline_s if follows else None, call.request.user_fields or {}
 
     @property
     def _hooks(self) -> dict[CancelHook, bool]:

@@ -4,43 +4,39 @@ from __future__ import annotations
 
 import sys
 import threading
-from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from copy import copy
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from libevrpc.call.link import Link
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.net.eventloop import on_any_loop
+from libevrpc.protocols.engine import Engine
+from libevrpc.protocols.events import Message, StreamClosed, StreamEnd, StreamEvent, Streams
 
 if TYPE_CHECKING:
     from libevrpc.net.asyncio_bridge import Waiter
 
-__all__ = ["UNARY", "Stream", "Streams"]
+__all__ = ["Stream"]
 
-Streams = tuple[bool, bool]
-"""Whether a method streams its requests, and its responses."""
-UNARY: Streams = (False, False)
 STEPS_PER_TURN = 64
 """Messages after which a coroutine lets others run, although it need not wait."""
 
 _T = TypeVar("_T")
 
 
-class Stream(ABC):
+class Stream:
     """One end of a stream of byte strings. Thread-safe; iterate it with `for` or `async for`.
+
+    Its lock may be held while that of its link is taken, never the other way round.
 
     Attributes:
         response: on a client, the reply to the call that has opened it.
         streams: those of the method whose messages it carries; `UNARY` for a raw stream.
-        on_end: called once, without a lock, when the stream has ended. Not for users.
-        first_read_s: when the program took the first message; 0 before. Not for users.
-        peers_turn_s: since when the sender has waited for room, or has sent its last message; 0
-            while the program has yet to give the next one. Not for users.
-        takes_turns: the program sends each message itself, so its wait for an answer is the peer's
-            turn too. Not for users.
+        on_end: called once, without a lock, when the stream has ended.
     """
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
@@ -48,15 +44,18 @@ class Stream(ABC):
         self.streams = streams
         self.on_end: list[Callable[[RpcError | None], object]] = []
         self._message_bytes_max = message_bytes_max
+        self._link: Link[Engine] | None = None
+        self._id = 0
         self._changed = threading.Condition()
         self._waiters: set[Waiter] = set()
         self._inbox: deque[bytes] = deque()
-        self._received_all = self._sent_all = self._ended = False
+        self._received_all = self._sent_all = self._ended = self._ended_by_peer = False
         self._error: RpcError | None = None
         self._error_known = False  # the program has got `_error`, or has caused it
+        self._unconfirmed = False  # at the end: the peer may not have read all messages
+        self._must_arrive = False  # they are waited for although the stream ends with an error
         self._steps = 0
-        self.first_read_s = self.peers_turn_s = 0.0
-        self.takes_turns = False
+        self._first_read_s = 0.0  # when the program took the first message
         watch_forks(self)
 
     @property
@@ -126,10 +125,20 @@ class Stream(ABC):
         else:
             self._reset()
 
-    # -- for connections and calls ------------------------------------------------------
+    # -- for links and calls ------------------------------------------------------------
 
-    def accept(self) -> None:  # noqa: B027 - not every protocol has this step
-        """Let the client send: the handler begins. Not for users."""
+    def on_event(self, event: StreamEvent) -> None:
+        """Take an event of the engine."""
+        if type(event) is StreamClosed:
+            if not self._ended:
+                self._ended_by_peer, self._unconfirmed = event.by_peer, event.unconfirmed
+            self.end(event.error, drop=event.drop)
+            return
+        with self._changed:
+            if type(event) is Message and not self._ended:
+                self._inbox.append(event.data)
+            self._received_all |= type(event) is StreamEnd
+            self._notify()
 
     def end(self, error: RpcError | None, *, drop: bool = False) -> None:
         """End the stream; the reader gets `error` after the messages, unless these are dropped."""
@@ -142,44 +151,36 @@ class Stream(ABC):
                 return
             self._ended, self._error = True, error
             self._release()
-            self.notify()
+            self._notify()
         while self.on_end:
             self.on_end.pop()(error)
 
     def after_fork(self) -> None:
-        """End the copy in a forked child, without a frame to the peer. Not for users."""
+        """End the copy in a forked child, without a frame to the peer."""
         self._changed = threading.Condition()  # a thread of the parent may hold the old one
         self._waiters, self._inbox = set(), deque()
         self._ended = self._sent_all = self._error_known = True
         text = "the stream belongs to the parent process"
         self._error = RpcError(StatusCode.FAILED_PRECONDITION, text)
 
-    def notify(self) -> None:
-        """Wake the threads and coroutines that wait. Not for users."""
-        with self._changed:
-            self._changed.notify_all()
-            while self._waiters:
-                self._waiters.pop().wake()
+    # -- inside: under the lock ---------------------------------------------------------
 
-    # -- for subclasses: under the lock -------------------------------------------------
+    def _notify(self) -> None:
+        self._changed.notify_all()
+        while self._waiters:
+            self._waiters.pop().wake()
 
-    @abstractmethod
-    def _has_room(self) -> bool:
-        """Return whether a message may be sent; if not, `notify` must follow."""
+    def _join(self, link: Link[Engine], stream_id: int) -> None:
+        self._link, self._id = link, stream_id
+        link.streams[stream_id] = self
 
-    @abstractmethod
-    def _write(self, data: bytes) -> None:
-        """Send a message."""
-
-    @abstractmethod
-    def _consumed(self, data: bytes) -> None:
-        """Give the peer room for a message that the program has taken."""
-
-    @abstractmethod
     def _release(self) -> None:
-        """Leave the connection, and notify the peer if it has not ended the stream itself."""
-
-    # -- inside -------------------------------------------------------------------------
+        """Leave the link, whose engine notifies a peer that has not ended the stream itself."""
+        if (link := self._link) is not None and link.streams.pop(self._id, None) is not None:
+            must_arrive = self._error is None or self._must_arrive
+            self._unconfirmed |= link.act(
+                link.engine.close_stream, self._id, self._error, must_arrive
+            )
 
     def _reset(self) -> None:
         self._error_known = True
@@ -191,19 +192,11 @@ class Stream(ABC):
             raise copy(self._error)  # the stream must not keep the frames of its readers
 
     def _writable(self) -> bool:
-        ready = self._ended or self._sent_all or self._has_room()
-        if not ready:
-            self._begin_peers_turn()
-        return ready
-
-    def _begin_peers_turn(self) -> None:
-        self.peers_turn_s = self.peers_turn_s or monotonic()
+        link = self._link
+        return self._ended or self._sent_all or (link is not None and link.has_room(self._id))
 
     def _readable(self) -> bool:
-        ready = bool(self._inbox) or self._received_all or self._ended
-        if not ready and self.takes_turns:
-            self._begin_peers_turn()
-        return ready
+        return bool(self._inbox) or self._received_all or self._ended
 
     def _put(self, data: bytes) -> None:
         if self._ended or self._sent_all:
@@ -213,17 +206,19 @@ class Stream(ABC):
         if len(data) > self._message_bytes_max:
             text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
             raise RpcError(StatusCode.INVALID_ARGUMENT, text)
-        self.peers_turn_s = 0.0
-        self._write(data)
+        assert self._link is not None
+        self._link.act(self._link.engine.send_message, self._id, data)
 
     def _take(self) -> bytes | None:
         if not self._inbox:
             self._raise_error()
             return None
-        data, self.first_read_s = self._inbox.popleft(), self.first_read_s or monotonic()
+        data, self._first_read_s = self._inbox.popleft(), self._first_read_s or monotonic()
+        link = self._link
+        assert link is not None
         if not self._ended:
-            self._consumed(data)
-        return data
+            link.act(link.engine.consumed, self._id, len(data))
+        return link.engine.inflated(data)
 
     def _wait(self, ready: Callable[[], bool], timeout_s: float | None) -> None:
         if not ready():

@@ -6,18 +6,13 @@ import threading
 from collections.abc import Callable
 
 from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.channel.connection import Connection
+from libevrpc.channel.interface import ClientConnection, ConnectionFactory, ConnectionOptions
+from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.dialer import DialTimes
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.protocols.client_connection import (
-    CallFailure,
-    ClientCall,
-    ClientConnection,
-    ConnectionFactory,
-    ConnectionOptions,
-)
-from libevrpc.protocols.prpc.connection import Connection
 
 __all__ = ["Channel"]
 
@@ -37,19 +32,7 @@ class Channel:
         factory: makes the connections; PRPC's if left out.
     """
 
-    __slots__ = (
-        "_closed",
-        "_connection",
-        "_dial_lock",
-        "_factory",
-        "_loop",
-        "_on_down",
-        "_options",
-        "_probed",
-        "_retired",
-        "_times",
-        "endpoint",
-    )
+    __slots__ = ("__dict__", "current")
 
     def __init__(
         self,
@@ -66,35 +49,28 @@ class Channel:
         self._loop = loop
         self._options = options
         self._times = times
-        self._connection: ClientConnection | None = None
+        self.current: ClientConnection | None = None
         self._probed: ClientConnection | None = None  # tried beside a silent connection
         self._retired: dict[ClientConnection, None] = {}  # until their last call is done
         self._closed = False
         self._dial_lock = threading.Lock()
 
-    def ready_connection(self) -> ClientConnection | None:
-        """Return the live connection if it is open and has sent its hello; never dial."""
-        found = self._connection
-        if found is None or found.down is not None or found.going_away or found.needs_hello:
-            return None
-        return found if found.open else None
-
     def connection(self) -> ClientConnection:
         """Return the live connection, or a new one that is being dialled."""
-        connection = self._connection
+        connection = self.current
         if connection is not None and connection.down is None and not connection.going_away:
             return connection
         made: ClientConnection | None = None
         try:
             with self._dial_lock:
-                connection = self._connection
+                connection = self.current
                 if connection is not None and connection.down is None and not connection.going_away:
                     return connection
                 made = self._new_connection()
                 if connection is not None:
                     self._keep_retired(connection)
                 if not self._closed:
-                    self._connection = made
+                    self.current = made
             if self._closed:  # by another thread, while a call was on its way here
                 made.end(CallFailure(Errno.CLOSED, "client is closed", sent=False))
             else:
@@ -109,14 +85,14 @@ class Channel:
     def drain_oneway(self, timeout_s: float) -> None:
         """Wait until the server has read all one-way requests and raw streams. Blocks."""
         until_s = monotonic_s() + timeout_s
-        for connection in filter(None, [self._connection, *self._retired]):
+        for connection in filter(None, [self.current, *self._retired]):
             connection.drain_oneway(until_s - monotonic_s())
 
     def close(self, text: str) -> None:
         """End all connections, for good; calls in flight and later ones fail with `text`."""
         with self._dial_lock:
             self._closed = True
-            connection, self._connection = self._connection, None
+            connection, self.current = self.current, None
             open_still = [*self._retired] if connection is None else [connection, *self._retired]
         for each in open_still:
             each.close(text)
@@ -124,17 +100,17 @@ class Channel:
     def retire(self) -> None:
         """Start no further calls on the connection; it ends with the last one in flight."""
         with self._dial_lock:
-            connection = self._connection
+            connection = self.current
             if connection is not None:
                 self._keep_retired(connection)
-            self._connection = None
+            self.current = None
         if connection is not None:
             connection.retire()
 
     @property
     def ended(self) -> bool:
         """True when there is no connection, not even a retired one."""
-        return self._connection is None and not self._retired
+        return self.current is None and not self._retired
 
     def _new_connection(self) -> ClientConnection:
         return self._factory(self.endpoint, self._loop, self._options.renewed(), self._report_down)
@@ -147,10 +123,10 @@ class Channel:
         with self._dial_lock:
             ended = connection.down is not None
             if not ended:
-                # Before it leaves `_connection`: `close` and `ended` may look at any moment.
+                # Before it leaves `current`: `close` and `ended` may look at any moment.
                 self._keep_retired(connection)
-            if self._connection is connection:
-                self._connection = None
+            if self.current is connection:
+                self.current = None
         if ended:
             self._retired.pop(connection, None)
             if connection.going_away or connection is self._probed:
@@ -165,7 +141,7 @@ class Channel:
         accepts the connection and does not answer; then the old one stays.
         """
         with self._dial_lock:
-            if self._closed or self._probed is not None or self._connection is not silent:
+            if self._closed or self._probed is not None or self.current is not silent:
                 return
             made = self._probed = self._new_connection()
             self._retired[made] = None
@@ -174,10 +150,10 @@ class Channel:
             unused = made
             with self._dial_lock:
                 self._probed = None
-                if call.failure is None and self._connection is silent:
+                if call.failure is None and self.current is silent:
                     self._retired.pop(made, None)
                     self._keep_retired(silent)
-                    self._connection, unused = made, silent
+                    self.current, unused = made, silent
             unused.retire()
 
         made.probe(ClientCall(made.next_id(), monotonic_s() + _PROBE_S, done))

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from libevrpc import __version__
+from libevrpc import __version__, native
 from libevrpc.cli import (
     bench,
     call,
@@ -26,7 +26,6 @@ from libevrpc.cli import (
 from libevrpc.cli.arguments import Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
 from libevrpc.errors import ConfigError, EvrpcError
-from libevrpc.protocols.prpc import plane
 
 __all__ = ["main"]
 
@@ -66,7 +65,7 @@ def parser() -> Parser:
         " 130 interrupted",
     )
     made.formatter_class = argparse.RawDescriptionHelpFormatter  # keeps these two lines
-    version = f"libevrpc {__version__}\ndata plane: {plane.DESCRIPTION}"
+    version = f"libevrpc {__version__}\ndata plane: {native.DESCRIPTION}"
     made.add_argument("--version", action="version", version=version)
     commands = made.add_subparsers(dest="command", metavar="COMMAND", required=True)
     for name, (module, about) in COMMANDS.items():

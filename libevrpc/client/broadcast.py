@@ -5,13 +5,15 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Callable, Collection
+from copy import copy
 from time import monotonic
 from typing import Any, Literal, cast
 
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.channel.channel import Channel
+from libevrpc.client.attempts import no_server_error
+from libevrpc.client.drivers import start_future
 from libevrpc.client.future import CallFuture
-from libevrpc.client.invocation import no_server_error
 from libevrpc.client.options import CallOptions
 from libevrpc.client.router import Router
 from libevrpc.errors import RpcError, UsageError
@@ -28,7 +30,6 @@ _MODES = ("first_error", "all")
 class _OneServerRouter:
     """Stands in for a `Router` in a call that may go to one server only."""
 
-    only = None
     retries_max = 0
 
     def __init__(self, router: Router, endpoint: Endpoint) -> None:
@@ -88,11 +89,11 @@ class Broadcast:
         self._first_error_ends = mode == "first_error"
         self._lock = threading.Lock()
         self._waiting: deque[Endpoint] = deque()
-        self._running: dict[str, CallFuture] = {}
+        self._running: dict[str, CallFuture | None] = {}  # None: it is being started
         self._outcomes: dict[str, Any] = {}
         self._error: RpcError | None = None
         self._ended = threading.Event()
-        self._starting = False
+        self._starting = self._cancelled = False
 
     def run(self) -> dict[str, Any]:
         """Call the servers and wait; return address -> result, or address -> result or RpcError.
@@ -127,7 +128,7 @@ class Broadcast:
         in_time = answered.wait(max(0.0, self._deadline_s - monotonic()))
         router.forget_callback(answered.set)
         if not in_time:
-            raise router.registry_error() or no_server_error(self._options.spec)
+            raise router.registry_error() or no_server_error(self._options)
 
     def _start_calls(self) -> None:
         """Call as many servers as may be called at the same time. Any thread."""
@@ -141,15 +142,19 @@ class Broadcast:
                     self._starting = False
                     return
                 endpoint = self._waiting.popleft()
-                call = self._running[endpoint.address] = self._call(endpoint)
+                self._running[endpoint.address] = None
+            call = self._running[endpoint.address] = self._call(endpoint)
+            if self._cancelled:
+                call.cancel()
             call.add_done_callback(self._on_done(endpoint.address))
-            call.start()
 
     def _call(self, endpoint: Endpoint) -> CallFuture:
-        router = cast("Router", _OneServerRouter(self._options.router, endpoint))
-        left_s = self._deadline_s - monotonic()
-        options = self._options.changed(left_s, None, self._options.metadata, router)
-        return CallFuture(options, self._payload)
+        options = copy(self._options)
+        options.controller = options.end = None
+        options.set_timeout(self._deadline_s - monotonic())
+        options.router = cast("Router", _OneServerRouter(options.router, endpoint))
+        options.hedged = False
+        return start_future(options, self._payload)
 
     def _on_done(self, address: str) -> Callable[[CallFuture], None]:
         """Return the callback of the call to `address`."""
@@ -175,7 +180,8 @@ class Broadcast:
     def _cancel_calls(self) -> None:
         """Start no further call and cancel those in flight. Any thread."""
         with self._lock:
+            self._cancelled = True  # before the calls are read: `_start_calls` does the reverse
             self._waiting.clear()
             running = list(self._running.values())
-        for call in running:
+        for call in filter(None, running):
             call.cancel()

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from random import Random
+from threading import get_ident
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, Unpack, overload
 
@@ -24,17 +25,18 @@ from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.retry import RetryBudget, RetryPolicy
 from libevrpc.call.interception import Chain, Interceptor
 from libevrpc.call.scope import current_scope
-from libevrpc.call.stream import UNARY, Stream
+from libevrpc.call.stream import Stream
 from libevrpc.channel.channel import Channel
+from libevrpc.channel.interface import ConnectionOptions
+from libevrpc.client import outgoing
 from libevrpc.client.broadcast import Mode, broadcast, refuse_key
-from libevrpc.client.controller import ClientController, check_metadata
-from libevrpc.client.future import CallFuture, Response, send_oneway
-from libevrpc.client.invocation import invoke
-from libevrpc.client.layers import Encode, Outgoing, start_call, wait_for_call, waited
+from libevrpc.client.controller import ClientController
+from libevrpc.client.drivers import send_oneway
+from libevrpc.client.future import CallFuture, Response, waited
 from libevrpc.client.method import MethodSpec, open_protocol
-from libevrpc.client.options import CallOptions, CallSettings
+from libevrpc.client.options import CallOptions, CallSettings, parse_options
 from libevrpc.client.router import Router
-from libevrpc.client.streaming import Exchange, StreamCall, StreamInvocation, new_stream
+from libevrpc.client.streaming import Exchange, StreamCall, new_stream, offer_stream
 from libevrpc.client.stubs import MethodBase, Stub
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import ShownToken
@@ -44,9 +46,8 @@ from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
 from libevrpc.net.dialer import DialTimes, Secure
-from libevrpc.net.eventloop import EventLoop, on_any_loop
-from libevrpc.protocols.client_connection import ConnectionOptions
-from libevrpc.protocols.events import MessageLimits
+from libevrpc.net.eventloop import LOOP_THREADS, EventLoop, on_any_loop
+from libevrpc.protocols.events import UNARY, MessageLimits
 from libevrpc.registry.base import ChoosingResolver, Resolver, open_resolver, require_adapter
 from libevrpc.registry.targets import parse_target
 
@@ -58,7 +59,7 @@ if TYPE_CHECKING:
 __all__ = ["ClientBase", "RpcClient", "Stub"]
 
 _SPECS_KEPT_MAX = 1024
-"""Methods whose encoded constants, and whose last options, a client keeps."""
+"""Methods whose encoded constants, and whose default options, a client keeps."""
 _WOULD_BLOCK = (
     "a call that waits would stop the loop it is made on (an inline handler or a callback);"
     " use .future(...)"
@@ -101,10 +102,10 @@ class ClientBase:
             if balancer not in (None, "lars"):
                 raise ConfigError(f"target {target}: the agent chooses; leave balancer out")
             self.settings = adjusted(self.settings, {"balancer": "lars"})
-        self.client_protocol = open_protocol(self.settings, self._target)
         with self.settings.located():
             self._token = ShownToken(self.settings.token_file)
             self._secure = self._open_tls()
+        self.client_protocol = open_protocol(self.settings, self._target, self._secure is not None)
         self._rng = Random()
         self.timeout_s = self.settings.timeout_s
         """Deadline of calls without one of their own, seconds."""
@@ -123,11 +124,11 @@ class ClientBase:
         return ClientTls(self.settings, self._ssl_context, self.settings.tls_server_name)
 
     def after_fork(self) -> None:
-        """Start without connections; those of a parent process are its own. Not for users."""
+        """Start without connections; those of a parent process are its own."""
         self._lock = threading.Lock()
         self._resources: _Resources | None = None
         self._routes: dict[str, tuple[Router, CallSettings]] = {}
-        self._last_options: dict[MethodSpec, CallOptions] = {}
+        self.default_options: dict[MethodSpec, CallOptions] = {}
         self._lost_streams: deque[RpcError] = deque(maxlen=1)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -168,28 +169,22 @@ class ClientBase:
         *,
         streams: bool = False,
         oneway: bool = False,
-    ) -> tuple[CallOptions, Any, Encode]:
-        """Return options, request and encoder of a call whose keywords are not separated yet."""
+    ) -> tuple[CallOptions, Any]:
+        """Return options and request of a call whose keywords are not separated yet."""
         if isinstance(method, MethodBase):
             if len(arguments) != 1 or method.spec.streams != UNARY:
                 raise UsageError("pass a method without streams, and one request")
-            return method.options(**keywords), arguments[0], method.encode
+            return method.options(**keywords), arguments[0]
         take = keywords.pop
         spec = self._object_spec(
             method, take("content_type", ContentType.MSGPACK), take("result", None)
         )
-        timeout_s, idempotent = take("timeout_s", None), take("idempotent", False)
-        if streams:
-            spec, idempotent = spec.streaming((False, True)), False
-            timeout_s = self.settings.stream_timeout_s if timeout_s is None else timeout_s
+        timeout_s, controller = take("timeout_s", None), take("controller", None)
         options = self.call_options(
-            spec, timeout_s, take("controller", None), take("key", None), idempotent, oneway=oneway
-        )
-        return options, (arguments, keywords), self._encoder(spec)
-
-    def _encoder(self, spec: MethodSpec) -> Encode:
-        encode = self.client_protocol.encode_arguments
-        return lambda request: encode(tuple(request[0]), request[1], spec.content_type)
+            spec.streaming((False, streams)), timeout_s, controller, take("key", None),
+            take("idempotent", None), oneway=oneway,
+        )  # fmt: skip
+        return options, (arguments, keywords)
 
     def _object_spec(self, method: str, content_type: int, result: Any) -> MethodSpec:
         try:
@@ -221,7 +216,7 @@ class ClientBase:
                 return
             self._closed = True
             self._routes = {}
-            self._last_options = {}
+            self.default_options = {}
             resources, self._resources = self._resources, None
         if resources is not None:
             resources.close()
@@ -239,63 +234,35 @@ class ClientBase:
         metadata: Mapping[str, str] | None = None,
         oneway: bool = False,
     ) -> CallOptions:
-        """Return the options of a call; those of the last call if they are equal. Not for users.
+        """Return the options of a call.
 
         Raises:
             UsageError: an option is wrong, the client is closed, or the call `waits` on a loop.
         """
-        if waits and on_any_loop():
+        if waits and get_ident() in LOOP_THREADS and on_any_loop():  # the second test saves a call
             raise UsageError(_WOULD_BLOCK)
-        if timeout_s is None:
-            timeout_s = self.timeout_s
-        if idempotent is None:
-            idempotent = spec.idempotent
-        shared = controller is None and key is None
-        kept = self._last_options  # before the route is read: `close` replaces both
-        options = kept.get(spec) if shared else None
-        if (
-            options is None
-            or options.timeout_s != timeout_s
-            or options.idempotent is not idempotent
-        ):
-            router, settings = self.route(spec.lookup)
-            options = CallOptions(spec, router, settings, timeout_s, controller, key, idempotent)
-            if shared:
-                if len(kept) >= _SPECS_KEPT_MAX:
-                    kept.clear()
-                kept[spec] = options
-        if metadata is None and current_scope() is None:
-            return options
-        return self._with_inherited(options, metadata, oneway)
+        defaults, scope = self.default_options.get(spec), current_scope()
+        if defaults is None or defaults.timeout_s != self.timeout_s:
+            defaults = self._make_defaults(spec)
+        given = metadata is not None or timeout_s is not None or controller is not None
+        if given or key is not None or idempotent is not None or scope or defaults.end is not None:
+            return parse_options(
+                defaults, timeout_s, controller, key, idempotent, metadata, scope, oneway
+            )
+        return defaults
 
-    def _with_inherited(
-        self, options: CallOptions, metadata: Mapping[str, str] | None, oneway: bool
-    ) -> CallOptions:
-        """Add `metadata`, and what a handler's call inherits from the one it serves."""
-        scope, timeout_s, passed = current_scope(), options.timeout_s, {}
-        if metadata is not None:
-            check_metadata(metadata)
-            if metadata and options.spec.make_frame is not None:
-                raise UsageError("metadata: only wire = prpc or grpc carries it")
-        if scope is not None:
-            deadline_s, fields = scope.inherited()
-            passed = {name: fields[name] for name in self.settings.pass_metadata if name in fields}
-            if deadline_s is not None and self.settings.pass_deadline and not oneway:
-                timeout_s = min(timeout_s, deadline_s - monotonic_s())
-            else:
-                scope = None
-        if not (passed or metadata or scope):
-            return options
-        changed = options.changed(
-            timeout_s, options.controller, {**passed, **options.metadata, **(metadata or {})}
-        )
-        changed.scope = scope
-        if timeout_s < options.timeout_s:
-            changed.own_timeout_s = options.timeout_s
-        return changed
+    def _make_defaults(self, spec: MethodSpec) -> CallOptions:
+        kept, unary = self.default_options, spec.streams == UNARY  # `close` replaces it
+        defaults = CallOptions.defaults(spec, *self.route(spec.lookup))
+        defaults.set_timeout(self.timeout_s if unary else self.settings.stream_timeout_s)
+        if len(kept) >= _SPECS_KEPT_MAX:
+            kept.clear()
+        if unary:
+            kept[spec] = defaults
+        return defaults
 
     def route(self, service: str, *, waits: bool = False) -> tuple[Router, CallSettings]:
-        """Return the router of `service`, and the settings of its calls. Not for users.
+        """Return the router of `service`, and the settings of its calls.
 
         Raises:
             UsageError: the client is closed, or the call would block a loop thread.
@@ -375,6 +342,7 @@ class ClientBase:
             self._rng,
             loop,
             lambda endpoint: Channel(endpoint, loop, options, times, factory=connections),
+            RetryBudget(settings.hedge_percent / 100.0, 0.1),
         )
 
 
@@ -447,11 +415,10 @@ class RpcClient(ClientBase):
             UsageError: a bad method name, or called on a loop thread.
         """
         spec = self._object_spec(method, content_type, result)
-        options = self.call_options(spec, timeout_s, controller, key, idempotent, waits=True)
-        if options.layered:
-            return Outgoing(options, (arguments, keywords), self._encoder(spec)).run(wait_for_call)
-        body = self.client_protocol.encode_arguments(arguments, keywords, content_type)
-        return invoke(options, body)
+        options = self.call_options(
+            spec, timeout_s, controller, key, idempotent or None, waits=True
+        )
+        return outgoing.run(options, (arguments, keywords))
 
     @overload
     def future(
@@ -474,11 +441,8 @@ class RpcClient(ClientBase):
     ) -> CallFuture:
         """Start a call of a plain object's method. Arguments as in `call`."""
         spec = self._object_spec(method, content_type, result)
-        options = self.call_options(spec, timeout_s, controller, key, idempotent)
-        if options.layered:
-            return Outgoing(options, (arguments, keywords), self._encoder(spec)).start(start_call)
-        body = self.client_protocol.encode_arguments(arguments, keywords, content_type)
-        return CallFuture(options, body).start()
+        options = self.call_options(spec, timeout_s, controller, key, idempotent or None)
+        return outgoing.start(options, (arguments, keywords))
 
     def oneway(
         self,
@@ -499,11 +463,7 @@ class RpcClient(ClientBase):
         """
         spec = self._object_spec(method, content_type, None)
         options = self.call_options(spec, timeout_s, controller, key, None, waits=True, oneway=True)
-        if options.layered:
-            Outgoing(options, (arguments, keywords), self._encoder(spec)).run(send_oneway)
-        else:
-            body = self.client_protocol.encode_arguments(arguments, keywords, content_type)
-            send_oneway(options, body)
+        outgoing.run(options, (arguments, keywords), send_oneway)
 
     def broadcast(
         self,
@@ -538,9 +498,11 @@ class RpcClient(ClientBase):
         """
         refuse_key(keywords)
         spec = self._object_spec(method, content_type, result)
-        options = self.call_options(spec, timeout_s, controller, None, idempotent, waits=True)
-        found: dict[str, Any] = Outgoing(options, (arguments, keywords), self._encoder(spec)).run(
-            partial(broadcast, mode)
+        options = self.call_options(
+            spec, timeout_s, controller, None, idempotent or None, waits=True
+        )
+        found: dict[str, Any] = outgoing.run(
+            options, (arguments, keywords), partial(broadcast, mode)
         )
         return found
 
@@ -557,11 +519,11 @@ class RpcClient(ClientBase):
         Raises:
             RpcError: the call failed, or the stream was not accepted.
         """
-        options, request, encode = self._prepare(method, arguments, keywords)
+        options, request = self._prepare(method, arguments, keywords)
         with contextlib.ExitStack() as unless_open:
             unless_open.enter_context(stream := new_stream(options))
-            stream.response = Outgoing(options, request, encode).run(
-                lambda *made: waited(StreamInvocation(stream, *made).start())
+            stream.response = outgoing.run(
+                options, request, lambda *made: waited(offer_stream(stream, *made))
             )
             if stream.connected:
                 unless_open.pop_all()

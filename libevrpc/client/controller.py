@@ -7,8 +7,11 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import index
 from typing import Any
 
+from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.config.inifile import nearest
 from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.native import accelerated
+from libevrpc.protocols.engine import Features
 from libevrpc.protocols.events import Reply
 
 __all__ = [
@@ -16,7 +19,6 @@ __all__ = [
     "ClientController",
     "check_controller",
     "check_metadata",
-    "check_without_prpc",
     "key_bytes",
     "unknown_argument",
     "wrong_timeout",
@@ -89,50 +91,45 @@ class ClientController:
 
     # -- for the client -----------------------------------------------------------------
 
-    def note_reply(self, reply: Reply) -> None:
-        """Store what came beside the response. Called by the client."""
-        self.response_metadata = reply.user_fields or {}
-        self.response_attachment = reply.attachment
-
-    def take_outcome(self, other: ClientController, latency_s: float) -> None:
-        """Copy what the controller of a try has stored. Called by the client."""
-        for name in ClientController.__slots__:
-            setattr(self, name, getattr(other, name))
-        self.latency_s = latency_s
-
-    def note_error(self, error: RpcError) -> None:
-        """Store the error of the call. Called by the client."""
-        self._error = error
-        self.response_metadata = error.details
+    def note_end(
+        self, outcome: Reply | RpcError, server: Endpoint | None, retries: int, latency_s: float
+    ) -> None:
+        """Store how the call has ended. Called by the client."""
+        self.peer = "" if server is None else server.address
+        self.retries, self.latency_s = retries, latency_s
+        if isinstance(outcome, Reply):
+            self._error, self.response_metadata = None, outcome.user_fields or {}
+            self.response_attachment = outcome.attachment
+        else:
+            self._error, self.response_metadata = outcome, outcome.details
+            self.response_attachment = b""
 
 
-def check_controller(controller: Any) -> None:
-    """Check that the controller can be sent beside a request.
+def check_controller(controller: Any, features: Features) -> None:
+    """Check that what is set on a controller can be sent in a protocol with these features.
 
     Raises:
-        UsageError: it is no controller, or a value set on it has a wrong type.
+        UsageError: it is no controller, a value has a wrong type, or the protocol lacks it.
     """
     if not isinstance(controller, ClientController):
         raise _wrong_type("controller", controller, "a ClientController()")
     attachment: Any = controller.attachment
-    if attachment.__class__ is not bytes:
+    if type(attachment) is not bytes:
         _check_attachment(attachment)
     if controller.metadata:
         check_metadata(controller.metadata, "controller.metadata")
     if controller.log_id:
         _check_log_id(controller.log_id)
-
-
-def check_without_prpc(controller: ClientController, grpc: bool) -> None:
-    """Check that nothing is set that gRPC, or a simpler protocol, cannot carry.
-
-    Raises:
-        UsageError: names what is set.
-    """
-    for name in ("attachment", "metadata", "log_id", "compress_type"):
-        shared = name in ("metadata", "compress_type")
-        if getattr(controller, name) and not (grpc and shared):
-            raise UsageError(f"controller.{name}: only wire = prpc{' or grpc' * shared} carries it")
+    if features.attachments:
+        return
+    for name, carried, wires in (
+        ("attachment", False, "prpc"),
+        ("metadata", features.metadata, "prpc or grpc"),
+        ("log_id", False, "prpc"),
+        ("compress_type", features.compression, "prpc or grpc"),
+    ):
+        if getattr(controller, name) and not carried:
+            raise UsageError(f"controller.{name}: only wire = {wires} carries it")
 
 
 def key_bytes(key: Any) -> bytes:
@@ -184,9 +181,10 @@ def _check_log_id(number: Any) -> None:
         raise UsageError(f"controller.log_id is {number}: must fit into 64 bits")
 
 
+@accelerated
 def check_metadata(metadata: Any, what: str = "metadata") -> None:
     """Raise UsageError unless names and values are texts."""
-    if not isinstance(metadata, Mapping):
+    if type(metadata) is not dict and not isinstance(metadata, Mapping):  # the first is faster
         right = 'a dict of texts, such as {"tenant": "blue"}'
         raise _wrong_type(what, metadata, right)
     for name, value in metadata.items():

@@ -7,23 +7,27 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import cached_property, partial
+from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Protocol
 
 from google.protobuf.descriptor import MethodDescriptor
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, EncodeError
 
-from libevrpc.call.stream import UNARY, Streams
+from libevrpc.balancing.endpoints import Endpoint, format_address
+from libevrpc.channel.connection import Connection
+from libevrpc.channel.interface import ConnectionFactory, ConnectionOptions
 from libevrpc.config.settings import ClientSettings
-from libevrpc.encoding.protobufs import ContentType, message_class, parse_text, parser_of
+from libevrpc.encoding.protobufs import message_class, parse_text, parser_of
 from libevrpc.errors import ConfigError, Errno, ProtocolError, RpcError, UsageError, with_article
-from libevrpc.protocols.client_connection import ConnectionFactory
-from libevrpc.protocols.prpc.codec import RequestEncoder
-from libevrpc.protocols.prpc.connection import Connection
-from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
+from libevrpc.protocols.engine import ClientEngine, Features, RequestEncoder
+from libevrpc.protocols.events import UNARY, Streams
+from libevrpc.protocols.prpc import extensions
+from libevrpc.protocols.prpc.codec import PrpcEncoder
 from libevrpc.registry.targets import Target
 
 if TYPE_CHECKING:
+    from libevrpc.protocols.mprpc.codec import Order
     from libevrpc.protocols.tinyrpc.bodies import Body
 
 __all__ = [
@@ -46,32 +50,34 @@ class MethodSpec:
 
     Attributes:
         service, method: the names that are sent.
-        encoder: encodes PRPC requests.
-        content_type: of request and reply.
-        idempotent: executing the method twice does no harm.
-        parse: decodes the bytes of a reply; raises RpcError 2002.
+        label: for logs and error texts.
         lookup: the name that the registry is asked for.
+        encode: makes the body of a request; that of a plain object is ``(arguments, keywords)``.
+            Raises RpcError or UsageError.
+        parse: decodes the body of a reply; raises RpcError 2002.
+        encoder, features: of the protocol.
+        idempotent: executing the method twice does no harm.
         convert_reply: turns a reply of another content type, which brpc's handlers may choose, into
-            bytes for `parse`; raises RpcError. None: replies always have `content_type`.
-        make_frame: for mprpc and TinyRPC: makes a request of its number and its body;
-            raises RpcError.
-        make_grpc: for gRPC; also takes time-out, metadata and compression.
+            bytes for `parse`; raises RpcError. None: replies always have that of the request.
         streams: which sides send a stream.
         parse_message: decodes one response of a stream.
+        request_class, from_string: of protobuf, for `encode` and `parse` without their errors.
     """
 
     service: str
     method: str
-    encoder: RequestEncoder
-    content_type: int
-    idempotent: bool
-    parse: Callable[[Any], Any]
+    label: str
     lookup: str
+    encode: Callable[[Any], Any]
+    parse: Callable[[Any], Any]
+    encoder: RequestEncoder
+    features: Features = extensions.FEATURES
+    idempotent: bool = False
     convert_reply: Callable[[bytes, int], bytes] | None = None
-    make_frame: Callable[[int, Any], Any] | None = None
-    make_grpc: Callable[[int, bytes, int, dict[str, str], int], Any] | None = None
     streams: Streams = UNARY
     parse_message: Callable[[bytes], Any] = bytes
+    request_class: type | None = None
+    from_string: Callable[[bytes], Any] | None = None
 
     def streaming(self, streams: Streams) -> MethodSpec:
         """Return the spec with streams. Such a call is never repeated."""
@@ -81,11 +87,6 @@ class MethodSpec:
         return replace(
             self, streams=streams, idempotent=False, parse=parse, parse_message=self.parse
         )
-
-    @property
-    def label(self) -> str:
-        """Name for logs and error texts."""
-        return f"{self.service}.{self.method}"
 
 
 def split_method(name: Any) -> tuple[str, str]:
@@ -112,7 +113,17 @@ def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
     service = descriptor.containing_service.full_name
     options = descriptor.GetOptions()
     from_string = parser_of(descriptor.output_type)
-    name = descriptor.output_type.full_name
+    name, label = descriptor.output_type.full_name, f"{service}.{descriptor.name}"
+    request_class = message_class(descriptor.input_type)
+
+    def encode(request: Any) -> Any:
+        if request.__class__ is not request_class:
+            right = with_article(descriptor.input_type.full_name)
+            raise UsageError(f"{label} takes {right}, not {with_article(type(request).__name__)}")
+        try:
+            return request.SerializeToString()
+        except EncodeError as exc:  # a required field is missing
+            raise UsageError(f"request of {label} cannot be sent: {exc}") from None
 
     def parse(body: bytes) -> Any:
         try:
@@ -128,12 +139,15 @@ def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
     return MethodSpec(
         service,
         descriptor.name,
-        RequestEncoder(service, descriptor.name),
-        ContentType.PROTOBUF,
-        options.idempotency_level != options.IDEMPOTENCY_UNKNOWN,
-        parse,
+        label,
         service,
-        convert_reply,
+        encode,
+        parse,
+        PrpcEncoder(service, descriptor.name),
+        idempotent=options.idempotency_level != options.IDEMPOTENCY_UNKNOWN,
+        convert_reply=convert_reply,
+        request_class=request_class,
+        from_string=from_string,
     ).streaming((descriptor.client_streaming, descriptor.server_streaming))
 
 
@@ -148,16 +162,20 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
     Raises:
         UsageError: the name has no service or no method, or results cannot have that type.
     """
-    from libevrpc.encoding.objects import decode_value
+    from libevrpc.encoding.objects import decode_value, encode_arguments
 
     service, method = split_method(name)
+    label = f"{service}.{method}"
+
+    def encode(request: Any) -> bytes:
+        return encode_arguments(tuple(request[0]), request[1], content_type)
 
     def parse(body: bytes) -> Any:
         return decode_value(body, content_type)
 
-    typed = parse if result is None else _typed(parse, f"{service}.{method}", result)
-    encoder = RequestEncoder(service, method, content_type)
-    return MethodSpec(service, method, encoder, content_type, False, typed, service)
+    typed = parse if result is None else _typed(parse, label, result)
+    encoder = PrpcEncoder(service, method, content_type)
+    return MethodSpec(service, method, label, service, encode, typed, encoder)
 
 
 def _typed(parse: Callable[[bytes], Any], label: str, hint: Any) -> Callable[[bytes], Any]:
@@ -197,18 +215,8 @@ class ClientProtocol(Protocol):
             UsageError: the name has no service or no method, or the protocol has no plain objects.
         """
 
-    def encode_arguments(
-        self, positional: tuple[Any, ...], keywords: dict[str, Any], content_type: int
-    ) -> Any:
-        """Return the arguments of a plain object's method as the body of a request.
 
-        Raises:
-            RpcError: INVALID_ARGUMENT, the protocol cannot carry a value.
-            UsageError: the protocol carries another number of arguments.
-        """
-
-
-def open_protocol(settings: ClientSettings, target: Target) -> ClientProtocol:
+def open_protocol(settings: ClientSettings, target: Target, encrypted: bool) -> ClientProtocol:
     """Return the protocol that ``wire`` names, and import its libraries."""
     name = settings.wire
     # in this layout ZooKeeper has a node, and so a list of servers, for each method
@@ -216,7 +224,7 @@ def open_protocol(settings: ClientSettings, target: Target) -> ClientProtocol:
     if name == "prpc":
         return _Prpc(per_method)
     if name == "grpc":
-        return _Grpc(per_method)
+        return _Grpc(per_method, "https" if encrypted else "http")
     if name.startswith("mprpc"):
         return _Mprpc(name, per_method)
     return _TinyRpc(settings)
@@ -229,70 +237,65 @@ class _Prpc:
         per_method: the registry lists servers by method, not by service.
     """
 
-    connections = Connection
-
     def __init__(self, per_method: bool) -> None:
+        self.connections: ConnectionFactory = Connection
         self._per_method = per_method
 
     def protobuf_spec(self, descriptor: MethodDescriptor) -> MethodSpec:
-        return self._completed(protobuf_method(descriptor))
+        return self._completed(protobuf_method(descriptor), 0)
 
     def object_spec(self, name: str, content_type: int, result: Any) -> MethodSpec:
-        return self._completed(object_method(name, content_type, result))
+        return self._completed(object_method(name, content_type, result), content_type)
 
-    def _completed(self, spec: MethodSpec) -> MethodSpec:
-        if not self._per_method or spec.service == INTERNAL_SERVICE:  # every server offers that
+    def _completed(self, spec: MethodSpec, content_type: int) -> MethodSpec:
+        # Every server offers the internal service.
+        if not self._per_method or spec.service == extensions.INTERNAL_SERVICE:
             return spec
         return replace(spec, lookup=f"{spec.service}/{spec.method}")
-
-    @cached_property
-    def encode_arguments(self) -> Callable[[tuple[Any, ...], dict[str, Any], int], bytes]:
-        """The encoder. JSON and msgpack are imported at the first call of a plain object."""
-        from libevrpc.encoding.objects import encode_arguments
-
-        return encode_arguments
 
 
 class _Grpc(_Prpc):
     """gRPC: the same bodies, over HTTP/2."""
 
-    def __init__(self, per_method: bool) -> None:
+    def __init__(self, per_method: bool, scheme: str) -> None:
         super().__init__(per_method)
         try:
-            from libevrpc.protocols.grpc.connection import GrpcConnection, GrpcRequest
+            from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
         except ImportError:
             raise ConfigError("wire = grpc needs h2: pip install 'libevrpc[grpc]'") from None
-        self.connections, self._request = GrpcConnection, GrpcRequest
 
-    def _completed(self, spec: MethodSpec) -> MethodSpec:
-        make = partial(self._request, f"{spec.service}/{spec.method}", spec.content_type)
-        return replace(super()._completed(spec), make_grpc=make)
+        def make_engine(endpoint: Endpoint, options: ConnectionOptions) -> ClientEngine:
+            address = format_address(endpoint.dns_name or endpoint.host, endpoint.port)
+            origin = scheme, "localhost" if endpoint.path else address
+            return GrpcClient(options.limits, origin, lambda: options.renewed().token, monotonic)
+
+        self.connections = partial(Connection, make_engine=make_engine)
+        self._encoder, self._features = GrpcEncoder, GrpcClient.features
+
+    def _completed(self, spec: MethodSpec, content_type: int) -> MethodSpec:
+        encoder = self._encoder(spec.service, spec.method, content_type)
+        spec = super()._completed(spec, content_type)
+        return replace(spec, encoder=encoder, features=self._features)
 
 
 class _Mprpc:
     """mprpc: protobuf messages only, a connection for each call."""
 
     def __init__(self, name: str, per_method: bool) -> None:
-        from libevrpc.protocols.mprpc.connection import PrefixedConnections, ShortConnections
+        from libevrpc.channel.short_connections import ShortConnections
 
-        self._name = name
-        self._per_method = per_method
-        self.connections: ConnectionFactory = (
-            PrefixedConnections if name == "mprpc-be" else ShortConnections
-        )
+        self._name, self._per_method = name, per_method
+        self._order: Order = "big" if name == "mprpc-be" else "little"
+        self.connections: ConnectionFactory = partial(ShortConnections, order=self._order)
 
     def protobuf_spec(self, descriptor: MethodDescriptor) -> MethodSpec:
-        from libevrpc.protocols.mprpc.codec import encode_request
+        from libevrpc.protocols.mprpc.client import MprpcClient, MprpcEncoder
 
         spec = protobuf_method(descriptor)
         service, method = descriptor.containing_service.name, descriptor.name
-        big = self._name == "mprpc-be"
-
-        def make_frame(_: int, body: bytes) -> bytes:
-            return encode_request(service, method, body, "big" if big else "little")
-
         lookup = f"{service}/{method}" if self._per_method else spec.service
-        return replace(spec, lookup=lookup, make_frame=make_frame)
+        encoder = MprpcEncoder(service, method, self._order)
+        return replace(spec, lookup=lookup, encoder=encoder, features=MprpcClient.features)
 
     def object_spec(self, name: str, content_type: int, result: Any) -> MethodSpec:
         split_method(name)
@@ -301,31 +304,31 @@ class _Mprpc:
             " client.stub(...)"
         )
 
-    def encode_arguments(
-        self, positional: tuple[Any, ...], keywords: dict[str, Any], content_type: int
-    ) -> Any:
-        raise AssertionError("object_spec has raised before")
-
 
 class _TinyRpc:
     """TinyRPC and gee-rpc: plain objects, whose methods take exactly one argument."""
 
     def __init__(self, settings: ClientSettings) -> None:
         from libevrpc.protocols.tinyrpc.bodies import open_codec
+        from libevrpc.protocols.tinyrpc.client import TinyClient
         from libevrpc.protocols.tinyrpc.codec import Option
-        from libevrpc.protocols.tinyrpc.connection import StreamConnectionFactory
 
-        dialect, _, http = settings.wire.partition("-")
+        name, _, http = settings.wire.partition("-")
         option = Option(
             f"application/{settings.codec}",
             round(settings.connect_timeout_s * _NS),
             round(settings.handle_timeout_s * _NS),
         )
+
+        def make_engine(endpoint: Endpoint, options: ConnectionOptions) -> ClientEngine:
+            connects = endpoint.transport == "http" or (bool(http) and not endpoint.transport)
+            return TinyClient(
+                options.limits, "tinyrpc" if name == "tinyrpc" else "geerpc", option, connects
+            )
+
         self._name = settings.wire
         self._writer = open_codec(option.codec)[1]
-        self.connections: ConnectionFactory = StreamConnectionFactory(
-            "tinyrpc" if dialect == "tinyrpc" else "geerpc", bool(http), option
-        )
+        self.connections: ConnectionFactory = partial(Connection, make_engine=make_engine)
 
     def protobuf_spec(self, descriptor: MethodDescriptor) -> MethodSpec:
         raise UsageError(
@@ -334,28 +337,24 @@ class _TinyRpc:
         )
 
     def object_spec(self, name: str, content_type: int, result: Any) -> MethodSpec:
-        from libevrpc.protocols.tinyrpc.connection import StreamRequest
+        from libevrpc.protocols.tinyrpc.client import TinyClient, TinyEncoder
 
         spec = object_method(name, content_type)
-        label = spec.label
-        if len(label.encode()) > _LABEL_BYTES_MAX:
+        if len(spec.label.encode()) > _LABEL_BYTES_MAX:
             raise UsageError(f"method {name[:60]!r}...: over {_LABEL_BYTES_MAX} bytes")
 
         def parse(body: Body) -> Any:
             try:
                 return body.decode(result)
             except ProtocolError as exc:
-                text = f"reply of {label}: {exc}"
+                text = f"reply of {spec.label}: {exc}"
                 raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
 
-        def make_frame(call_id: int, body: Any) -> StreamRequest:
-            return StreamRequest(label, call_id, body)
+        encoder, features = TinyEncoder(spec.label), TinyClient.features
+        return replace(spec, encode=self._encode, parse=parse, encoder=encoder, features=features)
 
-        return replace(spec, parse=parse, make_frame=make_frame)
-
-    def encode_arguments(
-        self, positional: tuple[Any, ...], keywords: dict[str, Any], content_type: int
-    ) -> Any:
+    def _encode(self, request: Any) -> Any:
+        positional, keywords = request
         if keywords or len(positional) != 1:
             raise UsageError(
                 f"wire = {self._name}: a method takes exactly one argument, without a name, such"

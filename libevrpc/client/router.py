@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Collection
 from dataclasses import replace
@@ -15,17 +14,17 @@ from libevrpc.balancing.hangs import HangDetector
 from libevrpc.balancing.outliers import FAILED
 from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
 from libevrpc.channel.channel import Channel
+from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.native import Lock, replaceable
 from libevrpc.net.eventloop import EventLoop
+from libevrpc.observe.failures import Throttle, get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.observe.tracebacks import escape_traceback
-from libevrpc.protocols.client_connection import ClientCall
 
 __all__ = ["Router"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 _LOST_LOGGED_EVERY_S = 1.0
 """How often lost one-way calls are logged, at most."""
@@ -34,6 +33,8 @@ _REFRESH_EVERY_S = 1.0
 _PROBE_S = 1.0
 """How long a probe waits for its reply."""
 _NEVER_S = float("inf")
+
+Picked = tuple[Endpoint, Channel] | None
 
 
 def _no_registry() -> None:
@@ -45,7 +46,48 @@ def _log_balancer_error(balancer: str, exc: Exception) -> None:
     log.error(text, balancer, exc_info=exc)
 
 
-class Router:
+@replaceable
+class RouterCore:
+    """What a router does for every call. Any thread; without the GIL a count may be lost.
+
+    Attributes:
+        only: the one endpoint, while there is nothing to choose or to report. For `Router` alone.
+        uncredited: calls since `credited_s`; the retry budget gets them once a second.
+    """
+
+    __slots__ = ("credited_s", "only", "uncredited")
+
+    only: tuple[Endpoint, Channel] | None
+    uncredited: int
+    credited_s: float
+
+    # What the subclass does for the other cases:
+    credit_calls: Callable[[float], None]
+    choose: Callable[[bytes | None, Collection[Endpoint], float], Picked]
+    report: Callable[[Endpoint, float, float, str, float], None]
+
+    def pick(self, key: bytes | None, tried: Collection[Endpoint], now_s: float, /) -> Picked:
+        """Choose an endpoint and count a call as started on it; None: there is none.
+
+        Endpoints in `tried` are chosen again only where no other is left.
+
+        Raises:
+            RpcError: the client is closed, or every endpoint is at its limit.
+        """
+        if now_s - self.credited_s >= 1.0:
+            self.credit_calls(now_s)
+        self.uncredited += not tried
+        return self.only or self.choose(key, tried, now_s)
+
+    def succeeded(
+        self, endpoint: Endpoint, now_s: float, latency_s: float, method: str, waited_s: float, /
+    ) -> None:
+        """Count a started call as answered; a latency of 0 is not measured."""
+        if self.only is None:
+            self.report(endpoint, now_s, latency_s, method, waited_s)
+
+
+class Router(RouterCore):
     """Chooses the server of each call of one service. All methods: any thread.
 
     Balancer and retry budget are used under this object's lock.
@@ -53,7 +95,7 @@ class Router:
     Args:
         service: name for log lines.
         balancer: chooses the endpoints; of this router alone.
-        budget: credits for retries.
+        budget, hedge_budget: credits for retries, and for second tries beside a slow one.
         policy: which calls are retried.
         rng: for random delays.
         loop: the background loop, for probes.
@@ -63,44 +105,11 @@ class Router:
         has_endpoints: set while there is an endpoint to call.
         registry_answered: set once the registry itself has sent a list, not only the cache.
         client_closed: set when no call is started or retried any more, as `closed` is True then.
-        only: the endpoint and its channel while there is exactly one, without a limit: nothing to
-            choose. A call that takes it calls `count_call`.
+        lost_oneway: for the log of one-way calls that could not be sent.
         registry_error: returns why the registry has no endpoint; None: it reports no error.
         refresh: asks the registry for a new list.
         retries_max: how often a call may be tried again.
     """
-
-    __slots__ = (
-        "_balancer",
-        "_budget",
-        "_cached",
-        "_callbacks",
-        "_channels",
-        "_endpoints",
-        "_hangs",
-        "_lock",
-        "_loop",
-        "_lost",
-        "_lost_logged_s",
-        "_open_channel",
-        "_policy",
-        "_probe_at_s",
-        "_refresh_at_s",
-        "_retired",
-        "_rng",
-        "_service",
-        "_tags_checked",
-        "_uncounted",
-        "_uncounted_since_s",
-        "client_closed",
-        "closed",
-        "has_endpoints",
-        "only",
-        "refresh",
-        "registry_answered",
-        "registry_error",
-        "retries_max",
-    )
 
     def __init__(
         self,
@@ -111,6 +120,7 @@ class Router:
         rng: Random,
         loop: EventLoop,
         open_channel: Callable[[Endpoint], Channel],
+        hedge_budget: RetryBudget | None = None,
     ) -> None:
         balancer.probe_by_calls = False  # a call would wait for a frozen server until its deadline
         balancer.on_error = partial(_log_balancer_error, type(balancer).__name__)
@@ -123,25 +133,22 @@ class Router:
         self.refresh: Callable[[], object] = _no_registry
         self._service = service
         self._balancer = balancer
-        self._budget = budget
+        self._budget, self._hedge_budget = budget, hedge_budget or RetryBudget(0.0)
         self._hangs = HangDetector()
         self._policy = policy
         self._rng = rng
         self._loop = loop
         self._open_channel = open_channel
-        self._lock = threading.Lock()
+        self._lock = Lock()
         self._endpoints: tuple[Endpoint, ...] = ()
         self._cached = False  # the endpoints are from the cache of an earlier process
-        self.only: tuple[Endpoint, Channel] | None = None
+        self.only, self.uncredited, self.credited_s = None, 0, 0.0
         self._channels: dict[str, Channel] = {}
         self._retired: list[Channel] = []  # of endpoints that have left, with calls in flight
         self._callbacks: dict[tuple[Callable[[], object], threading.Event], None] = {}
         self._probe_at_s = _NEVER_S
         self._refresh_at_s = 0.0
-        self._uncounted = 0  # calls that the retry budget does not have yet
-        self._uncounted_since_s = 0.0
-        self._lost = 0
-        self._lost_logged_s = -_NEVER_S
+        self.lost_oneway = Throttle(_LOST_LOGGED_EVERY_S)
         self._tags_checked = False
 
     # -- endpoints ----------------------------------------------------------------------
@@ -173,7 +180,6 @@ class Router:
             self._retired = [each for each in self._retired if not each.ended] + retired
             self._hangs.keep_only(self._channels)
             self.only = None
-            self._credit_calls()
             alone = len(endpoints.endpoints) == 1 and not self._balancer.counts_every_call
             if alone and not endpoints.endpoints[0].limit:
                 endpoint = endpoints.endpoints[0]
@@ -247,46 +253,30 @@ class Router:
 
     # -- calls --------------------------------------------------------------------------
 
-    def pick(
-        self, key: bytes | None, tried: Collection[Endpoint], now_s: float
-    ) -> tuple[Endpoint, Channel] | None:
-        """Choose an endpoint and count a call as started on it; None: there is none.
-
-        Endpoints in `tried` are chosen again only where no other is left.
-
-        Raises:
-            RpcError: the client is closed, or every endpoint is at its limit.
-        """
+    def choose(self, key: bytes | None, tried: Collection[Endpoint], now_s: float) -> Picked:
+        """Do `pick` by the balancer."""
         with self._lock:
             if self.closed:
                 raise RpcError(StatusCode.UNAVAILABLE, "client is closed", errno=Errno.CLOSED)
             if self.only is not None:
                 return self.only
             balancer = self._balancer
-            if not tried:
-                self._budget.called(now_s)
             endpoint = balancer.pick(now_s, key, tried)
             if endpoint is None and tried:
                 endpoint = balancer.pick(now_s, key)
             if endpoint is None:
-                text = balancer.limit_reached()
-                if text:
+                if text := balancer.limit_reached():
                     raise RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
                 return None
             balancer.started(endpoint, now_s)
-            return endpoint, self._channel(endpoint)
+            return endpoint, self._channels.get(endpoint.address) or self._channel(endpoint)
 
-    def count_call(self, now_s: float) -> None:
-        """Count a call to the `only` endpoint for the retry budget; it locks once a second."""
-        if now_s - self._uncounted_since_s >= 1.0:
-            with self._lock:
-                self._credit_calls()
-                self._uncounted_since_s = now_s
-        self._uncounted += 1
-
-    def _credit_calls(self) -> None:
-        calls, self._uncounted = self._uncounted, 0
-        self._budget.called(self._uncounted_since_s, calls)
+    def credit_calls(self, now_s: float) -> None:
+        """Pass the calls that were counted to the retry budget."""
+        with self._lock:
+            calls, self.uncredited = self.uncredited, 0
+            self._budget.called(self.credited_s, calls)
+            self.credited_s = now_s
 
     def pick_only(self, endpoint: Endpoint, now_s: float) -> tuple[Endpoint, Channel]:
         """Count a call as started on `endpoint` and return its channel.
@@ -305,20 +295,14 @@ class Router:
                 self._balancer.started(endpoint, now_s)
             return endpoint, self._channel(endpoint)
 
-    def succeeded(
-        self,
-        endpoint: Endpoint,
-        now_s: float,
-        latency_s: float,
-        method: str = "",
-        waited_s: float = 0.0,
+    def report(
+        self, endpoint: Endpoint, now_s: float, latency_s: float, method: str, waited_s: float
     ) -> None:
-        """Count a started call as answered; a latency of 0 is not measured."""
-        if self.only is None:
-            with self._lock:
-                self._balancer.finished(endpoint, now_s, latency_s, True)
-                self._balancer.compare(endpoint, now_s, latency_s)
-                self._hangs.answered(endpoint.address, now_s, method, waited_s)
+        """Do `succeeded` by the balancer."""
+        with self._lock:
+            self._balancer.finished(endpoint, now_s, latency_s, True)
+            self._balancer.compare(endpoint, now_s, latency_s)
+            self._hangs.answered(endpoint.address, now_s, method, waited_s)
 
     def cut_short(
         self, endpoint: Endpoint, method: str, now_s: float, waited_s: float, own_timeout_s: float
@@ -381,8 +365,8 @@ class Router:
         """Decide whether a failed call is tried again; see `RetryPolicy.next_step`."""
         if self.closed:
             return GiveUp("client is closed")
+        self.credit_calls(now_s)
         with self._lock:
-            self._credit_calls()
             return self._policy.next_step(
                 error,
                 sent=sent,
@@ -394,16 +378,15 @@ class Router:
                 deadline_s=deadline_s,
             )
 
-    def count_lost_oneway(self) -> int:
-        """Count a one-way call that could not be sent; return how many to log now, or 0."""
+    def count_hedged(self, now_s: float) -> None:
+        """Count a call that may be hedged."""
         with self._lock:
-            self._lost += 1
-            now_s = monotonic_s()
-            if now_s - self._lost_logged_s < _LOST_LOGGED_EVERY_S:
-                return 0
-            self._lost_logged_s = now_s
-            lost, self._lost = self._lost, 0
-            return lost
+            self._hedge_budget.called(now_s)
+
+    def may_hedge(self, tried: Collection[Endpoint], now_s: float) -> bool:
+        """Return True, and take a credit, if a slow call may also go to another server."""
+        with self._lock:
+            return self.has_untried(tried) and self._hedge_budget.try_draw(now_s)
 
     # -- the end ------------------------------------------------------------------------
 

@@ -5,136 +5,122 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from copy import copy
 from functools import partial
-from time import monotonic
-from typing import TYPE_CHECKING, Any, Generic, Self
+from typing import Any, Generic, Self
 
-from libevrpc.call.stream import UNARY
-from libevrpc.client.future import CallFuture, Request, Response
-from libevrpc.client.invocation import Outcome
-from libevrpc.client.layers import Encode, OuterFuture, Outgoing, cancel_error
+from libevrpc.channel.stream import ClientStream
+from libevrpc.client.drivers import start_future
+from libevrpc.client.future import (
+    CallFuture,
+    Request,
+    Response,
+    cancel_error,
+    is_orphaned,
+    settle,
+)
 from libevrpc.client.options import CallOptions
-from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
-from libevrpc.protocols.client_connection import ClientCall, ClientConnection
-from libevrpc.protocols.events import Reply
-from libevrpc.protocols.prpc.connection import Connection
-from libevrpc.protocols.prpc.streams import ClientStream
+from libevrpc.client.outgoing import new_call, start_intercepted
+from libevrpc.errors import RpcError, UsageError
+from libevrpc.protocols.events import UNARY
 
-if TYPE_CHECKING:
-    from libevrpc.protocols.grpc.connection import GrpcClientStream
-
-__all__ = ["Exchange", "StreamCall", "StreamHandle", "StreamInvocation", "new_stream"]
+__all__ = ["Exchange", "StreamCall", "StreamHandle", "new_stream", "offer_stream"]
 
 
-def new_stream(options: CallOptions) -> ClientStream | GrpcClientStream:
+def new_stream(options: CallOptions) -> ClientStream:
     """Return the stream for a call.
 
     Raises:
         UsageError: the protocol has none.
     """
-    if options.spec.make_frame is not None:
-        raise UsageError(f"{options.spec.label}: only wire = prpc or grpc carries streams")
-    if options.spec.make_grpc is not None:
-        from libevrpc.protocols.grpc.connection import GrpcClientStream
-
-        if options.spec.streams == UNARY:
-            raise UsageError(f"{options.spec.label}: only wire = prpc carries raw streams")
-        return GrpcClientStream(options.spec.streams, options.settings.frame_bytes_max)
-    return ClientStream(options.spec.streams, options.settings.frame_bytes_max)
+    spec = options.spec
+    if not spec.features.streams:
+        raise UsageError(f"{spec.label}: only wire = prpc or grpc carries streams")
+    if spec.streams == UNARY and not spec.features.attachments:
+        raise UsageError(f"{spec.label}: only wire = prpc carries raw streams")
+    limit = options.settings.frame_bytes_max - spec.features.message_room_bytes
+    return ClientStream(spec.streams, limit)
 
 
-class StreamInvocation(CallFuture[Any]):
-    """A call that offers a stream. It is tried again only until a server has accepted that."""
+def offer_stream(stream: ClientStream, options: CallOptions, payload: bytes) -> CallFuture[Any]:
+    """Start the call that offers a stream. Its end ends the stream, unless a raw one begins."""
 
-    def __init__(
-        self, stream: ClientStream | GrpcClientStream, options: CallOptions, payload: bytes
-    ) -> None:
-        super().__init__(options, payload)
-        self._stream, self._succeeded = stream, False
-        self.add_done_callback(self._end_stream)
-        if (scope := options.scope) is not None and not stream.closed:
-            stream.on_end.append(lambda _: scope.forget(self._abort))
-            scope.on_cancel(self._abort, sends=stream.streams != (False, True))
-
-    def _abort(self, reason: RpcError) -> None:
+    def abort(reason: RpcError) -> None:
         """End the stream of a handler whose own call was cancelled, so that it stops waiting."""
         text = f"inherited from the call that the handler serves: {reason.text}"
-        self._stream.end(RpcError(reason.code, text))
-        self.cancel()
+        stream.end(RpcError(reason.code, text))
 
-    def _frame(
-        self, connection: ClientConnection, call_id: int, fields: dict[str, str] | None = None
-    ) -> Any:
-        assert isinstance(connection, Connection)
-        if isinstance(self._stream, ClientStream) and self._stream.streams == UNARY:
-            self._stream.on_connect = partial(connection.keep_open_for, self._stream)
-        return self._stream.offer(connection.streams, call_id, super()._frame(connection, call_id))
+    def on_stream_end(_: object) -> None:
+        if scope is not None:
+            scope.forget(abort)
+        # A raw stream that its server ends at once must not cancel the call that has opened it.
+        if any(stream.streams) or not stream.connected:
+            future.cancel()
 
-    def _evaluate(self, call: ClientCall) -> Outcome:
-        # The duration of a stream is no latency of its server.
-        self._try_s, self._waits_for_dial = monotonic(), True
-        self._succeeded = call.reply is not None and not call.reply.error_code
-        outcome = super()._evaluate(call)
-        if isinstance(outcome, Reply) and not self._stream.connected:
-            text = f"{self._options.spec.label} has answered without accepting the stream"
-            return self._fail(RpcError(StatusCode.FAILED_PRECONDITION, text))
-        if self._stream.connected and not isinstance(outcome, Reply | RpcError):
-            return self._fail(RpcError.from_errno(Errno.BAD_RESPONSE, "refused after its start"))
-        return outcome
+    def on_done(done: CallFuture[Any]) -> None:
+        error = done.exception()
+        if error is not None or stream.streams != UNARY:
+            stream.end(error if isinstance(error, RpcError) else None)
 
-    def _waited_s(self, now_s: float) -> float:
-        first_s = self._stream.first_read_s
-        if first_s and not self._succeeded:
-            return 0.0  # a stream that falls silent later may just have nothing to send
-        # The time that an upload waits for its own source is not the server's.
-        since_s = self._stream.peers_turn_s if self._stream.streams[0] else self._started_s
-        return max(0.0, (first_s or now_s) - since_s) if since_s else 0.0
-
-    def _end_stream(self, _: object) -> None:
-        error = self._error
-        if error is not None or self._stream.streams != UNARY:
-            self._stream.end(error if isinstance(error, RpcError) else None)
+    if (controller := options.controller) is not None:
+        stream.on_headers = partial(setattr, controller, "response_metadata")
+    if options.hedged:  # a stream has one server
+        options = copy(options)
+        options.hedged = False
+    if (scope := options.scope) is not None:
+        scope.on_cancel(abort, sends=stream.streams != (False, True))
+    future = start_future(options, payload, stream)
+    stream.on_end.append(on_stream_end)
+    if stream.closed:  # perhaps before the hook was there
+        on_stream_end(None)
+    future.add_done_callback(on_done)
+    return future
 
 
 class Exchange:
     """A call of a streaming method, without the waiting, which threads and tasks do differently.
 
     Attributes:
-        outgoing: passes `start` through the interceptors.
+        call: as its interceptors see it; they surround `start`.
         ended: done once the program has had all responses, or an error.
     """
 
-    def __init__(self, options: CallOptions, request: Any, encode: Encode) -> None:
+    def __init__(self, options: CallOptions, request: Any) -> None:
         self.stream = new_stream(options)
-        self.outgoing = Outgoing(options, request, encode)
-        self.ended = OuterFuture()
+        self.options, self.call = options, new_call(options, request)
+        self.ended: CallFuture[Any] = CallFuture()
         self.ended.on_cancel = self.cancel
         self.stream.on_end.append(self._on_stream_end)
-        self._parse = options.spec.parse_message
-        self._encode = encode
-        self._invocation: StreamInvocation | None = None
+
+    def begin(self) -> CallFuture[Any]:
+        """Pass the call through the interceptors to `start`; return its outcome."""
+        return start_intercepted(self.options, self.call, self.start)
 
     def start(self, options: CallOptions, payload: bytes) -> CallFuture[Any]:
         """Send the request that opens the stream; return `ended`."""
-        invocation = self._invocation = StreamInvocation(self.stream, options, payload)
-        if self.ended.done():
-            invocation.cancel()
-        invocation.start()
+        if not self.ended.done():
+            offer = offer_stream(self.stream, options, payload)
+            if not self.stream.streams[1]:
+                offer.add_done_callback(self._on_response)
         return self.ended
 
     def encode(self, message: Any) -> bytes:
         """Return a request as it is sent."""
-        call = self.outgoing.call
+        call = self.call
         if not call.streams_requests:
             raise UsageError(f"{call.service}.{call.method} takes one request, not a stream")
-        data: bytes = self._encode(call.passed(call.on_request, message))
+        for hook in call.on_request:
+            hook(message)
+        data: bytes = self.options.spec.encode(message)
         return data
 
     def decode(self, data: bytes) -> Any:
         """Return a response."""
-        call = self.outgoing.call
-        return call.passed(call.on_response, self._parse(data))
+        message = self.options.spec.parse_message(data)
+        for hook in self.call.on_response:
+            hook(message)
+        return message
 
     def send_all(self, requests: Iterable[Any]) -> None:
         """Send the requests until the call ends. What the iterator raises ends the call."""
@@ -161,21 +147,22 @@ class Exchange:
 
     def finish(self, error: BaseException | None) -> None:
         """End the call, at the server too if it runs there. The first reason counts."""
-        self.ended.settle(None, error)
+        settle(self.ended, None, error)
         self.stream.end(cancel_error(), drop=True)
 
     def cancel(self, _: object = None) -> bool:
         """Cancel the call; return False if it has ended otherwise."""
-        if not self.ended.orphaned():
+        if not is_orphaned(self.ended):
             self.finish(cancel_error())
         return self.ended.cancelled()
 
     def _on_stream_end(self, error: RpcError | None) -> None:
-        invocation = self._invocation
-        if not self.stream.streams[1]:  # there is no invocation yet if it has failed at once
-            self.ended.settle(invocation.result() if invocation and not error else None, error)
-        if invocation is not None:
-            invocation.cancel()
+        if error is not None and not self.stream.streams[1]:
+            settle(self.ended, None, error)
+
+    def _on_response(self, offer: CallFuture[Any]) -> None:
+        error = offer.exception()
+        settle(self.ended, None if error else offer.result(), error)
 
 
 class StreamHandle:
@@ -189,7 +176,7 @@ class StreamHandle:
         return self._exchange.cancel()
 
     def __del__(self) -> None:
-        if not (self._exchange.ended.done() or self._exchange.ended.orphaned()):
+        if not (self._exchange.ended.done() or is_orphaned(self._exchange.ended)):
             # On a thread of its own: the last reference may be dropped under any lock.
             with contextlib.suppress(RuntimeError):
                 threading.Thread(
@@ -205,7 +192,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
 
     def __init__(self, exchange: Exchange, requests: Iterable[Request] | None = None) -> None:
         super().__init__(exchange, requests)
-        self._outcome = exchange.outgoing.start(exchange.start)
+        self._outcome = exchange.begin()
         self._outcome.add_done_callback(exchange.cancel)
         if requests is not None:
             exchange.send_on_thread(iter(requests))
@@ -222,6 +209,16 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
             if self._outcome.done():
                 self._outcome.result()  # such as the refusal of an interceptor
             raise
+
+    def initial_metadata(self, timeout_s: float | None = None) -> Mapping[str, str]:
+        """Wait for what the handler sends by `send_initial_metadata`, and return it.
+
+        It is empty if the first response or the end of the call comes without any.
+
+        Raises:
+            TimeoutError: none of these has come within `timeout_s`; the call goes on.
+        """
+        return self._exchange.stream.initial_metadata(timeout_s)
 
     def done_sending(self) -> None:
         """End the stream of requests; the responses go on."""

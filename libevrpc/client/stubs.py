@@ -8,23 +8,20 @@ from functools import partial
 from importlib import import_module
 from keyword import iskeyword
 from types import ModuleType
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Never, TypedDict, Unpack
+from typing import Any, ClassVar, Generic, Never, Protocol, TypedDict, Unpack
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
-from google.protobuf.message import EncodeError
 
 from libevrpc.client.broadcast import Mode, broadcast
 from libevrpc.client.controller import ClientController, unknown_argument
-from libevrpc.client.future import CallFuture, Request, Response, send_oneway
-from libevrpc.client.invocation import invoke
-from libevrpc.client.layers import Outgoing, start_call, wait_for_call
+from libevrpc.client.drivers import send_oneway
+from libevrpc.client.future import CallFuture, Request, Response, waited
+from libevrpc.client.method import ClientProtocol, MethodSpec
 from libevrpc.client.options import CallOptions
+from libevrpc.client.outgoing import run, start
 from libevrpc.client.streaming import Exchange, StreamCall
-from libevrpc.encoding.protobufs import message_class
 from libevrpc.errors import UsageError, with_article
-
-if TYPE_CHECKING:
-    from libevrpc.client.client import ClientBase
+from libevrpc.native import accelerated
 
 __all__ = [
     "BidiStreamingMethod",
@@ -36,6 +33,28 @@ __all__ = [
     "Stub",
     "StubMethod",
 ]
+
+
+class StubOwner(Protocol):
+    """The client of a stub; see `ClientBase`."""
+
+    client_protocol: ClientProtocol
+
+    def stub(self, service: ServiceDescriptor) -> Any:
+        """Return the methods of a protobuf service."""
+
+    def call_options(
+        self,
+        spec: MethodSpec,
+        timeout_s: float | None,
+        controller: ClientController | None,
+        key: bytes | str | None,
+        idempotent: bool | None,
+        waits: bool = False,
+        metadata: Mapping[str, str] | None = None,
+        oneway: bool = False,
+    ) -> CallOptions:
+        """Return the options of a call."""
 
 
 class StreamArguments(TypedDict, total=False):
@@ -56,13 +75,12 @@ class CallArguments(StreamArguments, total=False):
 class MethodBase(Generic[Request, Response]):
     """What the methods of all kinds have in common."""
 
-    __slots__ = ("_client", "_descriptor", "_request_class", "spec")
+    __slots__ = ("_descriptor", "client", "spec")
 
-    def __init__(self, client: ClientBase, descriptor: MethodDescriptor) -> None:
+    def __init__(self, client: StubOwner, descriptor: MethodDescriptor) -> None:
         self.spec = client.client_protocol.protobuf_spec(descriptor)
-        self._client = client
+        self.client = client
         self._descriptor = descriptor
-        self._request_class = message_class(descriptor.input_type)
 
     def options(
         self,
@@ -75,13 +93,10 @@ class MethodBase(Generic[Request, Response]):
         oneway: bool = False,
         **unknown: Never,
     ) -> CallOptions:
-        """Return the options of a call. Not for users."""
+        """Return the options of a call with these keyword arguments."""
         if unknown:
             raise unknown_argument(self.options, unknown)
-        if any(self.spec.streams):
-            idempotent = False
-            timeout_s = self._client.settings.stream_timeout_s if timeout_s is None else timeout_s
-        return self._client.call_options(
+        return self.client.call_options(
             self.spec, timeout_s, controller, key, idempotent, False, metadata, oneway
         )
 
@@ -92,19 +107,7 @@ class MethodBase(Generic[Request, Response]):
             UsageError: see `Stub.__reduce__`.
         """
         descriptor = self._descriptor
-        return getattr, (self._client.stub(descriptor.containing_service), descriptor.name)
-
-    def encode(self, request: Any) -> bytes:
-        """Return a request as it is sent. Not for users."""
-        if request.__class__ is not self._request_class:
-            right = with_article(self._request_class.DESCRIPTOR.full_name)
-            given = with_article(type(request).__name__)
-            raise UsageError(f"{self.spec.label} takes {right}, not {given}")
-        try:
-            body: bytes = request.SerializeToString()
-        except EncodeError as exc:  # a required field is missing
-            raise UsageError(f"request of {self.spec.label} cannot be sent: {exc}") from None
-        return body
+        return getattr, (self.client.stub(descriptor.containing_service), descriptor.name)
 
 
 class StubMethod(MethodBase[Request, Response]):
@@ -120,6 +123,7 @@ class StubMethod(MethodBase[Request, Response]):
 
     __slots__ = ()
 
+    @accelerated
     def __call__(
         self,
         request: Request,
@@ -139,15 +143,10 @@ class StubMethod(MethodBase[Request, Response]):
         """
         if unknown:
             raise unknown_argument(self.__call__, unknown)
-        options = self._client.call_options(
+        options = self.client.call_options(
             self.spec, timeout_s, controller, key, idempotent, True, metadata
         )
-        response: Response
-        if options.layered:
-            response = Outgoing(options, request, self.encode).run(wait_for_call)
-        else:
-            response = invoke(options, self.encode(request))
-        return response
+        return run(options, request)  # type: ignore[no-any-return]
 
     def future(
         self,
@@ -167,12 +166,10 @@ class StubMethod(MethodBase[Request, Response]):
         """
         if unknown:
             raise unknown_argument(self.future, unknown)
-        options = self._client.call_options(
+        options = self.client.call_options(
             self.spec, timeout_s, controller, key, idempotent, False, metadata
         )
-        if options.layered:
-            return Outgoing(options, request, self.encode).start(start_call)
-        return CallFuture(options, self.encode(request)).start()
+        return start(options, request)
 
     def oneway(
         self,
@@ -193,13 +190,10 @@ class StubMethod(MethodBase[Request, Response]):
         """
         if unknown:
             raise unknown_argument(self.oneway, unknown)
-        options = self._client.call_options(
+        options = self.client.call_options(
             self.spec, timeout_s, controller, key, None, True, metadata, oneway=True
         )
-        if options.layered:
-            Outgoing(options, request, self.encode).run(send_oneway)
-        else:
-            send_oneway(options, self.encode(request))
+        run(options, request, send_oneway)
 
     def broadcast(
         self,
@@ -221,12 +215,10 @@ class StubMethod(MethodBase[Request, Response]):
         """
         if unknown:
             raise unknown_argument(self.broadcast, unknown)
-        options = self._client.call_options(
+        options = self.client.call_options(
             self.spec, timeout_s, controller, key, idempotent, True, metadata
         )
-        found: dict[str, Any] = Outgoing(options, request, self.encode).run(
-            partial(broadcast, mode)
-        )
+        found: dict[str, Any] = run(options, request, partial(broadcast, mode))
         return found
 
 
@@ -237,7 +229,7 @@ class ServerStreamingMethod(MethodBase[Request, Response]):
         self, request: Request, **options: Unpack[StreamArguments]
     ) -> StreamCall[Request, Response]:
         """Start the call, and return an iterator of its responses."""
-        return StreamCall(Exchange(self.options(**options), request, self.encode))
+        return StreamCall(Exchange(self.options(**options), request))
 
 
 class ClientStreamingMethod(MethodBase[Request, Response]):
@@ -252,15 +244,23 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
         Raises:
             RpcError: the call failed. What the iterator raises cancels it, and is passed on.
         """
-        exchange = Exchange(self.options(**options), None, self.encode)
-        outcome: CallFuture[Response] = exchange.outgoing.start(exchange.start)
-        try:
-            if not outcome.done():
-                ready = type(requests) in (list, tuple)
-                (exchange.send_all if ready else exchange.send_on_thread)(requests)
-            return outcome.result()
-        finally:
-            exchange.cancel()
+        return waited(self._start(requests, type(requests) in (list, tuple), options))  # type: ignore[no-any-return]
+
+    def future(
+        self, requests: Iterable[Request], **options: Unpack[StreamArguments]
+    ) -> CallFuture[Response]:
+        """Start the call; another thread sends the requests, and the future raises the errors."""
+        return self._start(requests, False, options)
+
+    def _start(
+        self, requests: Iterable[Request], here: bool, options: StreamArguments
+    ) -> CallFuture[Response]:
+        exchange, messages = Exchange(self.options(**options), None), iter(requests)
+        outcome: CallFuture[Response] = exchange.begin()
+        outcome.add_done_callback(exchange.cancel)
+        if not outcome.done():
+            (exchange.send_all if here else exchange.send_on_thread)(messages)
+        return outcome
 
 
 class BidiStreamingMethod(MethodBase[Request, Response]):
@@ -270,7 +270,7 @@ class BidiStreamingMethod(MethodBase[Request, Response]):
         self, requests: Iterable[Request] | None = None, **options: Unpack[StreamArguments]
     ) -> StreamCall[Request, Response]:
         """Start the call. A thread sends `requests`; without them, use `StreamCall.send`."""
-        return StreamCall(Exchange(self.options(**options), None, self.encode), requests)
+        return StreamCall(Exchange(self.options(**options), None), requests)
 
 
 class Stub:
@@ -283,7 +283,7 @@ class Stub:
         BidiStreamingMethod,
     )
 
-    def __init__(self, client: ClientBase, descriptor: ServiceDescriptor) -> None:
+    def __init__(self, client: StubOwner, descriptor: ServiceDescriptor) -> None:
         if not isinstance(descriptor, ServiceDescriptor):
             raise UsageError(
                 f"stub() takes a service descriptor, not {with_article(type(descriptor).__name__)};"
@@ -322,6 +322,7 @@ class Stub:
         )
 
 
-def _copied_stub(client: ClientBase, module: str, service: str) -> Stub:
+def _copied_stub(client: StubOwner, module: str, service: str) -> Stub:
     """Make a copied stub of the service in a generated module."""
-    return client.stub(import_module(module).DESCRIPTOR.services_by_name[service])
+    stub: Stub = client.stub(import_module(module).DESCRIPTOR.services_by_name[service])
+    return stub

@@ -138,8 +138,8 @@ class ServerSettings(Settings):
     )
     wires: tuple[str, ...] = rules.setting(
         ("all",),
-        "protocols besides PRPC on the same port, by name; all: those that are installed and"
-        " need no decision; empty: none",
+        "protocols besides PRPC on the same port, by name. all: every installed one except geerpc"
+        " and mprpc-be, which must be named. empty: none",
     )
     json_names: str = rules.setting(
         "auto",
@@ -155,7 +155,7 @@ class ServerSettings(Settings):
     )
     client_timeout_s: float = rules.span(
         30.0,
-        "a client that sends nothing for this long counts as gone, and its calls are cancelled",
+        "a client that sends heartbeats and is then silent for this long counts as gone",
         0.1,
     )
     call_timeout_max_s: float = rules.span(
@@ -275,7 +275,7 @@ class ClientSettings(Settings):
     pass_metadata: tuple[str, ...] = rules.setting(
         (), "names of that call's metadata that such a call sends on"
     )
-    connect_timeout_s: float = rules.span(1.0, "longest time for connecting to one address")
+    connect_timeout_s: float = rules.span(1.0, "time to connect, shared by a name's addresses")
     resolve_timeout_s: float = rules.span(2.0, "longest time for resolving a host name")
     retries_max: int = rules.count(
         3, "retries of one call, on other servers if there are any", 0, 100

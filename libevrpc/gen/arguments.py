@@ -11,7 +11,7 @@ class ServerArguments(TypedDict, total=False):
     concurrency_max: str | Sequence[str] | int | Mapping[str, object] | None
     """calls that each method may have at once, a number or auto; further ones fail with 2004. For all and for some: auto, Stock.count=8, Health=0; 0: any number"""
     wires: str | Sequence[str] | None
-    """protocols besides PRPC on the same port, by name; all: those that are installed and need no decision; empty: none"""
+    """protocols besides PRPC on the same port, by name. all: every installed one except geerpc and mprpc-be, which must be named. empty: none"""
     json_names: str | None
     """names of fields in replies that are JSON of protobuf messages; proto: as in the .proto; camel: lowerCamelCase; auto: proto for brpc's clients (content type 1, and over HTTP a User-Agent of brpc), else camel"""
     json_unknown: str | None
@@ -96,7 +96,7 @@ class ClientArguments(TypedDict, total=False):
     pass_metadata: str | Sequence[str] | None
     """names of that call's metadata that such a call sends on"""
     connect_timeout_s: float | None
-    """longest time for connecting to one address"""
+    """time to connect, shared by a name's addresses"""
     resolve_timeout_s: float | None
     """longest time for resolving a host name"""
     retries_max: int | None

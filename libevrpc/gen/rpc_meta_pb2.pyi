@@ -95,7 +95,7 @@ class StreamSettings(_message.Message):
     def __init__(self, stream_id: _Optional[int] = ..., need_feedback: _Optional[bool] = ..., writable: _Optional[bool] = ..., extra_stream_ids: _Optional[_Iterable[int]] = ..., streams_requests: _Optional[bool] = ..., streams_responses: _Optional[bool] = ...) -> None: ...
 
 class StreamFrameMeta(_message.Message):
-    __slots__ = ("stream_id", "source_stream_id", "frame_type", "has_continuation", "feedback", "half_close", "has_reply")
+    __slots__ = ("stream_id", "source_stream_id", "frame_type", "has_continuation", "feedback", "half_close", "has_reply", "initial_fields")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     FRAME_TYPE_FIELD_NUMBER: _ClassVar[int]
@@ -103,6 +103,7 @@ class StreamFrameMeta(_message.Message):
     FEEDBACK_FIELD_NUMBER: _ClassVar[int]
     HALF_CLOSE_FIELD_NUMBER: _ClassVar[int]
     HAS_REPLY_FIELD_NUMBER: _ClassVar[int]
+    INITIAL_FIELDS_FIELD_NUMBER: _ClassVar[int]
     stream_id: int
     source_stream_id: int
     frame_type: int
@@ -110,7 +111,8 @@ class StreamFrameMeta(_message.Message):
     feedback: Feedback
     half_close: bool
     has_reply: bool
-    def __init__(self, stream_id: _Optional[int] = ..., source_stream_id: _Optional[int] = ..., frame_type: _Optional[int] = ..., has_continuation: _Optional[bool] = ..., feedback: _Optional[_Union[Feedback, _Mapping]] = ..., half_close: _Optional[bool] = ..., has_reply: _Optional[bool] = ...) -> None: ...
+    initial_fields: _containers.RepeatedCompositeFieldContainer[UserField]
+    def __init__(self, stream_id: _Optional[int] = ..., source_stream_id: _Optional[int] = ..., frame_type: _Optional[int] = ..., has_continuation: _Optional[bool] = ..., feedback: _Optional[_Union[Feedback, _Mapping]] = ..., half_close: _Optional[bool] = ..., has_reply: _Optional[bool] = ..., initial_fields: _Optional[_Iterable[_Union[UserField, _Mapping]]] = ...) -> None: ...
 
 class Feedback(_message.Message):
     __slots__ = ("consumed_size",)

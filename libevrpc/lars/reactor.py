@@ -7,7 +7,6 @@ buffers: `recv` is as fast as `recv_into` and the copy of the body (tools/bench_
 from __future__ import annotations
 
 import contextlib
-import logging
 import random
 import socket
 from collections import Counter
@@ -27,15 +26,14 @@ from libevrpc.net.dialer import DialTimes, LoopDialer, Outcome
 from libevrpc.net.eventloop import READ, EventLoop
 from libevrpc.net.listener import FREE_PORTS_TRIED_MAX, bind_endpoints, listen_error
 from libevrpc.net.transport import Transport
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.client import udp_address
 from libevrpc.server.dispatch_thread import DispatchThread
 
 __all__ = ["Connection", "Peer", "TcpClient", "TcpServer", "UdpServer"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 UNSENT_BYTES_MAX = 64 * 2**20
 """What a peer may leave unread; beyond it the connection is closed, since a message is lost."""
@@ -150,12 +148,13 @@ class Connection:
             unsent_bytes_max=UNSENT_BYTES_MAX,
             unsent_pause_bytes=pause_bytes,
         )
+        self._corked = self._transport.loop.poller.corked
         self._transport.start(self)
 
     @property
     def unsent_bytes(self) -> int:
         """What waits because the peer does not read. Any thread."""
-        return self._transport.unsent_bytes
+        return 0 if self._transport.stalled_since_s is None else self._transport.unsent_bytes
 
     def send(self, message_id: int, body: bytes) -> bool:
         """See `Peer.send`."""
@@ -172,10 +171,12 @@ class Connection:
 
     def on_bytes(self, data: bytes) -> None:
         """See `TransportOwner`."""
-        reactor = self._owner.reactor
+        reactor, transport = self._owner.reactor, self._transport
+        transport.corked = True
+        self._corked.append(transport)
         try:
             for message_id, body in self._decoder.receive_data(data):
-                if self._transport.closed:
+                if transport.closed:
                     return
                 reactor.dispatch(self, message_id, body)
         except ProtocolError as exc:

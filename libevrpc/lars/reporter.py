@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import secrets
 import threading
 from collections import Counter
@@ -21,14 +20,13 @@ from libevrpc.lars.alerts import Alerts
 from libevrpc.lars.database import Database, DatabaseError
 from libevrpc.lars.reactor import Connection, TcpServer
 from libevrpc.lars.service import Service, start_thread
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import CallCounts
 
 __all__ = ["Reporter"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 BATCH_ROWS_MAX = 5000
 PRUNE_EVERY_S = 60.0

@@ -6,7 +6,6 @@ table and swaps it in, so that no loop ever waits for a source.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import Counter
 from collections.abc import Iterable
@@ -23,15 +22,14 @@ from libevrpc.lars.database import Database, DatabaseError
 from libevrpc.lars.reactor import Connection, TcpServer
 from libevrpc.lars.service import Service, start_thread
 from libevrpc.lars.tagged import TaggedServers
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import Module, Route
 from libevrpc.registry.targets import parse_targets
 
 __all__ = ["RouteService"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 REGISTRY_CHECK_S = 0.05
 """How often the lists of a registry are compared with the last ones, in memory."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -13,14 +12,13 @@ from typing import Self
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.listener import is_loopback
+from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.server.processes.signals import StopSignals
 
 __all__ = ["JOIN_S", "Counters", "Service", "check_security", "start_thread"]
 
-log = logging.getLogger("libevrpc.lars")
-log.addFilter(escape_traceback)
+log = get_logger("libevrpc.lars")
 
 JOIN_S = 5.0
 """How long `stop` waits for each thread."""

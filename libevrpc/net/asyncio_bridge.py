@@ -1,54 +1,132 @@
-"""Wake coroutines from other threads, with one system call for all that are due together."""
+"""A running asyncio loop as this library uses it: other threads wake it, and it reads sockets."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import select
 import weakref
 from collections import deque
-from collections.abc import Generator
-from typing import Any
+from collections.abc import Callable, Generator
+from contextvars import Context
+from time import monotonic
+from typing import Any, Protocol
 
-__all__ = ["Waiter"]
+__all__ = ["AsyncioLoop", "Waiter", "running_loop"]
 
-
-class _Due:
-    """The waiters of one asyncio loop that are to be woken."""
-
-    def __init__(self) -> None:
-        self.futures: deque[asyncio.Future[None]] = deque()
-        self.scheduled = False
-
-    def run(self) -> None:
-        self.scheduled = False  # first: a waiter that is added later schedules another run
-        while self.futures:
-            future = self.futures.popleft()
-            if not future.done():
-                future.set_result(None)
+_READY_MAX = 64
+"""Sockets read at a time; the others are still readable in the next turn of the loop."""
+_get_running_loop = asyncio._get_running_loop  # noqa: SLF001 - exported; it returns None outside
 
 
-_due: weakref.WeakValueDictionary[int, _Due] = weakref.WeakValueDictionary()
-"""By the id of the loop, which the waiters keep alive."""
+class Reader(Protocol):
+    """The owner of a socket that an asyncio loop watches."""
+
+    def on_readable(self, loop: Any) -> None:
+        """Read without blocking, or `unwatch` the socket."""
+
+
+class AsyncioLoop:
+    """A `CallLoop` on asyncio.
+
+    The sockets are in an epoll set of their own, and asyncio watches only that. So any thread can
+    remove a socket before it closes it, which `remove_reader` does not allow. The asyncio loop and
+    the calls on it keep this object alive; with it, the set is closed.
+    """
+
+    __slots__ = ("__weakref__", "_epoll", "_jobs", "_readers", "_scheduled", "loop")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self._jobs: deque[Callable[[], object]] = deque()
+        self._scheduled = False
+        self._epoll: select.epoll | None = None
+        self._readers: dict[int, Reader] = {}
+
+    def on_loop(self) -> bool:
+        """See `CallLoop`."""
+        return _get_running_loop() is self.loop
+
+    def post(self, job: Callable[[], object]) -> bool:
+        """See `CallLoop`. The jobs that are due together cost one system call."""
+        if self.loop.is_closed():
+            return False
+        self._jobs.append(job)
+        if not self._scheduled:
+            self._scheduled = True
+            with contextlib.suppress(RuntimeError):  # it has just been closed
+                self.loop.call_soon_threadsafe(self._run_jobs, context=Context())
+        return True
+
+    def call_at(self, deadline_s: float, callback: Callable[[], object]) -> object:
+        """See `CallLoop`. uvloop has a clock of its own."""
+        return self.loop.call_later(deadline_s - monotonic(), callback)
+
+    def prepare(self) -> select.epoll:
+        """Make the epoll set, after which any thread may `watch`. On the loop."""
+        if self._epoll is None:
+            self._epoll = select.epoll()
+            # The callback keeps a copy of the context, which must not be that of a call.
+            Context().run(self.loop.add_reader, self._epoll.fileno(), self._read)
+        return self._epoll
+
+    def watch(self, fd: int, reader: Reader) -> None:
+        """Call `reader` on the loop while `fd` is readable."""
+        self._readers[fd] = reader
+        self.prepare().register(fd, select.EPOLLIN)
+
+    def unwatch(self, fd: int) -> None:
+        """Stop watching `fd`, before it is closed. Any thread."""
+        self.prepare().unregister(fd)
+        del self._readers[fd]
+
+    def _read(self) -> None:
+        assert self._epoll is not None
+        ready = [*self._readers]
+        if len(ready) > 1:  # else it is known which socket is readable
+            ready = [fd for fd, _ in self._epoll.poll(0.0, _READY_MAX)]
+        for fd in ready:
+            if (reader := self._readers.get(fd)) is not None:
+                reader.on_readable(self)
+
+    def _run_jobs(self) -> None:
+        self._scheduled = False  # first: a job that is added later schedules another run
+        for _ in range(len(self._jobs)):
+            self._jobs.popleft()()
+
+
+_loops: dict[int, weakref.ref[AsyncioLoop]] = {}
+"""By the id of the asyncio loop."""
+os.register_at_fork(after_in_child=_loops.clear)  # an epoll set would be shared with the parent
+
+
+def running_loop() -> AsyncioLoop:
+    """Return the loop of the running coroutine."""
+    loop = asyncio.get_running_loop()
+    known = _loops.get(key := id(loop))
+    if (found := None if known is None else known()) is None:
+        found = AsyncioLoop(loop)
+        _loops[key] = weakref.ref(found, lambda ref: _loops.get(key) is ref and _loops.pop(key))
+    return found
 
 
 class Waiter:
     """Made and awaited by a coroutine; any thread may `wake` it, also before the wait."""
 
-    __slots__ = ("_due", "_future")
+    __slots__ = ("_future", "_loop")
 
     def __init__(self) -> None:
-        loop = asyncio.get_running_loop()
-        self._future: asyncio.Future[None] = loop.create_future()
-        self._due = _due.get(id(loop)) or _due.setdefault(id(loop), _Due())
+        self._loop = running_loop()
+        self._future: asyncio.Future[None] = self._loop.loop.create_future()
 
     def wake(self, _: object = None) -> None:
         """End the wait. Any number of times; it can be the callback of a future."""
-        due = self._due
-        due.futures.append(self._future)
-        if not due.scheduled:
-            due.scheduled = True
-            with contextlib.suppress(RuntimeError):  # the loop is closed: nothing waits any more
-                self._future.get_loop().call_soon_threadsafe(due.run)
+        self._loop.post(self._end)
+
+    def _end(self) -> None:
+        if not self._future.done():
+            self._future.set_result(None)
 
     def __await__(self) -> Generator[Any, None, None]:
         return self._future.__await__()

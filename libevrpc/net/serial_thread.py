@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import deque
 from collections.abc import Callable
 
-from libevrpc.observe.failures import log_failure
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger, log_failure
 
 __all__ = ["SerialThread"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 
 class SerialThread:

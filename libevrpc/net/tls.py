@@ -10,7 +10,7 @@ import contextlib
 import logging
 import socket
 import ssl
-import threading
+from collections import defaultdict
 from collections.abc import Iterable
 from time import monotonic
 from typing import Any
@@ -19,6 +19,8 @@ from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.config.credentials import Reloading
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, Errno
+from libevrpc.native import Lock, accelerated
+from libevrpc.observe.failures import Throttle
 from libevrpc.observe.oneline import one_line
 
 __all__ = ["ClientTls", "ServerTls", "TlsSocket"]
@@ -30,7 +32,6 @@ CHUNK_BYTES = 256 * 1024
 RECORD_BYTES = 16 * 1024
 HELLO = b"\x16\x03"
 """How a handshake record begins (RFC 8446, 5.1)."""
-WARN_EVERY_S = 10.0
 _NO_TLS = "the server does not answer with TLS; is its tls_cert_file set?"
 _CAUSES = {
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the server requires a certificate; set tls_cert_file",
@@ -63,19 +64,32 @@ def _error(exc: OSError) -> OSError:
 class TlsSocket(socket.socket):
     """Takes over a connected socket. One thread may receive while another one sends.
 
-    `_tls_lock` covers OpenSSL and no socket call; `_order_lock` keeps the records in order. Without
-    a time-out, `recv` returns all that it can decrypt, even if that is more than it was asked for.
+    Without a time-out, `recv` returns all that it can decrypt, even if that is more than it was
+    asked for.
+
+    Attributes:
+        tls, incoming, outgoing: OpenSSL's connection and its buffers, under `tls_lock`.
+        order_lock: keeps the records in order, and covers the next two.
+        records: that the kernel had no room for.
+        owed: 1 while their last byte counts as unsent; see `send`.
+        at_record: the handshake is over, and the next bytes begin a record.
+        plaintext: the peer uses no TLS, and all bytes pass unchanged; see `AcceptedSocket`.
     """
 
+    __slots__ = (
+        "__dict__", "at_record", "incoming", "order_lock", "outgoing", "owed", "plaintext",
+        "records", "tls", "tls_lock",
+    )  # fmt: skip
+
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, name: str | None) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, name is None, name)
+        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.tls = context.wrap_bio(self.incoming, self.outgoing, name is None, name)
         super().__init__(fileno=sock.detach())
         self.setblocking(False)
-        self._tls_lock, self._order_lock = threading.Lock(), threading.Lock()
-        self._records = memoryview(b"")  # that the kernel had no room for
-        self._owed = 0
-        self._shaken = self._peer_closed = False
+        self.tls_lock, self.order_lock = Lock(), Lock()
+        self.records: bytes | memoryview = b""
+        self.owed = 0
+        self._shaken = self._peer_closed = self.at_record = self.plaintext = False
 
     def shake_hands(self, until_s: float) -> None:
         """Do a client's handshake. Blocks."""
@@ -91,65 +105,79 @@ class TlsSocket(socket.socket):
 
     def peer_names(self) -> tuple[str, ...]:
         """Return the URIs and host names of the peer's certificate; else its common name."""
-        with self._tls_lock:
-            found: Any = (self._tls.getpeercert() if self._shaken else None) or {}
+        with self.tls_lock:
+            found: Any = (self.tls.getpeercert() if self._shaken else None) or {}
         other = found.get("subjectAltName", ())
         names = [name for wanted in ("URI", "DNS") for kind, name in other if kind == wanted]
         subject = (pair for part in found.get("subject", ()) for pair in part)
         return tuple(names or (name for kind, name in subject if kind == "commonName"))
 
+    @accelerated
     def recv(self, size: int, flags: int = 0, /) -> bytes:
         """See the class."""
         while not self._peer_closed and (data := super().recv(max(size, RECORD_BYTES))):
-            if plain := self._received(data):
+            if plain := self.decrypt(data):
                 return plain
             if not self.gettimeout() and not self._peer_closed:
                 raise BlockingIOError
         return b""
 
-    def _received(self, data: bytes) -> bytes:
+    def decrypt(self, data: bytes) -> bytes:
+        """Take what has arrived, and return the plaintext that is complete now."""
         try:
-            return self._decrypt(data)
+            return self._decrypt(data) if self._shaken else self._begin(data)
         except ssl.SSLError as exc:
-            raise _error(exc) from None
+            return self.fail(exc)
+
+    def fail(self, error: ssl.SSLError) -> bytes:
+        """Raise the error of a record or of the handshake with its cause."""
+        raise _error(error) from None
+
+    def _begin(self, data: bytes) -> bytes:
+        """Take bytes that arrive before the handshake is over."""
+        return self._decrypt(data)
 
     def _decrypt(self, data: bytes) -> bytes:
         parts = []
         try:
-            with self._tls_lock:
-                self._incoming.write(data)
+            with self.tls_lock:
+                self.at_record = False
+                self.incoming.write(data)
                 if not self._shaken:
-                    self._tls.do_handshake()
+                    self.tls.do_handshake()
                     self._shaken = True
-                while self._incoming.pending and not self._peer_closed:
-                    parts.append(self._tls.read(RECORD_BYTES))
+                while self.incoming.pending and not self._peer_closed:
+                    parts.append(self.tls.read(RECORD_BYTES))
                     self._peer_closed = not parts[-1]
+                self.at_record = not self._peer_closed
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLZeroReturnError:
             self._peer_closed = True
         finally:
-            if self._outgoing.pending:  # the handshake, an alert or a new key
-                with self._order_lock, contextlib.suppress(OSError):
+            if self.outgoing.pending:  # the handshake, an alert or a new key
+                with self.order_lock, contextlib.suppress(OSError):
                     self._flush(b"")
         return b"".join(parts)
 
+    @accelerated
     def send(self, data: Any, flags: int = 0, /) -> int:
         """Encrypt and send as much as the kernel takes; the next call must go on from there.
 
         While a part of the records waits, their last byte counts as unsent. So the caller comes
         back when the socket is writable, and needs no knowledge of this buffer.
         """
-        with self._order_lock:
-            if self._records and not self._flush(b""):
+        if self.plaintext:
+            return super().send(data)
+        with self.order_lock:
+            if self.records and not self._flush(b""):
                 raise BlockingIOError
-            taken, self._owed = self._owed, 0
-            view = memoryview(data)
-            while taken < len(view):
-                chunk = view[taken : taken + CHUNK_BYTES]
+            taken, self.owed = self.owed, 0
+            while taken < len(data):
+                chunk = memoryview(data)[taken : taken + CHUNK_BYTES]
                 taken += len(chunk)
                 if not self._flush(chunk):
-                    self._owed = 1
+                    self.owed = 1
                     return taken - 1
             return taken
 
@@ -164,44 +192,41 @@ class TlsSocket(socket.socket):
 
     def shutdown(self, how: int, /) -> None:
         """Send close_notify, which shows that nothing is cut off (RFC 8446, 6.1), and shut down."""
-        if self._shaken and not self._records:
-            with self._tls_lock, contextlib.suppress(ssl.SSLError):
-                self._tls.unwrap()
-            with self._order_lock, contextlib.suppress(OSError):
+        if self._shaken and not self.records:
+            with self.tls_lock, contextlib.suppress(ssl.SSLError):
+                self.tls.unwrap()
+            with self.order_lock, contextlib.suppress(OSError):
                 self._flush(b"")
         super().shutdown(how)
 
     def _flush(self, plain: bytes | memoryview) -> bool:
-        """Encrypt `plain` and send all records; return False if some wait. Under `_order_lock`."""
-        with self._tls_lock:
-            while plain:
-                plain = plain[self._tls.write(plain) :]
-            if self._outgoing.pending:
-                self._records = memoryview(bytes(self._records) + self._outgoing.read())
+        """Encrypt `plain` and send all records; return False if some wait. Under `order_lock`."""
+        with self.tls_lock:
+            while plain and (written := self.tls.write(plain)) < len(plain):
+                plain = memoryview(plain)[written:]
+            records: bytes | memoryview = self.outgoing.read()
+        if self.records:
+            records = b"".join((self.records, records)) if records else self.records
         try:
-            while self._records:
-                self._records = self._records[super().send(self._records) :]
+            while records and (sent := super().send(records)) < len(records):
+                records = memoryview(records)[sent:]
         except BlockingIOError:
+            self.records = records
             return False
-        self._records = memoryview(b"")
+        self.records = b""
         return True
 
 
 class AcceptedSocket(TlsSocket):
-    """A server's end, which finds out from the first bytes whether the client uses TLS.
-
-    Attributes:
-        plaintext: it does not; then all bytes pass unchanged.
-    """
+    """A server's end, which finds out from the first bytes whether the client uses TLS."""
 
     def __init__(self, sock: socket.socket, server: ServerTls, peer: str) -> None:
         super().__init__(sock, server.context(), None)
-        self.plaintext = False
         self._server, self._peer = server, peer
         self._first: bytes | None = b""
         self._failed = False
 
-    def _received(self, data: bytes) -> bytes:
+    def _begin(self, data: bytes) -> bytes:
         if self._first is not None:
             data = self._first = self._first + data
             if len(data) < len(HELLO):
@@ -209,20 +234,17 @@ class AcceptedSocket(TlsSocket):
             self._first, self.plaintext = None, not data.startswith(HELLO)
         if self.plaintext:
             return data
-        try:
-            return b"" if self._failed else super()._received(data)
-        except OSError as exc:
-            self._server.warn(self._peer, str(exc.strerror))
-            if self._shaken:
-                raise
-            # Read on until the client closes: a reset would destroy the alert on its way there.
-            self._failed = True
-            self.shutdown(socket.SHUT_WR)
-            return b""
+        return b"" if self._failed else self._decrypt(data)
 
-    def send(self, data: Any, flags: int = 0, /) -> int:
-        """See `TlsSocket.send`."""
-        return socket.socket.send(self, data) if self.plaintext else super().send(data)
+    def fail(self, error: ssl.SSLError) -> bytes:
+        """See `TlsSocket.fail`; a failed handshake is only logged."""
+        self._server.warn(self._peer, str(_error(error).strerror))
+        if self._shaken:
+            return super().fail(error)
+        # Read on until the client closes: a reset would destroy the alert on its way there.
+        self._failed = True
+        self.shutdown(socket.SHUT_WR)
+        return b""
 
 
 class ServerTls:
@@ -245,7 +267,7 @@ class ServerTls:
             raise ConfigError(f"tls_client_cert = {wish}: needs {needed}, or write off")
         if not self.required and self.context().verify_mode == ssl.CERT_REQUIRED:
             log.warning("tls = optional: clients that use plaintext need no certificate")
-        self._warned: dict[str, float] = {}
+        self._warnings: defaultdict[str, Throttle] = defaultdict(Throttle)
 
     @property
     def authenticates(self) -> bool:
@@ -257,9 +279,8 @@ class ServerTls:
         return AcceptedSocket(sock, self, peer)
 
     def warn(self, peer: str, cause: str) -> None:
-        """Log a failure, each cause once in `WARN_EVERY_S`. OpenSSL has a fixed set of them."""
-        if monotonic() >= self._warned.get(cause, 0.0):
-            self._warned[cause] = monotonic() + WARN_EVERY_S
+        """Log a failure, unless its cause was logged recently. OpenSSL has a fixed set of them."""
+        if self._warnings[cause].due(monotonic()):
             log.warning("refused peer=%s: %s", peer, cause)
 
 

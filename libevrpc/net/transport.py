@@ -14,11 +14,13 @@ import termios
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from typing import Protocol
 
+from libevrpc.native import Lock, replaceable
 from libevrpc.net.allocator import keep_freed_memory
 from libevrpc.net.eventloop import READ, WRITE, EventLoop
-from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
+from libevrpc.net.pieces import LONG_BYTES, Frame
 from libevrpc.net.timers import Timer
 
 __all__ = ["UNSENT", "HasOffset", "Transport", "TransportOwner", "reset_at_end", "tune_socket"]
@@ -45,6 +47,9 @@ PACED_BYTES = 4096
 SHARE_S = 0.01
 """Processor time that the bytes of one connection may take in one turn. Tiny requests that are
 answered on the loop take most: a megabyte of them would block the other connections for seconds."""
+HELD_FRAMES_MAX = 16
+"""Most frames that share one send while corked. The peer works on them while this end goes on: with
+one send for all, each side waited for the other (1.7 times the calls with 64 in flight)."""
 _JOIN_BYTES_MAX = 256 * 1024
 """Queued pieces are joined up to this much for one send."""
 _NO_RESET = bytes(8)
@@ -52,6 +57,9 @@ _RESET = (1).to_bytes(4, sys.byteorder) + bytes(4)
 """SO_LINGER, two C integers: on, for no time. Closing then resets the connection."""
 UNSENT = 1 << 63
 """The `offset` of what no transport has accepted."""
+_NOTHING_UNSENT: deque[memoryview | bytes] = deque(maxlen=0)
+"""Shared by all transports that never had to queue: an empty deque takes 760 bytes."""
+UNHANDLED = "its bytes could not be handled"
 LINGER_S = 2.0
 """How long `Transport.finish` waits for the peer to close the connection."""
 
@@ -91,7 +99,132 @@ def reset_at_end(sock: socket.socket) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
 
 
-class Transport:
+@replaceable
+class TransportCore:
+    """What a transport does for each short message.
+
+    Attributes:
+        sock: connected; a subclass of `socket.socket` may filter the bytes, as for TLS.
+        fd: of a socket without such a filter, until it is closed; else -1.
+        owner: gets what the loop reads.
+        send_lock: covers all that is about sending.
+        closed: `send` accepts nothing more. Any thread.
+        corked, held: short frames wait in this list, to share one send.
+        unsent_bytes: accepted, and not yet taken by the kernel.
+        unsent_bytes_max: above it, `send` refuses.
+        bytes_out: taken by the kernel.
+        chunk_bytes: size of a read.
+        missing_bytes: size of the next read, if not 0: see `Transport.expect`.
+    """
+
+    __slots__ = (
+        "bytes_out",
+        "chunk_bytes",
+        "closed",
+        "corked",
+        "fd",
+        "held",
+        "missing_bytes",
+        "owner",
+        "send_lock",
+        "sock",
+        "unsent_bytes",
+        "unsent_bytes_max",
+    )
+
+    # What the subclass does for the other cases:
+    send_behind: Callable[[Frame, HasOffset | None, int], bool]
+    send_later: Callable[[bytes, int, OSError | None], bool]
+    on_read_error: Callable[[OSError], bytes | None]
+    size_next_read: Callable[[int], None]
+    read_on: Callable[[bytes, int], None]
+    close: Callable[[str], None]
+
+    def __init__(self, sock: socket.socket, send_lock: threading.Lock, bytes_max: int) -> None:
+        self.sock, self.send_lock, self.unsent_bytes_max = sock, send_lock, bytes_max
+        self.owner: TransportOwner | None = None
+        self.closed = self.corked = False
+        self.held: list[bytes] = []
+        self.unsent_bytes = self.bytes_out = self.missing_bytes = self.chunk_bytes = 0
+        self.fd = -1
+
+    def send(self, data: Frame, sender: HasOffset | None = None, spare_bytes: int = 0, /) -> bool:
+        """Send all of `data`, now or when the peer reads. Any thread; never blocks.
+
+        Returns False, having accepted nothing, if the transport is `closed` or too much is unsent
+        already. `spare_bytes` may be unsent beyond that limit: for short errors that replace a
+        long reply. What is accepted may still be lost if the connection breaks: `sender` gets its
+        offset, for `took_from`.
+        """
+        with self.send_lock:
+            if self.closed:
+                return False
+            if len(self.held) >= HELD_FRAMES_MAX and not self.send_held():
+                return False
+            unsent_bytes, corked = self.unsent_bytes, self.corked
+            if not isinstance(data, bytes) or (unsent_bytes and not corked):
+                return self.send_behind(data, sender, spare_bytes)
+            if corked and not LONG_BYTES >= unsent_bytes + len(data) <= self.unsent_bytes_max:
+                return self.send_behind(data, sender, spare_bytes)
+            if sender is not None:
+                sender.offset = self.bytes_out + unsent_bytes
+            if corked:
+                self.held.append(data)
+                self.unsent_bytes = unsent_bytes + len(data)
+                return True
+            return self._write(data)
+
+    def uncork(self) -> None:
+        """Send what is held. Any thread."""
+        with self.send_lock:
+            self.corked = False
+            if self.held:
+                self.send_held()
+
+    def send_held(self) -> bool:
+        """Send the held frames as one; return False if the connection broke. Under the lock."""
+        data = b"".join(self.held)
+        self.held.clear()
+        self.unsent_bytes -= len(data)
+        return self.send_later(data, 0, None) if self.unsent_bytes else self._write(data)
+
+    def _write(self, data: bytes) -> bool:
+        try:
+            sent = self.sock.send(data)
+        except OSError as exc:
+            return self.send_later(data, 0, exc)
+        self.bytes_out += sent
+        return sent == len(data) or self.send_later(data, sent, None)
+
+    def receive(self) -> bytes | None:
+        """Return what has arrived; b"" at the end of the stream or if it broke; None if nothing.
+
+        For the one thread that reads: the loop, or another one after `pause_reading`.
+        """
+        try:
+            data = self.sock.recv(self.missing_bytes or self.chunk_bytes)
+        except OSError as exc:
+            return self.on_read_error(exc)
+        if self.missing_bytes or len(data) >= self.chunk_bytes:
+            self.size_next_read(len(data))
+        return data
+
+    def on_readable(self) -> None:
+        """Pass what has arrived to the owner. Called by the loop."""
+        assert self.owner is not None
+        try:
+            asked_bytes = self.missing_bytes or self.chunk_bytes
+            data = self.receive()
+            if data and len(data) < PACED_BYTES:
+                self.owner.on_bytes(data)
+            elif data is not None:
+                self.read_on(data, asked_bytes)
+        except BaseException:  # such as MemoryError: bytes are lost, and no later ones make sense
+            self.close(UNHANDLED)
+            raise
+
+
+class Transport(TransportCore):
     """A non-blocking connected socket on a loop.
 
     Args:
@@ -102,38 +235,23 @@ class Transport:
         unsent_pause_bytes: while more than this waits, nothing is read, so that a peer cannot
             make us work for replies that it does not read.
         keep_freed_bytes: for `keep_freed_memory`, once there is a long message.
-
-    Attributes:
-        unsent_bytes: accepted, and not yet taken by the kernel.
-        bytes_out: taken by the kernel.
     """
 
     __slots__ = (
         "__weakref__",
-        "_chunk_bytes",
-        "_closed",
-        "_corked",
         "_ended",
         "_finishing",
-        "_held",
         "_keep_freed_bytes",
-        "_missing_bytes",
-        "_owner",
         "_paused",
         "_progress_s",
         "_reading",
         "_resets",
-        "_send_lock",
-        "_sock",
         "_unsent",
-        "_unsent_bytes_max",
         "_unsent_pause_bytes",
         "_wanted",
-        "bytes_out",
         "loop",
         "peer",
         "read_error",
-        "unsent_bytes",
     )
 
     def __init__(
@@ -146,37 +264,22 @@ class Transport:
         unsent_pause_bytes: int,
         keep_freed_bytes: int = 0,
     ) -> None:
+        super().__init__(sock, Lock(), unsent_bytes_max)
+        self.fd = sock.fileno() if type(sock) is socket.socket else -1
+        self.chunk_bytes = READ_CHUNK_BYTES
         self.loop = loop
         self.peer = peer
-        self.unsent_bytes = 0
-        self.bytes_out = 0
         self.read_error: OSError | None = None
-        self._sock = sock
-        self._owner: TransportOwner | None = None
-        self._send_lock = threading.Lock()
-        self._held: list[bytes] = []  # for the next send
-        self._unsent: deque[memoryview | bytes] = deque()  # the kernel had no room for these
-        self._unsent_bytes_max = unsent_bytes_max
+        self._unsent = _NOTHING_UNSENT  # the pieces that the kernel had no room for
         self._unsent_pause_bytes = unsent_pause_bytes
         self._keep_freed_bytes = keep_freed_bytes
-        self._chunk_bytes = READ_CHUNK_BYTES
-        self._missing_bytes = 0  # size of the next read, if not 0: see `expect`
-        self._closed = False  # accepts no more; what is unsent may still be sent
-        self._ended = False  # the socket is shut
+        self._ended = False  # the socket is shut; while only `closed`, what is unsent is still sent
         self._finishing: _Finisher | None = None
-        self._corked = False
-        self._reading = False
-        self._resets = False
-        self._paused = False
+        self._reading = self._resets = self._paused = False
         self._progress_s = 0.0
         self._wanted = 0  # what the loop watches the socket for
 
     # -- any thread ---------------------------------------------------------------------
-
-    @property
-    def closed(self) -> bool:
-        """True once `send` accepts nothing more. Any thread."""
-        return self._closed
 
     @property
     def stalled_since_s(self) -> float | None:
@@ -186,39 +289,9 @@ class Transport:
         """
         return self._progress_s if self._unsent else None
 
-    def send(self, data: Frame, sender: HasOffset | None = None, spare_bytes: int = 0) -> bool:
-        """Send all of `data`, now or when the peer reads. Any thread; never blocks.
-
-        Returns False, having accepted nothing, if the transport is `closed` or too much is unsent
-        already. `spare_bytes` may be unsent beyond that limit: for short errors that replace a
-        long reply. What is accepted may still be lost if the connection breaks: `sender` gets its
-        offset, for `took_from`.
-        """
-        with self._send_lock:
-            if self._closed:
-                return False
-            unsent_bytes = self.unsent_bytes
-            waits = unsent_bytes or self._corked
-            if waits and unsent_bytes + len(data) > self._unsent_bytes_max + spare_bytes:
-                return False
-            if sender is not None:
-                sender.offset = self.bytes_out + unsent_bytes
-            if not isinstance(data, bytes):
-                return self._send_pieces(data)
-            if waits:
-                self._held.append(data)
-                self.unsent_bytes = unsent_bytes + len(data)
-                return self._corked or self._send_held()
-            try:
-                sent = self._sock.send(data)
-            except OSError as exc:
-                if not self._survives(exc):
-                    return False
-                sent = 0
-            self.bytes_out += sent
-            if sent < len(data):
-                self._queue(memoryview(data)[sent:])
-            return True
+    def cork(self) -> None:
+        """Let short frames share their sends until `uncork`. Any thread."""
+        self.corked = True
 
     def took_from(self, offset: int) -> bool:
         """Return True if the kernel has taken any byte from `offset` on. Any thread.
@@ -233,12 +306,12 @@ class Transport:
         The kernel's queue (SIOCOUTQ, tcp(7)) includes the overhead of TLS and of Unix sockets, so
         the number is exact only when that queue is empty. It is 0 once the socket is shut.
         """
-        with self._send_lock:
+        with self.send_lock:
             if self._ended:
                 return 0
             queued = bytearray(4)
             with contextlib.suppress(OSError):  # some sandboxes do not support the request
-                fcntl.ioctl(self._sock, termios.TIOCOUTQ, queued)
+                fcntl.ioctl(self.sock, termios.TIOCOUTQ, queued)
             return self.bytes_out - int.from_bytes(queued, sys.byteorder)
 
     def is_delivering(self) -> bool:
@@ -246,44 +319,26 @@ class Transport:
         on_their_way = self.unsent_bytes > 0 or self.acknowledged_bytes() < self.bytes_out
         return on_their_way and not self._ended
 
-    def hold(self, data: bytes, pieces_max: int) -> bool:
-        """Keep `data` until the next `send` or `flush`, to share its system call. Any thread.
-
-        Returns False, having accepted nothing, if the transport is closed, `pieces_max` are held
-        already, or more than `LONG_BYTES` would be unsent.
-        """
-        with self._send_lock:
-            unsent_bytes = self.unsent_bytes + len(data)
-            if self._closed or len(self._held) >= pieces_max or unsent_bytes > LONG_BYTES:
-                return False
-            self._held.append(data)
-            self.unsent_bytes = unsent_bytes
-            return True
-
-    def flush(self) -> None:
-        """Send what is held. Any thread."""
-        if self._held:
-            with self._send_lock:
-                if self._held and not self._corked:
-                    self._send_held()
-
     def close(self, reason: str) -> None:
         """Shut the connection and drop unsent bytes; `on_shut` gets the reason. Any thread."""
-        with self._send_lock:
+        with self.send_lock:
+            if self.held:  # they do not wait for the peer
+                self.send_held()
             if not self._ended:
                 self._shut(reason)
 
     def release(self) -> None:
         """Close the descriptor. After `on_shut`, once no thread reads it any more."""
-        self._sock.close()
+        self.fd = -1
+        self.sock.close()
 
     def abandon(self) -> None:
         """Close the descriptor only: in a forked child, whose parent keeps the connection."""
-        self._send_lock = threading.Lock()  # a thread of the parent may hold the old one
-        self._closed = self._ended = True
+        self.send_lock = Lock()  # a thread of the parent may hold the old one
+        self.closed = self._ended = True
         self._unsent.clear()
-        self._held.clear()
-        self._sock.close()
+        self.held.clear()
+        self.release()
 
     after_fork = abandon
 
@@ -292,16 +347,16 @@ class Transport:
 
         That includes the death of this process. Only for a transport that the loop alone reads.
         """
-        with self._send_lock:
+        with self.send_lock:
             if not self._ended:
                 self._resets = True
-                reset_at_end(self._sock)
+                reset_at_end(self.sock)
 
     # -- loop thread --------------------------------------------------------------------
 
     def start(self, owner: TransportOwner, *, reading: bool = True) -> None:
         """Pass what arrives to `owner` from now on. Loop thread only."""
-        self._owner = owner
+        self.owner = owner
         self._set_reading(reading)
 
     @property
@@ -317,24 +372,12 @@ class Transport:
         """Stop reading on the loop; another thread may call `receive` now. Loop thread only."""
         self._set_reading(False)
 
-    def cork(self) -> None:
-        """Hold all that is sent until `uncork`: many small sends become one. Loop thread only."""
-        with self._send_lock:
-            self._corked = True
-
-    def uncork(self) -> None:
-        """Send what is held. Loop thread only."""
-        with self._send_lock:
-            self._corked = False
-            if self._held:
-                self._send_held()
-
     def end_plainly(self) -> None:
         """Undo `reset_at_end`: the peer reads the end of the stream. Loop thread only."""
-        with self._send_lock:
+        with self.send_lock:
             if not self._ended:
                 self._resets = False
-                self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_RESET)
+                self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_RESET)
 
     def finish(self, reason: str, extra_s: float = 0.0) -> None:
         """Accept nothing more, send what is unsent, then close. Loop thread only.
@@ -344,17 +387,17 @@ class Transport:
         reset a connection that has unread bytes, and the peer could lose what it has not read yet.
         """
         self.loop.assert_on_loop()
-        with self._send_lock:
-            if self._closed:
+        with self.send_lock:
+            if self.closed:
                 return
-            self._corked = False
-            if self._held:
-                self._send_held()
+            self.corked = False
+            if self.held:
+                self.send_held()
             if self._ended:  # it broke
                 return
-            self._closed = True
-            assert self._owner is not None
-            self._owner = self._finishing = _Finisher(self, self._owner, reason, LINGER_S + extra_s)
+            self.closed = True
+            assert self.owner is not None
+            self.owner = self._finishing = _Finisher(self, self.owner, reason, LINGER_S + extra_s)
             self._reading = True
             if not self._unsent:
                 self._end_sending()
@@ -366,72 +409,57 @@ class Transport:
         For the one thread that reads.
         """
         if missing_bytes and missing_bytes + buffered_bytes >= LONG_BYTES:
-            self._missing_bytes = min(missing_bytes, max(READ_MISSING_BYTES, buffered_bytes))
+            self.missing_bytes = min(missing_bytes, max(READ_MISSING_BYTES, buffered_bytes))
 
-    def read_only(self, missing_bytes: int) -> None:
-        """End the next read with a short message, so that the one after begins with a header."""
-        if missing_bytes < PACED_BYTES:
-            self._missing_bytes = missing_bytes
-
-    def receive(self) -> bytes | None:
-        """Return what has arrived; b"" at the end of the stream or if it broke; None if nothing.
-
-        For the one thread that reads: the loop, or another one after `pause_reading`.
-        """
-        chunk_bytes = self._chunk_bytes
-        try:
-            data = self._sock.recv(self._missing_bytes or chunk_bytes)
-        except (BlockingIOError, InterruptedError):
+    def on_read_error(self, error: OSError) -> bytes | None:
+        """Return the result of a `receive` that has failed."""
+        if isinstance(error, BlockingIOError | InterruptedError):
             return None
-        except OSError as exc:
-            self.read_error = exc.with_traceback(None)
-            self.close(f"read failed: {exc.strerror or exc}")
-            return b""
-        if self._missing_bytes:
-            self._missing_bytes = 0
-            if len(data) > READ_CHUNK_BYTES_MAX:
-                keep_freed_memory(self._keep_freed_bytes)
-        elif len(data) >= chunk_bytes:
-            self._chunk_bytes = min(chunk_bytes * 2, READ_CHUNK_BYTES_MAX)
-        return data
+        self.read_error = error.with_traceback(None)
+        self.close(f"read failed: {error.strerror or error}")
+        return b""
 
-    def on_readable(self) -> None:
-        """Read what has arrived, up to this connection's share of the turn. Called by the loop."""
-        owner = self._owner
+    def size_next_read(self, read_bytes: int) -> None:
+        """Adapt the size of reads after a long one."""
+        if not self.missing_bytes:
+            self.chunk_bytes = min(self.chunk_bytes * 2, READ_CHUNK_BYTES_MAX)
+        elif read_bytes > READ_CHUNK_BYTES_MAX:
+            keep_freed_memory(self._keep_freed_bytes)
+        self.missing_bytes = 0
+
+    def read_on(self, data: bytes | None, asked_bytes: int) -> None:
+        """Pass on the end or a long read; read up to this connection's share of the turn."""
+        owner = self.owner
         assert owner is not None
         left_s, reads = SHARE_S, READS_PER_TURN_MAX
-        while True:
-            asked_bytes = self._missing_bytes or self._chunk_bytes
-            data = self.receive()
-            if not data:
-                if data is not None:
-                    owner.on_eof()
-                return
-            if len(data) < PACED_BYTES:
-                owner.on_bytes(data)
-                return
+        while data:
             began_s = time.thread_time()  # of this thread alone: a busy machine does not count
             owner.on_bytes(data)
             spent_s = time.thread_time() - began_s
             if spent_s > SHARE_S:
                 affordable = int(len(data) * SHARE_S / spent_s)
-                self._chunk_bytes = max(PACED_BYTES, min(affordable, READ_CHUNK_BYTES_MAX))
+                self.chunk_bytes = max(PACED_BYTES, min(affordable, READ_CHUNK_BYTES_MAX))
             left_s -= spent_s
             reads -= -(-len(data) // READ_CHUNK_BYTES_MAX)  # a long read counts as several
-            if left_s < 0 or reads <= 0:
+            # On a worker the calls start after this method, so their replies cannot pause it.
+            if left_s < 0 or reads <= 0 or not self.loop.poller.at_home:
                 return
-            if len(data) < asked_bytes or self._closed or not self._wanted & READ:
+            if len(data) < asked_bytes or self.closed or not self._wanted & READ:
                 return
+            asked_bytes = self.missing_bytes or self.chunk_bytes
+            data = self.receive()
+        if data is not None:
+            owner.on_eof()
 
     def on_writable(self) -> None:
         """Send what is unsent. Called by the loop."""
-        with self._send_lock:
+        with self.send_lock:
             if self._ended:
                 return
             while self._unsent:
                 piece = self._next_piece()
                 try:
-                    sent = self._sock.send(piece)
+                    sent = self.sock.send(piece)
                 except OSError as exc:
                     if not self._survives(exc):
                         return
@@ -449,17 +477,31 @@ class Transport:
 
     # -- inside: under the send lock ----------------------------------------------------
 
-    def _send_pieces(self, pieces: Pieces) -> bool:
-        """Send what is held, then a long message, also while corked."""
-        keep_freed_memory(self._keep_freed_bytes)
-        if self._held and not self._send_held():
+    def send_behind(self, data: Frame, sender: HasOffset | None, spare_bytes: int) -> bool:
+        """Do `send` for a long frame, or behind unsent bytes. Under the send lock."""
+        if self.held and not self.send_held():
             return False
-        return self._send_parts(pieces.parts)
+        unsent_bytes = self.unsent_bytes
+        if unsent_bytes and unsent_bytes + len(data) > self.unsent_bytes_max + spare_bytes:
+            return False
+        if sender is not None:
+            sender.offset = self.bytes_out + unsent_bytes
+        if not isinstance(data, bytes):
+            keep_freed_memory(self._keep_freed_bytes)
+            return self._send_parts(data.parts)
+        return self._send_parts((data,))
+
+    def send_later(self, data: bytes, sent: int, error: OSError | None) -> bool:
+        """Queue what the kernel has not taken; return False if it broke. Under the send lock."""
+        if error is not None and not self._survives(error):
+            return False
+        self._queue(memoryview(data)[sent:])
+        return True
 
     def _send_parts(self, parts: tuple[bytes, ...]) -> bool:
         """Send at once and queue the rest; return False if the connection is broken."""
         try:
-            sent = 0 if self._unsent else self._sock.sendmsg(parts)
+            sent = 0 if self._unsent else self.sock.sendmsg(parts)
         except OSError as exc:
             if not self._survives(exc):
                 return False
@@ -471,13 +513,6 @@ class Transport:
             sent = max(0, sent - len(part))
         return True
 
-    def _send_held(self) -> bool:
-        """Send the held pieces as one."""
-        data = self._held[0] if len(self._held) == 1 else b"".join(self._held)
-        self._held.clear()
-        self.unsent_bytes -= len(data)
-        return self._send_parts((data,))
-
     def _survives(self, error: OSError) -> bool:
         """Return True if a send failed only for lack of room; else shut the connection."""
         if isinstance(error, BlockingIOError | InterruptedError):
@@ -487,6 +522,7 @@ class Transport:
 
     def _queue(self, data: bytes | memoryview) -> None:
         if not self._unsent:
+            self._unsent = deque()
             self._progress_s = time.monotonic()  # before `stalled_since_s` can see the bytes
             self.loop.post(self._watch_writes)
         elif self.unsent_bytes <= self._unsent_pause_bytes < self.unsent_bytes + len(data):
@@ -512,9 +548,9 @@ class Transport:
         assert self._finishing is not None
         if self._resets:
             self._resets = False
-            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_RESET)
+            self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_RESET)
         with contextlib.suppress(OSError):  # the peer has reset it: the next read fails
-            self._sock.shutdown(socket.SHUT_WR)
+            self.sock.shutdown(socket.SHUT_WR)
         self._finishing.wait()
 
     def _rewatch(self) -> None:
@@ -528,7 +564,7 @@ class Transport:
             wanted |= WRITE
         if wanted == self._wanted:
             return
-        fd = self._sock.fileno()
+        fd = self.sock.fileno()
         if not self._wanted:
             self.loop.watch(fd, wanted, self)
         elif not wanted:
@@ -539,40 +575,40 @@ class Transport:
 
     def _shut(self, reason: str) -> None:
         """Refuse further sends, drop what is unsent, wake the thread that reads."""
-        self._closed = self._ended = True
+        self.closed = self._ended = True
         self._unsent.clear()
-        self._held.clear()
+        self.held.clear()
         self.unsent_bytes = 0
         # Closing alone would not wake a thread that polls this descriptor. A connection that the
         # peer has reset cannot be shut down any more, and need not be.
         if not self._resets:
             with contextlib.suppress(OSError):
-                self._sock.shutdown(socket.SHUT_RDWR)
+                self.sock.shutdown(socket.SHUT_RDWR)
         if not self.loop.post(lambda: self._report_shut(reason)):
-            self._sock.close()  # the loop has ended, and with it every reader
+            self.release()  # the loop has ended, and with it every reader
 
     # -- inside: loop thread ------------------------------------------------------------
 
     def _watch_writes(self) -> None:
-        with self._send_lock:
+        with self.send_lock:
             if not self._ended:
                 self._rewatch()
 
     def _set_reading(self, reading: bool) -> None:
         self.loop.assert_on_loop()
-        with self._send_lock:
+        with self.send_lock:
             self._reading = reading or self._finishing is not None
             if not self._ended:
                 self._rewatch()
 
     def _report_shut(self, reason: str) -> None:
         if self._wanted:
-            self.loop.unwatch(self._sock.fileno())
+            self.loop.unwatch(self.sock.fileno())
             self._wanted = 0
-        if self._owner is None:
-            self._sock.close()
+        if self.owner is None:
+            self.release()
         else:
-            self._owner.on_shut(reason)
+            self.owner.on_shut(reason)
 
 
 class _Finisher:

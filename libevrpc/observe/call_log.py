@@ -1,4 +1,4 @@
-"""The setting `log_calls`: observers that log a line for each request and each reply.
+"""The setting `log_calls`: a line for each request and each reply.
 
 The level is INFO, or WARNING for failures. All lines of one call have the same number.
 """
@@ -18,7 +18,7 @@ __all__ = ["ClientCallLog", "ServerCallLog"]
 
 
 class _CallLog:
-    """The lines that clients and servers have in common; see `CallObserver`."""
+    """The lines that clients and servers have in common. Any thread, one at a time."""
 
     _log: ClassVar[logging.Logger]
     _numbers: ClassVar[Iterator[int]]
@@ -37,9 +37,11 @@ class _CallLog:
         return f"{self._name()} ms={(monotonic() - self._started_s) * 1000.0:.3f}"
 
     def on_retry(self, error: RpcError) -> None:
+        """Log that a try has failed, and that another one follows."""
         self._log.warning("failed %s %s; once more", self._name_and_time(), one_line(str(error)))
 
     def on_reply(self, outcome: RpcError | int | None) -> None:
+        """Log the error of the call, or the length of its reply; None: that is unknown."""
         if isinstance(outcome, RpcError):
             self._log.warning("reply %s %s", self._name_and_time(), one_line(str(outcome)))
         else:
@@ -47,6 +49,7 @@ class _CallLog:
             self._log.info("reply %s OK%s", self._name_and_time(), size)
 
     def on_no_reply(self, reason: str) -> None:
+        """Log why the server cannot answer; without a reason, that a one-way call was sent."""
         if reason:
             self._log.warning("no reply %s: %s", self._name_and_time(), one_line(reason))
         else:

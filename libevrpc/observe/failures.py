@@ -1,44 +1,91 @@
-"""Log the failures that a loop or a worker must survive: exceptions, and unusable frames."""
+"""Log failures safely: without raising, without floods, and without a peer's control characters."""
 
 from __future__ import annotations
 
 import contextlib
 import logging
+from math import inf
+from traceback import TracebackException
+from typing import Any
+from unicodedata import category
 
-__all__ = ["DroppedFrames", "log_failure"]
+from libevrpc.observe.oneline import visible
 
-_WARN_EVERY_S = 10.0
+__all__ = ["Throttle", "escape_traceback", "get_logger", "log_failure"]
 
 
-def log_failure(log: logging.Logger, text: str, *values: object) -> None:
-    """Log the exception that is being handled, and never raise.
+def log_failure(
+    log: logging.Logger, text: str, *values: object, error: BaseException | None = None
+) -> None:
+    """Log `error`, or the exception that is being handled, and never raise.
 
     Logging runs the program's code too: filters, handlers, and `__repr__` of the values.
     """
     with contextlib.suppress(BaseException):
-        log.error(text, *values, exc_info=True, stacklevel=2)  # noqa: LOG014
+        log.error(text, *values, exc_info=True if error is None else error, stacklevel=2)
 
 
-class DroppedFrames:
-    """Counts the frames that a connection drops, and logs them at a limited rate. One thread."""
+class Throttle:
+    """Limits how often one kind of fault is logged. Any thread; a count may be lost."""
 
-    __slots__ = ("_count", "_log", "_next_warning_s", "_peer")
+    __slots__ = ("_every_s", "_next_s", "count")
 
-    def __init__(self, log: logging.Logger, peer: str) -> None:
-        self._log, self._peer = log, peer
-        self._count, self._next_warning_s = 0, 0.0
+    def __init__(self, every_s: float = 10.0) -> None:
+        self._every_s, self._next_s = every_s, -inf
+        self.count = 0
 
-    def add(self, reason: str, now_s: float) -> None:
-        """Count a frame, and log the count if a warning is due."""
-        self._count += 1
-        if now_s >= self._next_warning_s:
-            self._next_warning_s = now_s + _WARN_EVERY_S
-            self.flush(reason)
+    def due(self, now_s: float) -> int:
+        """Count a fault; return how many there were since the last line, or 0 if none is due."""
+        self.count += 1
+        if now_s < self._next_s:
+            return 0
+        count, self.count, self._next_s = self.count, 0, now_s + self._every_s
+        return count
 
-    def flush(self, reason: str) -> None:
-        """Log the frames that were dropped since the last warning, if any."""
-        count, self._count = self._count, 0
-        if count:
-            self._log.warning(
-                "frames dropped peer=%s count=%d reason=%s", self._peer, count, reason
-            )
+
+def get_logger(name: str) -> logging.Logger:
+    """Return a logger for messages and exceptions that may have a peer's text."""
+    log = logging.getLogger(name)
+    log.addFilter(escape_traceback)
+    return log
+
+
+def escape_traceback(record: logging.LogRecord) -> bool:
+    """Escape the control characters in a record's message and traceback. A filter for loggers.
+
+    Both may have text from a request, which must neither begin a line nor control a terminal.
+    The filter never raises, since `logging` would pass the exception to the code that logs.
+    """
+    with contextlib.suppress(Exception):  # the handler reports arguments that cannot be formatted
+        if not (message := record.getMessage()).isprintable():
+            record.msg, record.args = "".join(map(_shown, message)), ()
+    if record.exc_info:
+        try:
+            record.exc_text = _formatted(*record.exc_info)
+        except Exception:  # noqa: BLE001 - the attributes of an exception may raise anything
+            record.exc_text = visible(f"The traceback of {record.exc_info[0]} cannot be printed")
+    return True
+
+
+def _shown(character: str) -> str:
+    """Escape a character unless it is printable, a tab or a space of any script."""
+    return character if character == "\t" or category(character) == "Zs" else visible(character)
+
+
+def _formatted(*exc_info: Any) -> str:
+    """Return a traceback in which each exception takes one line, with its text and its notes."""
+    whole = TracebackException(*exc_info, compact=True)
+    waiting: list[Any] = [whole]
+    for each in waiting:
+        waiting += filter(None, (each.__cause__, each.__context__, *(each.exceptions or ())))
+        line = _escaped("".join(each.format_exception_only()).removesuffix("\n")) + "\n"
+        # A subclass would not do: `traceback` makes the objects for causes and members itself.
+        each.format_exception_only = lambda line=line, **_: [line]
+        for frame in each.stack:  # template engines compile code under the name of the template
+            frame.filename, frame.name = visible(frame.filename), visible(frame.name)
+    lines = "".join(whole.format()).removesuffix("\n").split("\n")
+    return "\n".join(map(_escaped, lines))
+
+
+def _escaped(text: str) -> str:
+    return visible(text.replace("\t", "    "))

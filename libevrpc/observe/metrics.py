@@ -2,59 +2,40 @@
 
 from __future__ import annotations
 
-import threading
-from bisect import bisect_right
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import accumulate
 from typing import Any, Literal, NamedTuple
 
-__all__ = ["BUCKETS_S", "QUICK_S", "Histogram", "Metric", "exposition", "single"]
+__all__ = ["BUCKETS_S", "Histogram", "Metric", "exposition", "single"]
 
 BUCKETS_S = (*(step / 10**power for power in (4, 3, 2, 1, 0) for step in (1, 2.5, 5)), 10.0, 60.0)
-QUICK_S = BUCKETS_S[0]
-_BATCH = 256
 
 
 class Histogram:
-    """Counts durations in batches, which costs less than a search for each. Thread-safe.
+    """Counts durations. Any thread; without the GIL a count may be lost.
 
     Attributes:
-        pending: append seconds here, and call `fold` now and then.
-        quick, quick_s: cheaper for durations up to `QUICK_S`: add to their number and their sum.
-        plane: the same for the data plane, as two doubles.
+        bounds: of the buckets.
+        counts: of each bucket, and of the durations above the last one.
+        sum_s: of all durations.
     """
 
-    __slots__ = ("_counts", "_lock", "_sum_s", "pending", "plane", "quick", "quick_s")
+    __slots__ = ("bounds", "counts", "sum_s")
 
     def __init__(self) -> None:
-        self.pending: list[float] = []
-        self._counts = [0] * (len(BUCKETS_S) + 1)
-        self._sum_s = self.quick = self.quick_s = 0.0
-        self.plane = bytearray(16)
-        self._lock = threading.Lock()
+        self.bounds = BUCKETS_S
+        self.counts = [0] * (len(BUCKETS_S) + 1)
+        self.sum_s = 0.0
 
-    def fold(self) -> None:
-        """Count the pending durations if there are many. Never waits."""
-        if len(self.pending) >= _BATCH and self._lock.acquire(False):
-            try:
-                self._count()
-            finally:
-                self._lock.release()
-
-    def _count(self) -> None:
-        batch = sorted(self.pending)
-        del self.pending[: len(batch)]
-        self._sum_s += sum(batch)
-        for index, bound in enumerate(BUCKETS_S):
-            self._counts[index] += bisect_right(batch, bound)
-        self._counts[-1] += len(batch)
+    def add(self, seconds: float) -> None:
+        """Count a duration."""
+        self.counts[bisect_left(self.bounds, seconds)] += 1
+        self.sum_s += seconds
 
     def read(self) -> tuple[list[int], float]:
         """Return how many are within each of `BUCKETS_S`, then of any length; and their sum."""
-        with self._lock:
-            self._count()
-            number, sum_s = memoryview(self.plane).cast("d")
-            quick = int(number + self.quick)
-            return [each + quick for each in self._counts], self._sum_s + self.quick_s + sum_s
+        return list(accumulate(self.counts)), self.sum_s
 
 
 class Metric(NamedTuple):

@@ -1,6 +1,4 @@
-"""What is sent on connections: one folder per protocol, with its codec and both of its ends.
+"""What is sent on connections: one folder per protocol, with an engine for each of its ends.
 
-`adapter` lets the protocols share a server's port. `channel` and `client_connection` are the same
-for the clients of all protocols. The other files read and write bodies: `protobufs`, `objects`,
-`typed_values`, `values`, `compress`, `checksum`.
+`engine` has their interface, `events` what they report, and `detection` lets them share a port.
 """

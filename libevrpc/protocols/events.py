@@ -1,4 +1,4 @@
-"""The events that the decoders of all protocols return, and the limits of a message. Pure."""
+"""The events that the engines of all protocols report, and the limits of a message. Pure."""
 
 from __future__ import annotations
 
@@ -6,29 +6,42 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from libevrpc.errors import ProtocolError
-from libevrpc.gen.rpc_meta_pb2 import StreamFrameMeta, StreamSettings
-from libevrpc.observe.observer import CallObserver
+from libevrpc.errors import ProtocolError, RpcError
 
 __all__ = [
-    "BadRequest",
+    "UNARY",
     "Broken",
+    "Cancelled",
+    "Close",
     "Dropped",
-    "EndByReset",
-    "EndPlainly",
     "Event",
+    "GoAway",
+    "Handshake",
+    "Head",
+    "Headers",
+    "Hello",
+    "Later",
+    "Message",
     "MessageLimits",
-    "Multiplexed",
+    "MessagesLost",
     "PageRequest",
-    "PauseReading",
+    "Rejected",
     "Reply",
     "Request",
-    "RequestHead",
-    "SendNow",
-    "SignedRequest",
-    "StreamFrame",
-    "UsualRequest",
+    "Returned",
+    "StreamClosed",
+    "StreamEnd",
+    "StreamEvent",
+    "StreamOpened",
+    "Streams",
+    "Switch",
+    "Unauthenticated",
+    "Writable",
 ]
+
+Streams = tuple[bool, bool]
+"""Whether a method streams its requests, and its responses."""
+UNARY: Streams = (False, False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,213 +59,112 @@ class MessageLimits:
     inflated_bytes_max: int = 64 * 1024 * 1024
 
 
+# -- calls ----------------------------------------------------------------------------------
+
+
+class Head:
+    """What the requests of one method have in common; many may share one. Immutable.
+
+    Attributes:
+        name: service and method, as they were sent.
+        content_type: of request and reply.
+    """
+
+    __slots__ = ("content_type", "name")
+
+    def __init__(self, service: str, method: str, content_type: int = 0) -> None:
+        self.name, self.content_type = (service, method), content_type
+
+
+@dataclass(slots=True, eq=False, repr=False)
 class Request:
-    """A complete request.
+    """A request of any protocol. It is answered once, unless it is cancelled before.
 
     Attributes:
-        correlation_id: echoed in the reply; any int64, not unique.
-        service, method: as sent, never empty.
+        engine: the `ServerEngine` that has read it, and answers it.
+        correlation_id: by which its caller cancels it; in PRPC any int64, not unique.
         timeout_ms: how long the caller waits; 0 or less: unknown.
-        log_id: for logs; 0 when absent.
         payload: the message, still compressed.
-        attachment: raw bytes beside the message.
-        compress_type, content_type: how the payload is encoded.
         user_fields: string metadata; None when there is none.
-        observer: set by a server that observes calls, until this one has ended.
-        offer: of a stream, by the client.
-        stream: the `Stream` that the server has made of it.
+        plain: it has none of the attributes below but `attachment` and `log_id`, and
+            `Engine.frames` makes its reply.
+        attachment: raw bytes beside the message.
+        log_id: for logs; 0 when absent.
+        compress_type: of the payload.
+        token: of the caller; None: it has sent none.
+        oneway: the caller reads no reply.
+        streams: of the stream that it offers, `UNARY` for a raw one; None: it offers none.
+        stream_id: of that stream, in the events and methods of its engine.
+        state: what the engine needs for the answer.
     """
 
-    __slots__ = (
-        "attachment",
-        "compress_type",
-        "content_type",
-        "correlation_id",
-        "log_id",
-        "method",
-        "observer",
-        "offer",
-        "payload",
-        "service",
-        "stream",
-        "timeout_ms",
-        "user_fields",
-    )
+    engine: Any
+    head: Head
+    correlation_id: int = 0
+    timeout_ms: int = 0
+    payload: bytes = b""
+    user_fields: dict[str, str] | None = None
+    plain: bool = False
+    attachment: bytes = b""
+    log_id: int = 0
+    compress_type: int = 0
+    token: bytes | None = None
+    oneway: bool = False
+    streams: Streams | None = None
+    stream_id: int = 0
+    state: Any = None
 
-    def __init__(
-        self,
-        correlation_id: int,
-        service: str,
-        method: str,
-        timeout_ms: int,
-        log_id: int,
-        payload: bytes,
-        attachment: bytes = b"",
-        compress_type: int = 0,
-        content_type: int = 0,
-        user_fields: dict[str, str] | None = None,
-    ) -> None:
-        self.correlation_id = correlation_id
-        self.service = service
-        self.method = method
-        self.timeout_ms = timeout_ms
-        self.log_id = log_id
-        self.payload = payload
-        self.attachment = attachment
-        self.compress_type = compress_type
-        self.content_type = content_type
-        self.user_fields = user_fields
-        self.observer: CallObserver | None = None
-        self.offer: StreamSettings | None = None
-        self.stream: Any = None
+    @property
+    def service(self) -> str:
+        """The name of the service, as it was sent."""
+        return self.head.name[0]
+
+    @property
+    def method(self) -> str:
+        """The name of the method, as it was sent."""
+        return self.head.name[1]
+
+    @property
+    def content_type(self) -> int:
+        """How the payload is encoded."""
+        return self.head.content_type
 
 
-@dataclass(frozen=True, slots=True)
-class RequestHead:
-    """What many PRPC requests of a client have in common: all of their meta but the id.
-
-    Attributes:
-        name: service and method.
-        timeout_ms, log_id, content_type: as in `Request`.
-        reply_meta_bytes: length of the meta of a successful reply.
-        reply_before, reply_after: what stands around the id there, from the meta's size on.
-    """
-
-    name: tuple[str, str]
-    timeout_ms: int
-    log_id: int
-    content_type: int
-    reply_meta_bytes: int
-    reply_before: bytes
-    reply_after: bytes
-
-
-UsualRequest = tuple[RequestHead, bytes, bytes]
-"""A PRPC request without metadata, attachment, compression or checksum: head, correlation id,
-payload. The id stays encoded, and the reply repeats its bytes. A tuple, since making a `Request`
-costs as much as decoding a short payload."""
-
-
-class SignedRequest(Request):
-    """A request with authentication data: the first one of a connection, if any.
-
-    Attributes:
-        authentication_data: a token, or the credential of a brpc client.
-    """
-
-    __slots__ = ("authentication_data",)
-
-    authentication_data: bytes
-
-
+@dataclass(slots=True, eq=False, repr=False)
 class Reply:
     """A complete reply. Fields as in `Request`; `error_code` 0 is success."""
 
-    __slots__ = (
-        "attachment",
-        "compress_type",
-        "content_type",
-        "correlation_id",
-        "error_code",
-        "error_text",
-        "payload",
-        "user_fields",
-    )
-
-    def __init__(
-        self,
-        correlation_id: int,
-        error_code: int,
-        error_text: str,
-        payload: bytes,
-        attachment: bytes = b"",
-        compress_type: int = 0,
-        content_type: int = 0,
-        user_fields: dict[str, str] | None = None,
-    ) -> None:
-        self.correlation_id = correlation_id
-        self.error_code = error_code
-        self.error_text = error_text
-        self.payload = payload
-        self.attachment = attachment
-        self.compress_type = compress_type
-        self.content_type = content_type
-        self.user_fields = user_fields
-
-
-@dataclass(slots=True)
-class StreamFrame:
-    """A STRM frame."""
-
-    meta: StreamFrameMeta
-    data: bytes
+    correlation_id: int
+    error_code: int
+    error_text: str
+    payload: bytes
+    attachment: bytes = b""
+    compress_type: int = 0
+    content_type: int = 0
+    user_fields: dict[str, str] | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class BadRequest:
-    """A request that is answered with an error; the connection goes on."""
+class Rejected:
+    """A request that the engine refuses. The server counts it, and answers it unless `answered`."""
+
+    request: Request
+    error: RpcError
+    answered: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Cancelled:
+    """A call has ended at its caller or in the engine, and needs no answer."""
 
     correlation_id: int
-    errno: int
-    text: str
 
 
 @dataclass(frozen=True, slots=True)
-class Dropped:
-    """A frame that was ignored; the connection goes on."""
+class Returned:
+    """The server goes away without having taken this request; a `GoAway` comes before."""
 
-    reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class Broken:
-    """The stream cannot be decoded any further: close it without a reply. Always the last event."""
-
-    error: ProtocolError
-
-
-@dataclass(frozen=True, slots=True)
-class SendNow:
-    """Bytes to send at once: the answer to a handshake, or a refusal. Not in PRPC.
-
-    Attributes:
-        data: the bytes; empty where the protocol has no answer to a valid handshake.
-        close: end the connection after them; this is the last event then.
-        token: the token in the handshake; empty: none.
-    """
-
-    data: bytes
-    close: bool = False
-    token: bytes = field(default=b"", repr=False)
-
-
-@dataclass(frozen=True, slots=True)
-class PauseReading:
-    """Read nothing until the last request is answered: many bytes are kept until then."""
-
-
-@dataclass(frozen=True, slots=True)
-class EndByReset:
-    """End the connection by a reset from now on, whether the stream is broken or the server ends.
-
-    In mprpc the end of the stream is the end of a reply, so a plain end would look like one.
-    """
-
-
-@dataclass(frozen=True, slots=True)
-class EndPlainly:
-    """Undo `EndByReset`: the peer does not read the end of the stream as a reply. At most once."""
-
-
-@dataclass(frozen=True, slots=True)
-class Multiplexed:
-    """The protocol sends by itself from now on, from any thread. At most once.
-
-    Attributes:
-        link: has `attach(transport)`, and `unsent_bytes` that wait for the peer's window.
-    """
-
-    link: Any
+    correlation_id: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,25 +173,169 @@ class PageRequest:
 
     Attributes:
         start: takes a function, and calls it with the page, on any thread.
-        write: returns what to send of the page. Loop thread.
+        answer: a step of the engine that takes the page.
     """
 
     start: Callable[[Callable[[Any], object]], object]
-    write: Callable[[Any], SendNow]
+    answer: Callable[[Any], object]
+
+
+# -- streams --------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class StreamEvent:
+    """Something has happened to a stream."""
+
+    stream_id: int
+
+
+@dataclass(slots=True)
+class StreamOpened(StreamEvent):
+    """The server has accepted a client's stream; unless `writable`, it reads no messages."""
+
+    writable: bool = True
+
+
+@dataclass(slots=True)
+class Headers(StreamEvent):
+    """The server has sent its initial metadata."""
+
+    fields: dict[str, str]
+
+
+@dataclass(slots=True)
+class Message(StreamEvent):
+    """A message has arrived. `Engine.consumed` gives the peer room for further ones."""
+
+    data: bytes
+
+
+@dataclass(slots=True)
+class Writable(StreamEvent):
+    """`Engine.has_room` may have become True."""
+
+
+@dataclass(slots=True)
+class StreamEnd(StreamEvent):
+    """The peer sends no more messages, and goes on receiving."""
+
+
+@dataclass(slots=True)
+class StreamClosed(StreamEvent):
+    """The stream has ended in both directions.
+
+    Attributes:
+        error: None after an orderly end.
+        by_peer: the peer has ended it.
+        unconfirmed: messages that this end has sent may not have been read.
+        drop: the messages that the program has not taken yet are of no use.
+    """
+
+    error: RpcError | None
+    by_peer: bool = True
+    unconfirmed: bool = False
+    drop: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class MessagesLost:
+    """The last messages of a raw stream that was closed here may not have arrived."""
+
+    reason: str
+
+
+# -- the connection -------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Handshake:
+    """The peer has sent a valid message that is no call, with this token."""
+
+    token: bytes | None = field(default=None, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Hello:
+    """The peer supports heartbeats and GOAWAY.
+
+    Attributes:
+        client_timeout_s: from a server: it closes the connection of a client that is silent for
+            this long.
+        token: of a client, if it came in the same request.
+    """
+
+    client_timeout_s: float
+    token: bytes | None = field(default=None, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class GoAway:
+    """The server takes no more calls on this connection; if `stale`, it does on a new one."""
+
+    stale: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Unauthenticated:
+    """The server refuses the token of the connection, and so all its calls."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Dropped:
+    """A frame was ignored; the connection goes on."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Broken:
+    """The bytes cannot be decoded any further: close the connection. Always the last event."""
+
+    error: ProtocolError
+
+
+@dataclass(frozen=True, slots=True)
+class Close:
+    """End the connection behind what was sent; with `reset`, so that the peer's read fails."""
+
+    reset: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Switch:
+    """`rest` and all later bytes are for `engine`; None: detect their protocol."""
+
+    rest: bytes
+    engine: Any = None
+
+
+@dataclass(frozen=True, slots=True)
+class Later:
+    """Run this step of the engine on the loop after a delay; an engine has no timer of its own."""
+
+    delay_s: float
+    step: Callable[[], object]
 
 
 Event = (
     Request
-    | UsualRequest
     | Reply
-    | StreamFrame
-    | BadRequest
+    | Rejected
+    | Cancelled
+    | Returned
+    | PageRequest
+    | StreamEvent
+    | MessagesLost
+    | Handshake
+    | Hello
+    | GoAway
+    | Unauthenticated
     | Dropped
     | Broken
-    | SendNow
-    | PauseReading
-    | EndByReset
-    | EndPlainly
-    | Multiplexed
-    | PageRequest
+    | Close
+    | Switch
+    | Later
 )

@@ -6,7 +6,6 @@ thread of its own.
 
 from __future__ import annotations
 
-import logging
 import os
 import random
 import threading
@@ -17,8 +16,8 @@ from math import inf
 
 from libevrpc.balancing.backoff import Backoff, BackoffPolicy, Randomness
 from libevrpc.clock import monotonic_s
+from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.registry.base import Announcement, LoadSample
 from libevrpc.registry.session import (
     AnnounceSession,
@@ -30,8 +29,7 @@ from libevrpc.registry.session import (
 
 __all__ = ["AnnounceMachine", "AnnounceStep", "Change", "SessionRegistrar"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 ANNOUNCE_BACKOFF = BackoffPolicy(first_s=0.1, max_s=3.0)
 """Delays before a failed step is repeated."""

@@ -8,7 +8,6 @@ themselves decide which of them a server or a client asks.
 
 from __future__ import annotations
 
-import logging
 import queue
 import random
 import secrets
@@ -50,8 +49,8 @@ from libevrpc.config.credentials import ShownToken
 from libevrpc.config.settings import ClientSettings, ServerSettings, tls_mode
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.gen import center_pb2
+from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.registry.base import Announcement, LoadSample, list_services
 from libevrpc.registry.center_link import AuthErrorText, CenterLink
 from libevrpc.registry.state_file import StateFile, state_folder
@@ -65,8 +64,7 @@ __all__ = [
     "resolver",
 ]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 CLIENT_VNODES = 8
 """Virtual nodes of one client: its calls without a key go to the servers that own them."""

@@ -15,15 +15,15 @@ from google.protobuf.message import DecodeError
 
 from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.channel.channel import Channel
+from libevrpc.channel.interface import ConnectionOptions
+from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, StatusCode, status_of
 from libevrpc.gen import center_pb2
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.net.dialer import DialTimes, Outcome, Secure, dial_in_background
-from libevrpc.protocols.client_connection import ClientCall, ConnectionOptions
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.prpc.codec import encode_request
-from libevrpc.protocols.prpc.extensions import HELLO_FIELD, HELLO_VERSION, Hello
 
 __all__ = ["AuthErrorText", "CenterLink", "hint_of"]
 
@@ -32,7 +32,6 @@ CALLS_MAX = 64
 UNSENT_BYTES_MAX = 1 << 20
 CHANNELS_MAX = 64
 """Centers with an open connection; beyond that the least recently used one is closed."""
-HELLO_TIMEOUT_MS = 30_000
 _ZMTP_REPLY = f"message begins with {bytes((255, 0, 0, 0))!r}"
 """Part of the error that a ZeroMQ greeting causes, the protocol between centers."""
 
@@ -87,7 +86,6 @@ class CenterLink:
             MessageLimits(), CALLS_MAX, UNSENT_BYTES_MAX, read_token=token
         )
         self._times = DialTimes(resolve_s=1.0, connect_s=0.5, secure=secure)
-        self._hello = Hello(HELLO_VERSION, HELLO_TIMEOUT_MS).field()
 
     def ask(
         self,
@@ -120,17 +118,12 @@ class CenterLink:
             self.events.put(lambda: on_answer(None, text))
             return
         call = ClientCall(connection.next_id(), monotonic_s() + timeout_s, done)
-        fields = None
-        if connection.needs_hello:
-            connection.needs_hello = False
-            fields = {HELLO_FIELD: self._hello}
         frame = encode_request(
             SERVICE,
             method,
             call.correlation_id,
             request.SerializeToString(),
             timeout_ms=max(1, int(timeout_s * 1000.0)),
-            user_fields=fields,
         )
         connection.start(call, frame)
 

@@ -6,7 +6,6 @@ Quoted titles in comments are pages and sections of Consul's HTTP API documentat
 from __future__ import annotations
 
 import json
-import logging
 from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
@@ -16,7 +15,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_secrets
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpAnswer
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement
@@ -29,8 +28,7 @@ from libevrpc.registry.watcher import SessionResolver
 
 __all__ = ["ConsulAnnounceSession", "ConsulWatchSession", "registrar", "resolver"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 EXPIRY_S = 10.0
 """The TTL of a check; a target sets it with `expiry`."""

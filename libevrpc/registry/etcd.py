@@ -27,7 +27,6 @@ lease, which deletes only what is still attached to it.
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import select
 import socket
@@ -38,7 +37,7 @@ from libevrpc.balancing.endpoints import UNIX_PREFIX, Endpoint, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, ProtocolError
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.etcd_gateway import (
@@ -83,8 +82,7 @@ __all__ = [
     "resolver",
 ]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 KEYS_MAX = 10_000
 """Most keys of one server."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import logging
 import secrets
 import socket
 from collections.abc import Mapping
@@ -20,8 +19,8 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, ShownToken
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, ProtocolError
+from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.protocols.http.http1 import HttpAnswerReader
 from libevrpc.protocols.http.messages import HttpAnswer, HttpLimits
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
@@ -44,8 +43,7 @@ from libevrpc.registry.watcher import SessionResolver, WatchPolicy
 
 __all__ = ["HttpAnnounceSession", "HttpLink", "HttpWatchSession", "registrar", "resolver"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 EVERY_S = 10.0
 """How often servers send heartbeats and clients ask; a target sets it with `every`."""

@@ -6,7 +6,6 @@ the steps out, on a thread of its own.
 
 from __future__ import annotations
 
-import logging
 import os
 import random
 import threading
@@ -19,8 +18,8 @@ from libevrpc.balancing.backoff import Backoff, BackoffPolicy, Randomness
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet, second_transports
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.registry.base import list_services
 from libevrpc.registry.record import decode_list, encode_list
 from libevrpc.registry.session import RegistryError, RetryDelay, SessionLost, WatchSession
@@ -28,8 +27,7 @@ from libevrpc.registry.state_file import StateFile
 
 __all__ = ["ENDPOINTS_MAX", "SessionResolver", "WatchMachine", "WatchPolicy", "WatchStep"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 WATCH_BACKOFF = BackoffPolicy(first_s=0.1, max_s=3.0)
 """Delays before a failed step is repeated."""

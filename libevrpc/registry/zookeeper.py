@@ -28,7 +28,6 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
-import logging
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -38,8 +37,8 @@ from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
+from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.observe.tracebacks import escape_traceback
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
@@ -70,8 +69,7 @@ __all__ = [
     "resolver",
 ]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 NODES_MAX = 10_000
 """Most nodes of one server."""

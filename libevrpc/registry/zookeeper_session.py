@@ -30,7 +30,7 @@ from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE, READ_ACL_UNSAFE
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import read_secrets
 from libevrpc.errors import ConfigError
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 from libevrpc.registry.session import EntryRefusedError, RegistryError
 
 __all__ = [
@@ -43,8 +43,7 @@ __all__ = [
     "release_session",
 ]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 RECONNECT = {"max_tries": -1, "delay": 0.1, "backoff": 2, "max_jitter": 0.4, "max_delay": 1.0}
 """kazoo's delays between connection attempts: about one a second, without an end."""

@@ -1,4 +1,4 @@
-"""The protocols that share a server's port with PRPC: a table of them by name."""
+"""The protocols that share a server's port: a table of them by name."""
 
 from __future__ import annotations
 
@@ -6,21 +6,23 @@ import logging
 import socket
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from importlib.util import find_spec
 from typing import Literal
 
 from libevrpc.config.inifile import nearest
 from libevrpc.errors import ConfigError
 from libevrpc.net.transport import reset_at_end
-from libevrpc.protocols.adapter import Probe, ProtocolAdapter, RequestReader
-from libevrpc.protocols.adapter_context import AdapterContext
+from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
+from libevrpc.protocols.engine import ServerEngine
+from libevrpc.protocols.prpc.server import prpc_adapter
 
 __all__ = ["ADAPTERS", "ALL", "AdapterEntry", "open_adapters", "prepare_listener"]
 
 log = logging.getLogger(__name__)
 
 ALL = "all"
-"""In the setting `wires`: every protocol that is installed, but those with `opt_in`."""
+"""In the setting `wires`: every protocol that is installed, except those with `opt_in`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,12 +50,12 @@ def _grpc(context: AdapterContext) -> ProtocolAdapter:
     def probe(head: bytes) -> Probe:
         return Probe.YES if head.startswith(b"PRI ") else Probe.NO  # RFC 9113, 3.4
 
-    def open_link() -> RequestReader:
-        from libevrpc.protocols.grpc.server import ServerLink
+    def open_engine() -> ServerEngine:
+        from libevrpc.protocols.grpc.server import GrpcServer
 
-        return ServerLink(context)
+        return GrpcServer(context)
 
-    return ProtocolAdapter("grpc", True, probe, open_link)
+    return ProtocolAdapter("grpc", True, probe, open_engine)
 
 
 def _http(context: AdapterContext) -> ProtocolAdapter:
@@ -62,33 +64,27 @@ def _http(context: AdapterContext) -> ProtocolAdapter:
     return http_adapter(context)
 
 
-def _mprpc(name: Literal["mprpc", "mprpc-be"]) -> Callable[[AdapterContext], ProtocolAdapter]:
-    def make(context: AdapterContext) -> ProtocolAdapter:
-        from libevrpc.protocols.mprpc.server import mprpc_adapter
+def _mprpc(name: Literal["mprpc", "mprpc-be"], context: AdapterContext) -> ProtocolAdapter:
+    from libevrpc.protocols.mprpc.server import mprpc_adapter
 
-        return mprpc_adapter(name, context)
-
-    return make
+    return mprpc_adapter(name, context)
 
 
-def _tinyrpc(name: Literal["tinyrpc", "geerpc"]) -> Callable[[AdapterContext], ProtocolAdapter]:
-    def make(context: AdapterContext) -> ProtocolAdapter:
-        from libevrpc.protocols.tinyrpc.server import tinyrpc_adapter
+def _tinyrpc(name: Literal["tinyrpc", "geerpc"], context: AdapterContext) -> ProtocolAdapter:
+    from libevrpc.protocols.tinyrpc.server import tinyrpc_adapter
 
-        return tinyrpc_adapter(name, context)
-
-    return make
+    return tinyrpc_adapter(name, context)
 
 
 ADAPTERS: dict[str, AdapterEntry] = {
     "grpc": AdapterEntry(_grpc, needs="grpc"),  # its preface looks like a request of HTTP/1
     "http": AdapterEntry(_http, needs="http"),
-    "geerpc": AdapterEntry(_tinyrpc("geerpc"), opt_in=True),  # before TinyRPC, which begins alike
-    "tinyrpc": AdapterEntry(_tinyrpc("tinyrpc")),
-    "mprpc": AdapterEntry(_mprpc("mprpc")),
-    "mprpc-be": AdapterEntry(_mprpc("mprpc-be"), opt_in=True),
+    "geerpc": AdapterEntry(partial(_tinyrpc, "geerpc"), opt_in=True),  # it begins like TinyRPC
+    "tinyrpc": AdapterEntry(partial(_tinyrpc, "tinyrpc")),
+    "mprpc": AdapterEntry(partial(_mprpc, "mprpc")),
+    "mprpc-be": AdapterEntry(partial(_mprpc, "mprpc-be"), opt_in=True),
 }
-"""Every protocol by name, in the order in which a message is offered to them."""
+"""The protocols beside PRPC by name, in the order in which a message is offered to them."""
 
 
 def open_adapters(names: Iterable[str], context: AdapterContext) -> tuple[ProtocolAdapter, ...]:
@@ -105,7 +101,7 @@ def open_adapters(names: Iterable[str], context: AdapterContext) -> tuple[Protoc
     for name in wanted:
         if name not in (ALL, "prpc", *ADAPTERS):  # PRPC is always served
             raise ConfigError(f"wires = {name}: no such wire{nearest(name, [ALL, *ADAPTERS])}")
-    found = []
+    found = [prpc_adapter(context)]
     for name, entry in ADAPTERS.items():
         if name not in wanted and (ALL not in wanted or entry.opt_in):
             continue
@@ -123,8 +119,7 @@ def prepare_listener(sock: socket.socket, adapters: Iterable[ProtocolAdapter]) -
     """Let connections end by a reset until it is known that their protocol needs none.
 
     Accepted connections inherit this, so it holds from their first moment on, even if the process
-    dies then. When the first request set it instead, 3 of 96 calls to killed servers seemed to
-    succeed.
+    dies then. If the first request set it, some calls to killed servers would seem to succeed.
     """
     if sock.family != socket.AF_UNIX and any(adapter.resets for adapter in adapters):
         reset_at_end(sock)

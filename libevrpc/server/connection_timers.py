@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from libevrpc.protocols.prpc.extensions import IDLE
+from libevrpc.protocols.engine import IDLE
 
 __all__ = ["TIMEOUT_NOTICE_S", "ConnectionTimers", "TimerLimits"]
 

@@ -17,12 +17,12 @@ from typing import Protocol
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener
+from libevrpc.observe.failures import Throttle
 
 __all__ = ["DispatchThread", "SharedPort"]
 
 log = logging.getLogger(__name__)
 
-_WARN_EVERY_S = 10.0
 _PUBLISH_S = 0.25
 _YIELDS_PER_S_MAX = 50
 """How often a process leaves a connection to the others. This bounds the delay that a frozen
@@ -91,17 +91,6 @@ class DispatchThread:
         common: further sockets, which other processes share.
     """
 
-    __slots__ = (
-        "_common",
-        "_connections_max",
-        "_listeners",
-        "_loop",
-        "_next_warning_s",
-        "_pool",
-        "_sent",
-        "overflowed",
-    )
-
     def __init__(
         self,
         sockets: Sequence[tuple[socket.socket, Endpoint]],
@@ -114,7 +103,7 @@ class DispatchThread:
         self._pool = pool
         self._sent = [0] * len(pool)  # connections so far, for each pool thread
         self._connections_max = connections_max
-        self._next_warning_s = 0.0
+        self._warnings = Throttle()
         self._listeners = [
             Listener(sock, endpoint, self._loop, self._distribute) for sock, endpoint in sockets
         ]
@@ -181,9 +170,7 @@ class DispatchThread:
     def _refuse(self, sock: socket.socket) -> None:
         self.overflowed += 1
         sock.close()
-        now_s = self._loop.now_s
-        if now_s >= self._next_warning_s:
-            self._next_warning_s = now_s + _WARN_EVERY_S
+        if self._warnings.due(self._loop.now_s):
             log.error(
                 "%d connections are open, the most allowed; %d refused so far",
                 self._connections_max,

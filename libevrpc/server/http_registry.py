@@ -6,7 +6,6 @@ weight, tags and limit, and remove themselves by DELETE; our clients can wait fo
 
 from __future__ import annotations
 
-import logging
 import math
 import secrets
 import threading
@@ -17,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, RpcError, UsageError
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.registry.http_table import (
     DIALECTS,
@@ -42,8 +41,7 @@ if TYPE_CHECKING:
 
 __all__ = ["SERVICE", "HttpRegistry"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 SERVICE: Final = "libevrpc.HttpRegistry"
 """The service that answers the pages; it can be called over HTTP alone."""

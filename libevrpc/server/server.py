@@ -1,12 +1,10 @@
-"""`RpcServer`: makes the parts of a server, starts them and stops them."""
+"""`RpcServer`: the interface of a server. It connects the parts, which do the work."""
 
 from __future__ import annotations
 
 import contextvars
 import logging
 import os
-import resource
-import socket
 import sys
 import threading
 import weakref
@@ -18,33 +16,31 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from google.protobuf.descriptor import ServiceDescriptor
 
-from libevrpc.balancing.endpoints import Endpoint, format_address, is_host_name, parse_endpoint
+from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.call.interception import Interceptor
-from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ServerSettings, tls_mode
 from libevrpc.encoding.protobufs import JsonRules
-from libevrpc.errors import ConfigError, EvrpcError, UsageError
+from libevrpc.errors import EvrpcError, UsageError
 from libevrpc.net.eventloop import on_any_loop
-from libevrpc.net.listener import bind_endpoints, is_loopback, unbind
-from libevrpc.protocols.adapter_context import AdapterContext
+from libevrpc.net.listener import is_loopback, unbind
+from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.http.pages import MonitorPage, Pages
-from libevrpc.server.adapters import open_adapters, prepare_listener
+from libevrpc.server.adapters import open_adapters
 from libevrpc.server.calls.authentication import Authenticator
-from libevrpc.server.calls.call import running_call
 from libevrpc.server.calls.internal import Offer, internal_entries, signatures_of
 from libevrpc.server.calls.methods import MethodEntry, MethodTable
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.services import object_entries, service_entries
-from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
-from libevrpc.server.executors.workers import WorkerPool
+from libevrpc.server.dispatch_thread import SharedPort
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.pages import services_text
+from libevrpc.server.ports import Ports, Sockets, bound_addresses, bound_host
 from libevrpc.server.processes.signals import StopSignals
 from libevrpc.server.registration import Registration
-from libevrpc.server.thread_pool import PoolThread
+from libevrpc.server.threads import ServerThreads
 
 if TYPE_CHECKING:
     import ssl
@@ -58,20 +54,9 @@ __all__ = ["RpcServer"]
 
 log = logging.getLogger(__name__)
 
-_SPARE_DESCRIPTORS = 64
-"""Descriptors kept for files, pipes and the program itself."""
-_INTERPRETER_SWITCH_S = 0.005
-"""CPython's default switch interval. It is lowered; a program that has set another keeps it."""
-_JOIN_S = 5.0
-"""How long a stop waits for a thread that should end at once."""
-_LEAVE_S = 1.0
-"""How long a drained server waits for its peers to close their connections."""
-
-_PORT_MAX = 65535
 _TOKENS = "list of tokens, with any that you have removed,"
 """What the warning about an invalid token file names as still in use."""
 
-_Sockets = Sequence[tuple[socket.socket, Endpoint]]
 _servers: weakref.WeakSet[RpcServer] = weakref.WeakSet()
 
 
@@ -135,24 +120,19 @@ class RpcServer:
             "threads": threads,
             "workers": workers,
             "client_timeout_s": client_timeout_s,
-            "registry": registry if registry is None else _as_text(registry),
+            "registry": registry if isinstance(registry, str | None) else " ".join(registry),
             "advertise": advertise,
             "processes": processes,
             **settings,
         }
         self.settings = load_settings(ServerSettings, config=config, arguments=given)
         with self.settings.located("listen"):
-            self._endpoints = [
-                parse_endpoint(each, listening=True) for each in self.settings.listen
-            ]
             path = self.settings.token_file
             tokens = Reloading(_TOKENS, [path], partial(read_tokens, path))
             self._authenticator = Authenticator(tokens) if path else None
-            self._tls = self._open_tls(ssl_context)
+            tls = self._open_tls(ssl_context)
             self._policy = CallPolicy(self.settings, interceptors)
-            for endpoint in self._endpoints:
-                if not is_host_name(endpoint.host):  # a name is checked when it is bound
-                    self._check_security(endpoint, endpoint.host)
+            self._ports = Ports(self.settings, bool(path or (tls and tls.authenticates)))
         self._limits = MessageLimits(
             self.settings.body_bytes_max,
             self.settings.header_bytes_max,
@@ -161,9 +141,7 @@ class RpcServer:
         self._offers: dict[str, Offer] = {}
         self._methods = MethodTable().with_entries(internal_entries(lambda: self._offers))
         self._change_lock = threading.Lock()  # services are added and removed one at a time
-        self._workers = WorkerPool(self.settings.workers, self.settings.queue_max)
-        self._pool: tuple[PoolThread, ...] = ()
-        self._dispatch_thread: DispatchThread | None = None
+        self._threads = ServerThreads(self.settings, self._policy, self._authenticator, tls)
         self._group: ProcessGroup | None = None  # in the parent of several processes
         self._shut_down: Callable[[float], None] | None = None  # while it runs
         self._registration: Registration | None = None
@@ -178,7 +156,7 @@ class RpcServer:
         def make(request: HttpRequest) -> HttpReply:
             from libevrpc.server.monitoring.monitor import Monitor
 
-            return Monitor(self.address, self._pool, self.statistics()).page(request, pages)
+            return Monitor(self.address, self._threads.pool, self.statistics()).page(request, pages)
 
         pages = Pages()
         if self.settings.monitor_pages:
@@ -208,6 +186,7 @@ class RpcServer:
             unsent_bytes_max=self.settings.unsent_bytes_max,
             calls_max=self.settings.calls_per_connection_max,
             services=lambda: self._offers,
+            stream_buffer_bytes_max=self.settings.stream_buffer_bytes_max,
         )
 
     # -- services -----------------------------------------------------------------------
@@ -285,10 +264,8 @@ class RpcServer:
             self._policy.apply(entry)
         with self._change_lock:
             if self._shut_down is not None and any(entry.is_async for entry in entries):
-                self._policy.start_runner()
-            self._publish(self._methods.with_entries(entries))
-            self._offers = {**self._offers, name: offer}
-            self._announce()
+                self._threads.start_runner()
+            self._publish(self._methods.with_entries(entries), {**self._offers, name: offer})
 
     def remove_service(self, name: str) -> None:
         """Stop serving a service; its calls in flight are finished.
@@ -300,14 +277,14 @@ class RpcServer:
             if name not in self._offers:
                 known = ", ".join(self._offers) or "none"
                 raise UsageError(f"service {name!r} is not served; services: {known}")
-            self._publish(self._methods.without(name))
-            self._offers = {key: value for key, value in self._offers.items() if key != name}
-            self._announce()
+            offers = {key: value for key, value in self._offers.items() if key != name}
+            self._publish(self._methods.without(name), offers)
 
-    def _publish(self, methods: MethodTable) -> None:
-        self._methods = methods
-        for thread in self._pool:
-            thread.methods = methods  # one store: a loop sees the old table or the new one
+    def _publish(self, methods: MethodTable, offers: dict[str, Offer]) -> None:
+        self._methods, self._offers = methods, offers
+        for thread in self._threads.pool:
+            thread.calls.methods = methods  # one store: a loop sees the old table or the new one
+        self._announce()
 
     def announce(
         self,
@@ -381,52 +358,43 @@ class RpcServer:
         if self.settings.processes > 1:
             self._start_processes()
         else:
-            sockets = self._bind(self._endpoints, self.settings.advertise)
-            self._addresses = _bound_addresses(sockets)
+            sockets = self._bind(self._ports.endpoints, self.settings.advertise)
+            self._addresses = bound_addresses(sockets)
             self._serve(sockets)
         log.info("listening on %s", " ".join(self._addresses))
 
-    def _serve(self, sockets: _Sockets, common: SharedPort | None = None) -> None:
+    def _bind(self, endpoints: Sequence[Endpoint], advertise: str) -> Sockets:
+        """Open the listening sockets, and prepare the registration with their addresses."""
+        sockets = self._ports.bind(endpoints, self._adapters)
+        try:
+            if self.settings.registry:
+                first = [sock for sock, endpoint in sockets if endpoint is endpoints[0]]
+                loopback = all(is_loopback(bound_host(sock)) for sock in first)
+                with self.settings.located("registry"):
+                    self._registration = Registration(
+                        adjusted(self.settings, {"advertise": advertise}),
+                        bound_addresses(sockets)[0],
+                        self.statistics,
+                        loopback=loopback,
+                    )
+        except BaseException:
+            for each in sockets:
+                unbind(*each)
+            raise
+        return sockets
+
+    def _serve(self, sockets: Sockets, common: SharedPort | None = None) -> None:
         """Start the threads of this process, and register."""
         _servers.add(self)
-        self._policy.start(self._methods.by_name.values())
-        if any(entry.is_async for entry in self._methods.by_name.values()):
-            self._policy.start_runner()
-        self._pool = tuple(
-            PoolThread(
-                f"libevrpc-loop-{number}",
-                self.settings,
-                self._workers,
-                self._methods,
-                self._limits,
-                self._authenticator,
-                self._adapters,
-                self._policy,
-                self._tls,
-            )
-            for number in range(self.settings.threads)
-        )
-        if self.settings.switch_interval_s and sys.getswitchinterval() == _INTERPRETER_SWITCH_S:
-            sys.setswitchinterval(self.settings.switch_interval_s)
-        for thread in self._pool:
-            thread.loop.start()
-        self._dispatch_thread = DispatchThread(
-            sockets, self._pool, _connections_max(self.settings), common
-        )
-        self._shut_down = partial(self._stop, self._dispatch_thread)
-        self._dispatch_thread.start()
+        self._shut_down = self._stop
+        self._threads.start(sockets, common, self._methods, self._adapters)
         if self._registration is not None:
             with self._change_lock:
                 self._registration.start(self._offers, self.settings)
 
     def after_fork(self) -> None:
         """Leave the server to the parent process. In a forked child, where it counts as stopped."""
-        dispatch_thread, self._dispatch_thread = self._dispatch_thread, None
-        if dispatch_thread is not None:
-            dispatch_thread.abandon()
-        for thread in self._pool:
-            thread.abandon()
-        self._workers.abandon()
+        self._threads.abandon()
         if self._group is not None:
             self._group.abandon()
         self._registration = self._group = self._shut_down = None
@@ -455,7 +423,8 @@ class RpcServer:
             return
         if on_any_loop():
             raise UsageError("stop() waits for the loops: call it on another thread")
-        if self._policy.on_runner() and not self._stopped.is_set():
+        runner = self._threads.runner
+        if runner and runner.is_current() and not self._stopped.is_set():
             raise UsageError("stop() waits for the async handlers: await server.stop_async()")
         with self._change_lock:
             shut_down, self._shut_down = self._shut_down, None
@@ -475,29 +444,11 @@ class RpcServer:
     def _stopping(self) -> bool:
         return self._drain_s is not None
 
-    def _stop(self, dispatch_thread: DispatchThread, drain_s: float) -> None:
+    def _stop(self, drain_s: float) -> None:
         if self._registration is not None:
             self._registration.withdraw()
-        dispatch_thread.stop(_JOIN_S)
-        own_call = running_call()  # if a handler stops the server
-        drained = [thread.drain(own_call) for thread in self._pool]
-        until_s = monotonic_s() + drain_s
-        self._wait_until(drained, until_s)
-        closed = [thread.close_connections() for thread in self._pool]
-        self._wait_until(closed, min(until_s, monotonic_s() + _LEAVE_S))
-        self._wait_until(drained, until_s)  # a further call may have begun in the meantime
-        for thread in self._pool:
-            thread.stop(_JOIN_S)
-        self._workers.stop(0.0 if self._stop_now.is_set() else _JOIN_S)
-        self._policy.stop(0.0 if self._stop_now.is_set() else _JOIN_S)
+        self._threads.stop(drain_s, self._stop_now)
         log.info("stopped")
-
-    def _wait_until(self, events: list[threading.Event], until_s: float) -> None:
-        """Wait until all `events` are set together, `until_s` comes, or the stop is hurried."""
-        while unset := [event for event in events if not event.is_set()]:
-            if self._stop_now.is_set() or monotonic_s() >= until_s:
-                return
-            unset[0].wait(min(until_s - monotonic_s(), 0.1))
 
     def run(self) -> None:
         """Start, serve until SIGTERM or SIGINT, then drain and stop. Main thread only.
@@ -535,7 +486,7 @@ class RpcServer:
 
         if self.settings.processes > 1:
             raise UsageError("a running asyncio loop cannot be forked: use run() with processes")
-        self._policy.start_runner(asyncio.get_running_loop())
+        self._threads.start_runner(asyncio.get_running_loop())
         self.start()
         return self
 
@@ -557,34 +508,11 @@ class RpcServer:
         threading.Thread(target=context.run, args=(stop,), name="libevrpc-stop").start()
         await waiter
 
-    # -- statistics ---------------------------------------------------------------------
-
     def statistics(self) -> ServerStatistics:
         """Return an immutable snapshot of the counters; in the parent of processes, their sum."""
         if self._group is not None:
             return self._group.statistics()
-        pool = self._pool
-        dispatch_thread = self._dispatch_thread
-        per_loop = tuple(len(thread.sessions) for thread in pool)
-        return ServerStatistics(
-            connections=sum(per_loop),
-            accepted=sum(thread.accepted for thread in pool),
-            overflowed=dispatch_thread.overflowed if dispatch_thread is not None else 0,
-            timed_out=sum(thread.timed_out for thread in pool),
-            in_flight=sum(
-                len(session.in_flight) for thread in pool for session in list(thread.sessions)
-            ),
-            waiting=self._workers.backlog,
-            calls=sum(thread.calls for thread in pool),
-            failed=sum(thread.failed for thread in pool),
-            refused=sum(thread.refused for thread in pool),
-            expired=sum(thread.expired for thread in pool),
-            cancelled=sum(thread.cancelled for thread in pool),
-            connections_per_loop=per_loop,
-            worker_threads=self._workers.threads,
-            worker_busy_s=self._workers.busy_s,
-            methods=self._methods.statistics(),
-        )
+        return self._threads.statistics(self._methods)
 
     # -- several processes --------------------------------------------------------------
 
@@ -596,9 +524,9 @@ class RpcServer:
         size = self.settings.processes
         require_one_thread(size)
         with self.settings.located("listen"):
-            self._own_addresses(size)
-            common = SharedPort(bind_endpoints(self._endpoints, self._prepare), size)
-        self._addresses = _bound_addresses(common.sockets)
+            self._ports.of_process(size)
+        common = SharedPort(self._ports.bind(self._ports.endpoints, self._adapters), size)
+        self._addresses = bound_addresses(common.sockets)
         child = ChildServer(
             start=partial(self._start_child, common),
             apply=self._apply,
@@ -621,28 +549,13 @@ class RpcServer:
             self.stop(0.0)
             raise
 
-    def _own_addresses(self, number: int) -> tuple[Endpoint, str]:
-        """Return where a child listens alone, and its value of `advertise`.
-
-        Raises:
-            ConfigError: it has no such address.
-        """
-        first, advertise = self._endpoints[0], self.settings.advertise
-        if advertise and not (first.port or first.path):
-            raise ConfigError(
-                f"advertise = {advertise}: with several processes, listen needs a port other than 0"
-            )
-        if advertise:
-            advertise = _shifted(parse_endpoint(advertise), number).address
-        return _shifted(first, number), advertise
-
     def _start_child(self, common: SharedPort, number: int) -> str:
         """Serve the common sockets and an own one; return the address of that. In a child."""
-        endpoint, advertise = self._own_addresses(number)
+        endpoint, advertise = self._ports.of_process(number)
         sockets = self._bind([endpoint], advertise)
         common.index = number - 1
         self._serve(sockets, common)
-        return _bound_addresses(sockets)[0]
+        return bound_addresses(sockets)[0]
 
     def _stop_processes(self, common: SharedPort, drain_s: float) -> None:
         for each in common.sockets:
@@ -660,91 +573,3 @@ class RpcServer:
         for name in set(self._offers) - set(state["services"]):
             self.remove_service(name)
         self.announce(**state["announced"])
-
-    # -- listening ----------------------------------------------------------------------
-
-    def _bind(self, endpoints: Sequence[Endpoint], advertise: str) -> _Sockets:
-        """Open the listening sockets, and prepare the registration with their addresses."""
-        with self.settings.located("listen"):
-            sockets = bind_endpoints(endpoints, self._prepare)
-        try:
-            if self.settings.registry:
-                first = [sock for sock, endpoint in sockets if endpoint is endpoints[0]]
-                loopback = all(is_loopback(_bound_host(sock)) for sock in first)
-                with self.settings.located("registry"):
-                    self._registration = Registration(
-                        adjusted(self.settings, {"advertise": advertise}),
-                        _bound_addresses(sockets)[0],
-                        self.statistics,
-                        loopback=loopback,
-                    )
-        except BaseException:
-            for each in sockets:
-                unbind(*each)
-            raise
-        return sockets
-
-    def _prepare(self, sock: socket.socket, endpoint: Endpoint) -> None:
-        """Check and configure a socket that is bound and does not listen yet.
-
-        Raises:
-            ConfigError: it must not listen.
-        """
-        self._check_security(endpoint, _bound_host(sock))
-        prepare_listener(sock, self._adapters)
-
-    def _check_security(self, endpoint: Endpoint, host: str) -> None:
-        """Refuse to listen beyond this machine without a token, unless `security` is none.
-
-        Args:
-            endpoint: from the configuration.
-            host: its address, or one of its addresses if it is a name; empty: a path.
-        """
-        if self._authenticator is not None or self.settings.security == "none" or is_loopback(host):
-            return
-        if self._tls is not None and self._tls.authenticates:
-            return
-        resolved = "" if host == endpoint.host else f" ({host})"
-        raise ConfigError(
-            f"listen = {endpoint.address}{resolved}: reachable from other machines without"
-            " protection; listen on 127.0.0.1, set token_file, or write security = none"
-        )
-
-
-def _as_text(registry: str | Sequence[str]) -> str:
-    return registry if isinstance(registry, str) else " ".join(registry)
-
-
-def _bound_addresses(sockets: _Sockets) -> tuple[str, ...]:
-    """Return the addresses of listening sockets with the ports that they got, each once."""
-    addresses = (
-        endpoint.address if endpoint.path else format_address(endpoint.host, sock.getsockname()[1])
-        for sock, endpoint in sockets
-    )
-    return tuple(dict.fromkeys(addresses))
-
-
-def _shifted(endpoint: Endpoint, number: int) -> Endpoint:
-    """Return the address of a child: port + `number`, or path.`number`; port 0 stays."""
-    if endpoint.path:
-        return parse_endpoint(f"{endpoint.address}.{number}")
-    if endpoint.port + number > _PORT_MAX:
-        raise ConfigError(
-            f"processes = {number}: they need the ports after {endpoint.address},"
-            f" and {_PORT_MAX} is the last"
-        )
-    port = endpoint.port and endpoint.port + number
-    return parse_endpoint(format_address(endpoint.host, port), listening=True)
-
-
-def _bound_host(sock: socket.socket) -> str:
-    """Return the address that a socket is bound to; empty: a path."""
-    return "" if sock.family == socket.AF_UNIX else str(sock.getsockname()[0])
-
-
-def _connections_max(settings: ServerSettings) -> int:
-    """Return the setting, or less if the process may not open as many descriptors."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft == resource.RLIM_INFINITY:
-        return settings.connections_max
-    return max(1, min(settings.connections_max, soft - _SPARE_DESCRIPTORS))

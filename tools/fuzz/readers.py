@@ -1,57 +1,32 @@
-"""Run the decoders and encoders of a server's protocols without sockets."""
+"""Run the engines of a server's protocols without sockets."""
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from fuzz.offline import OfflineConnection
 from libevrpc import RpcError, RpcServer
 from libevrpc.errors import Errno
-from libevrpc.protocols.adapter import (
-    AdapterRequest,
-    EndByReset,
-    EndPlainly,
-    MissingMethod,
-    Out,
-    PauseReading,
-    ProtocolAdapter,
-    ProtocolSwitch,
-    SendNow,
-)
-from libevrpc.protocols.adapter_context import AdapterContext
-from libevrpc.protocols.events import (
-    BadRequest,
-    Broken,
-    Dropped,
-    MessageLimits,
-    Multiplexed,
-    Request,
-    StreamFrame,
-)
+from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
+from libevrpc.protocols.engine import MissingMethod, Outcome, ServerEngine
+from libevrpc.protocols.events import Event, Later, MessageLimits, PageRequest, Rejected, Request
+from libevrpc.protocols.http.messages import HttpReply
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.server.adapters import ADAPTERS, AdapterEntry, open_adapters
-from libevrpc.server.calls.methods import Handling, MethodEntry
+from libevrpc.server.calls.methods import MethodEntry
 
-__all__ = ["Readers"]
+__all__ = ["LIMITS", "Readers"]
 
 LIMITS = MessageLimits(1 << 20, 64 * 1024, 1 << 20)
-_HARMLESS = (
-    Request,
-    BadRequest,
-    Dropped,
-    PauseReading,
-    EndByReset,
-    EndPlainly,
-    StreamFrame,
-    Multiplexed,
-)
 SLACK_BYTES = 4096
-"""What a decoder may count beyond what it was given: copies of a name, a length."""
+"""What an engine may count beyond what it was given: copies of a name, a length."""
 
 
 class Readers:
-    """Feeds streams to fresh decoders of a server's protocols, and answers what comes out of them.
+    """Feeds streams to fresh engines of a server's protocols, and answers what comes out of them.
 
     Args:
         server_of: makes the server with these settings and all its services.
@@ -81,57 +56,52 @@ class Readers:
         Raises:
             AssertionError: something came out that must not.
         """
-        decoder = ProtocolSwitch(LIMITS, self.adapters)
+        connection = OfflineConnection(self.adapters)
         given = requests = 0
+        steps: list[Callable[[], object]] = []
         for piece in pieces:
-            if not piece:
-                continue
             given += len(piece)
-            waiting = decoder.receive_data(piece)
-            while waiting:
-                event = waiting.pop(0)
-                if isinstance(event, Broken):
-                    return requests
-                if isinstance(event, AdapterRequest):
-                    requests += 1
-                    if not self._answer(event):
-                        return requests
-                    waiting += decoder.answered()
-                elif isinstance(event, SendNow):
-                    if event.close:
-                        return requests
-                else:
-                    assert isinstance(event, _HARMLESS), event
-                    requests += isinstance(event, Request)
-            assert decoder.buffered_bytes <= given + SLACK_BYTES, decoder.buffered_bytes
+            found = deque(connection.receive_data(piece))
+            due, steps = steps, []  # a delayed step runs after the next piece
+            for step in due:
+                found += connection.act(connection.engine, step) if connection.engine else []
+            while found:
+                event = found.popleft()
+                assert isinstance(event, Event | bytes), event
+                assert event != b""
+                requests += isinstance(event, Request)
+                steps += [event.step] if isinstance(event, Later) else []
+                found += self._answer(connection, event)
+            kept_bytes = connection.held_bytes + connection.buffered_bytes
+            assert kept_bytes <= given + SLACK_BYTES, kept_bytes
         return requests
 
-    def _answer(self, request: AdapterRequest) -> bool:
-        """Answer as a server would; False: the connection ends with it."""
-        writer = request.writer
-        encoded: Any
+    def _answer(self, connection: OfflineConnection, event: Event | bytes) -> list[Event | bytes]:
+        """Answer an event as a server would."""
+        match event:
+            case Request():
+                return connection.respond(event, self._outcome(event.engine, event))
+            case Rejected(request, error, answered=False):
+                return connection.respond(request, error)
+            case PageRequest(_, answer) if connection.engine:
+                return connection.act(connection.engine, lambda: answer(HttpReply(200)))
+        return []
+
+    def _outcome(self, engine: ServerEngine, request: Request) -> Outcome:
+        entry = self._find_method(request.service, request.method)
+        if isinstance(entry, MissingMethod):
+            return RpcError.from_errno(entry.errno, entry.text)
+        assert isinstance(entry, MethodEntry)
+        if entry.internal or any(entry.streams):  # their handlers need a session
+            return RpcError.from_errno(Errno.NO_SERVICE, entry.service)
         try:
-            entry = self._find_method(request.service, request.method)
-            if isinstance(entry, MissingMethod):
-                raise RpcError.from_errno(entry.errno, entry.text)
-            assert isinstance(entry, MethodEntry)
-            if entry.internal:  # a session refuses it, as here: it is for PRPC alone
-                raise RpcError.from_errno(Errno.NO_SERVICE, entry.service)
-            arguments = writer.decode(entry, request)
-            encoded = writer.encode(entry, request, self._called(entry, arguments), None)
+            result = self._called(entry, engine.decode(entry, request))
+            return engine.encode(entry, request, result, None)
         except RpcError as exc:
-            encoded = exc
-        if isinstance(encoded, RpcError):
-            out = writer.error(request, encoded)
-        else:
-            out = writer.reply(request, encoded)
-        assert isinstance(out, Out), out
-        return not (out.close or out.reset)
+            return exc
 
     def _called(self, entry: MethodEntry, arguments: Any) -> Any:
         try:
-            if entry.handling is Handling.REQUEST:
-                return entry.handler(arguments)
-            return entry.handler(arguments, None)
+            return entry.handler(arguments, *[None] * entry.takes_controller)
         except (TypeError, ValueError, OverflowError, RecursionError) as exc:  # the handler's own
             raise RpcError.from_errno(2001, str(exc)) from exc

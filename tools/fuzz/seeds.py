@@ -8,10 +8,20 @@ from types import SimpleNamespace
 from typing import Any
 
 from libevrpc.encoding.objects import encode_arguments
+from libevrpc.gen.rpc_meta_pb2 import RpcMeta, RpcRequestMeta, StreamFrameMeta
 from libevrpc.protocols.mprpc.codec import encode_request as encode_mprpc
+from libevrpc.protocols.prpc.codec import (
+    HEADER,
+    MAGIC,
+    encode_error,
+    encode_reply,
+    encode_stream_frame,
+    stream_settings,
+    write_fields,
+)
 from libevrpc.protocols.prpc.codec import encode_request as encode_prpc
 from libevrpc.protocols.tinyrpc.bodies import CODECS, GOB
-from libevrpc.protocols.tinyrpc.codec import ClientStream, Dialect, Option
+from libevrpc.protocols.tinyrpc.codec import ClientCodec, Dialect, Option
 
 __all__ = ["BODY", "SEEDS"]
 
@@ -37,6 +47,7 @@ def _prpc() -> list[bytes]:
         {"attachment": b"raw" * 9, "log_id": 7},
         {"user_fields": {"key": "value", "evrpc-hello": "version=1;client_timeout_ms=30000"}},
         {"user_fields": {"evrpc-oneway": "1"}},
+        {"user_fields": {"key": "value", "grün": ""}, "attachment": b"raw", "content_type": 1},
         {"compress_type": 2},
         {"content_type": 2},
     ]
@@ -49,7 +60,35 @@ def _prpc() -> list[bytes]:
         echoes.append(encode_prpc("Foo", "add", 9, body, timeout_ms=500, content_type=kind))
     for method in ("Ping", "Cancel", "Describe"):
         echoes.append(encode_prpc("evrpc.Internal", method, 4, b"", timeout_ms=500))
-    return [*map(bytes, echoes), b"STRM\0\0\0\x08\0\0\0\0\0\0\0\0"]
+    replies = [
+        encode_reply(300, BODY),
+        encode_reply(7, BODY, attachment=b"raw", content_type=1001, user_fields={"key": "value"}),
+        encode_error(8, 2004, "full", {"grpc-status": "8"}),
+    ]
+    return [*map(bytes, echoes + replies), *_brpc(), b"STRM\0\0\0\x08\0\0\0\0\0\0\0\0"]
+
+
+def _brpc() -> list[bytes]:
+    """Return frames as brpc writes them: with trace ids, a request_id, and fields that are zero."""
+
+    def frame(first: bytes, body: bytes, **fields: Any) -> bytes:
+        meta = RpcMeta(correlation_id=1 << 32 | 2, compress_type=0, content_type=0, **fields)
+        encoded = first + meta.SerializeToString() + b"\x58\x00\x62\x00"  # no checksum
+        return HEADER.pack(MAGIC, len(encoded) + len(body), len(encoded)) + encoded + body
+
+    names = RpcRequestMeta(service_name=SERVICE.encode(), method_name=b"Echo", log_id=-7)
+    names.trace_id, names.span_id, names.parent_span_id = 1 << 62, -2, 3
+    # Our .proto does not declare request_id, field 7. The time-out follows it.
+    call = names.SerializeToString() + b"\x3a\x0cx-request-id" + b"\x40\xf4\x03"
+    request, success = bytes([0x0A, len(call)]) + call, b"\x12\x02\x08\x00"
+    metadata = write_fields({"key": "value"})
+    data = encode_stream_frame(StreamFrameMeta(stream_id=0, source_stream_id=0, frame_type=3), BODY)
+    return [
+        frame(request, BODY),
+        frame(request, BODY + b"raw", attachment_size=3, user_fields=metadata),
+        frame(success, BODY + b"raw", attachment_size=3),
+        frame(request, BODY, stream_settings=stream_settings(0, (False, False))) + bytes(data),
+    ]
 
 
 def _mprpc() -> list[bytes]:
@@ -118,7 +157,7 @@ def _http() -> list[bytes]:
 
 def _tiny(dialect: Dialect, codec: str) -> bytes:
     option = Option(codec, handle_timeout_ns=500_000_000)
-    stream = ClientStream(dialect, option, 1 << 20)
+    stream = ClientCodec(dialect, option, 1 << 20)
     sent = stream.hello()
     if not stream.ready:
         stream.feed(option.encode())  # as if the server had answered

@@ -48,11 +48,10 @@ def test_a_loaded_server_gets_fewer_calls_and_the_idlest_is_not_stampeded(count:
     loads = {f"10.0.0.{number}:1": 0.5 for number in range(1, count + 1)}
     idle, busy = "10.0.0.1:1", "10.0.0.2:1"
     loads |= {idle: 0.0, busy: 1.0}
-    fair = CLIENTS * CALLS / count
     even = calls_of(clients(), map_of(dict.fromkeys(loads, 0.5)))
     calls = calls_of(clients(), map_of(loads))
     assert 0.4 * even[busy] < calls[busy] < 0.8 * even[busy]
-    assert 1.1 * even[idle] < calls[idle] < 2.0 * fair
+    assert 1.1 * even[idle] < calls[idle] < 1.7 * even[idle]
 
 
 @pytest.mark.parametrize("mean", [0.3, 0.9])

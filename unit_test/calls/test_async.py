@@ -119,7 +119,7 @@ def test_a_stop_cancels_the_one_way_call_of_a_client_that_has_left(rpc_serve, mo
     assert handler.entered.wait(WAIT_S)
     served.client.close()
     wait_until(lambda: not served.server.statistics().connections)
-    monkeypatch.setattr("libevrpc.server.server._JOIN_S", 0.3)
+    monkeypatch.setattr("libevrpc.server.threads._JOIN_S", 0.3)
     served.server.stop()
     assert handler.ended.get(timeout=WAIT_S) is True
     assert "handler failed" not in caplog.text

@@ -109,7 +109,7 @@ def test_a_closing_client_raises_for_an_unconfirmed_end(monkeypatch, server):
         with stream:
             stream.send(BLOCK)
         if server == "stalls":
-            monkeypatch.setattr("libevrpc.protocols.prpc.closing.STALL_S", 0.05)
+            monkeypatch.setattr("libevrpc.channel.closing.STALL_S", 0.05)
         elif server == "dies":
             sock.close()
         else:
@@ -135,7 +135,7 @@ def test_any_reply_to_the_ping_confirms_the_end(monkeypatch, caplog, before):
 @pytest.mark.parametrize("first_frame", [True, False])
 def test_the_end_of_a_stream_does_not_overtake_its_reply(offer, monkeypatch, first_frame):
     if first_frame:
-        monkeypatch.setattr("libevrpc.protocols.prpc.streams.HELD_END_S", 3600)
+        monkeypatch.setattr("libevrpc.protocols.prpc.server.HELD_END_S", 3600)
     served = offer(OFFER)
     with served.accepted[0] as stream:
         stream.send(b"a")

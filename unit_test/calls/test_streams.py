@@ -12,7 +12,8 @@ from contextlib import closing
 import pytest
 
 from libevrpc import ClientController, ProtocolError, RpcClient, RpcError, UsageError, aio
-from libevrpc.gen.rpc_meta_pb2 import StreamFrameMeta, StreamSettings
+from libevrpc.call import link
+from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta, StreamSettings
 from libevrpc.protocols.prpc import codec, streams
 from unit_test.fix_rpc import ECHO, WAIT_S, Raw, echo_pb2, request, wait_until
 from unit_test.fix_streams import BLOCK, KINDS, AsyncKinds, Kinds, message
@@ -110,7 +111,7 @@ def test_a_slow_reader_holds_the_sender_and_its_end_leaves_nothing(served, end):
 
 
 def test_many_streams_share_a_crowded_connection(rpc_serve, monkeypatch):
-    monkeypatch.setattr(streams, "CROWDED_BYTES", 0)
+    monkeypatch.setattr(link, "CROWDED_BYTES", 0)
     stub = rpc_serve(AsyncKinds()).async_client.stub(KINDS)
 
     async def main():
@@ -250,7 +251,7 @@ def test_brpc_as_the_server(right):
             client.open_stream, client.stub(ECHO).Echo, request("hi"), timeout_s=WAIT_S
         )
         with listener.accept()[0] as sock:
-            assert read(sock)[0].replace(" ", "").endswith("4206080110011801")
+            assert "4206080110011801" in read(sock)[0].replace(" ", "")
             reply = frame(b"PRPC", "1202 0800 1800 2001 4206 0800 1001 1801", b"\n\2ok")
             sock.sendall(frame(b"STRM", "0801 1000 1803 2000", reply if right else reply[1:]))
             if not right:
@@ -275,8 +276,9 @@ def test_random_frames_harm_no_other_call(served, caplog):
                 streams_responses=bool(number % 5),
             )
             peer.send(
-                codec.with_stream(
-                    codec.encode_request("Kinds", "Both", number, b"", timeout_ms=20), offer
+                codec.with_fields(
+                    codec.encode_request("Kinds", "Both", number, b"", timeout_ms=20),
+                    RpcMeta(stream_settings=offer),
                 )
             )
             for _ in range(5):

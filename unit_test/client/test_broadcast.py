@@ -208,15 +208,16 @@ def test_an_interrupt_ends_the_calls(foos: dict[str, Foo], monkeypatch: pytest.M
 
     calls: list[CallFuture] = []
 
-    class Noted(CallFuture):
-        def start(self) -> CallFuture:
-            calls.append(self)
-            return super().start()
+    start_future = broadcast_module.start_future
+
+    def noted(*given: object) -> CallFuture:
+        calls.append(start_future(*given))
+        return calls[-1]
 
     for foo in foos.values():
         foo.waits = True
     with RpcClient(target_of(foos)) as client:
-        monkeypatch.setattr(broadcast_module, "CallFuture", Noted)
+        monkeypatch.setattr(broadcast_module, "start_future", noted)
         faked = SimpleNamespace(Event=Interrupted, Lock=threading.Lock)
         monkeypatch.setattr(broadcast_module, "threading", faked)
         with pytest.raises(KeyboardInterrupt):

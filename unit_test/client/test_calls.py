@@ -258,7 +258,7 @@ def test_a_killed_connection_fails_calls_that_are_not_idempotent(serving: Servin
     caller = threading.Thread(target=call)
     caller.start()
     assert serving.handler.entered.wait(WAIT_S)
-    for thread in serving.server._pool:  # noqa: SLF001 - a cut as the network would make it
+    for thread in serving.pool:  # a cut as the network would make it
         for session in list(thread.sessions):
             session.close("cut by the test")
     caller.join(WAIT_S)

@@ -41,7 +41,7 @@ def test_hello_is_sent_though_the_first_request_could_not_be_encoded(
         echo(request("x"), controller=noted(70_000))
     echo(request("hello"))
     (channel,) = client.route("echo.EchoService")[0]._channels.values()  # noqa: SLF001
-    wait_until(lambda: channel.connection().extended)  # type: ignore[attr-defined]
+    wait_until(lambda: channel.connection()._heartbeats._schedule)  # noqa: SLF001 - its answer
 
 
 def test_requests_that_cannot_be_encoded_are_not_in_flight(

@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 
 from libevrpc import CallFuture, RpcClient, RpcError, StatusCode
-from libevrpc.client.invocation import Invocation
-from unit_test.fix_rpc import WAIT_S, Serving, request
+from libevrpc.balancing.balancers import RoundRobinBalancer
+from libevrpc.client.attempts import Attempts, Wait
+from libevrpc.client.drivers import LoopDriver
+from unit_test.fix_rpc import ECHO, WAIT_S, Serving, request, wait_until
 
 pytestmark = pytest.mark.live
 
@@ -161,18 +163,25 @@ def test_cancelling_a_call_ends_the_coroutine_that_awaits_it(
     asyncio.run(run())
 
 
+def cancel_after(monkeypatch: pytest.MonkeyPatch, name: str) -> list[Any]:
+    """Cancel each call just after this method of `Attempts`; return a list for its results."""
+    method, start, drivers, results = getattr(Attempts, name), LoopDriver.start, [], []
+
+    def cancelling(*given: Any) -> Any:
+        results.append(method(*given))
+        assert drivers[-1].cancel()
+        return results[-1]
+
+    monkeypatch.setattr(LoopDriver, "start", lambda self: drivers.append(self) or start(self))
+    monkeypatch.setattr(Attempts, name, cancelling)
+    return results
+
+
 def test_one_that_is_cancelled_while_it_starts_is_cancelled(
     start: Start, serving: Serving, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread cancels a call whose request is just about to be sent."""
-    frame_of = vars(Invocation)["_frame"]
-
-    def framed(self: CallFuture, *args: Any) -> Any:
-        frame = frame_of(self, *args)
-        self.cancel()
-        return frame
-
-    monkeypatch.setattr(CallFuture, "_frame", framed)
+    cancel_after(monkeypatch, "request")
     error = start("hold").exception(WAIT_S / 2)
     assert isinstance(error, RpcError)
     assert error.code is StatusCode.CANCELLED
@@ -183,19 +192,51 @@ def test_one_that_is_cancelled_as_it_begins_to_wait_is_cancelled(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Another thread cancels a call that has just found that no server is known."""
-    next_connection = vars(Invocation)["_next_connection"]
-
-    def found(self: CallFuture) -> Any:
-        connection = next_connection(self)
-        assert connection is None
-        self.cancel()
-        return connection
-
-    monkeypatch.setattr(CallFuture, "_next_connection", found)
+    steps = cancel_after(monkeypatch, "route")
     with RpcClient(f"file://{tmp_path}/none", state_dir=str(tmp_path)) as client:
         error = client.future("Foo.Sum", [1], timeout_s=WAIT_S).exception(WAIT_S / 2)
     assert isinstance(error, RpcError)
     assert error.code is StatusCode.CANCELLED
+    assert [type(each) for each in steps] == [Wait]
+
+
+def test_the_status_cancelled_from_a_server_is_an_error_like_any_other(rpc_serve) -> None:
+    """It must not end the awaiting task as cancelled, which a TaskGroup would ignore."""
+
+    class Jobs:
+        def result(self) -> None:
+            raise RpcError(StatusCode.CANCELLED, "the operator has cancelled this job")
+
+    async def run() -> None:
+        for awaitable in (future, asyncio.wrap_future(future), served.async_client.call(name)):
+            with pytest.raises(RpcError, match="the operator"):
+                await awaitable
+
+    served, name = rpc_serve(Jobs()), "Jobs.result"
+    future = served.client.future(name)
+    asyncio.run(run())
+    assert future.exception().code is StatusCode.CANCELLED
+    assert not future.cancelled()
+    assert standard.wait([future], 0.0, standard.FIRST_EXCEPTION).done == {future}
+
+
+def test_the_balancer_learns_how_long_a_cancelled_call_has_waited(
+    serve: Callable[..., Serving],
+) -> None:
+    """Otherwise a slow server whose calls are all cancelled, or lose to a hedge, looks fast."""
+
+    class Noting(RoundRobinBalancer):
+        def finished(self, endpoint: Any, now_s: float, latency_s: float, ok: Any) -> None:
+            ends.append((latency_s > 0.0, ok))
+
+    ends: list[tuple[bool, bool | None]] = []
+    servings = [serve(), serve()]
+    target = "list://" + ",".join(each.address for each in servings)
+    future = servings[0].client(target, balancer=Noting).stub(ECHO).Echo.future(request("hold"))
+    wait_until(lambda: any(each.handler.entered.is_set() for each in servings))
+    assert future.cancel()
+    wait_until(lambda: ends)
+    assert ends == [(True, None)]
 
 
 def test_asyncio_waits_for_several_calls(start: Start, serving: Serving) -> None:

@@ -73,7 +73,7 @@ def test_calls_to_a_cached_server_that_is_gone_go_to_a_listed_one(
 
 
 def test_lost_calls_are_counted_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.WARNING, "libevrpc.client.future")
+    caplog.set_level(logging.WARNING, "libevrpc.client.drivers")
     with RpcClient(dead_address(), retries_max=0) as client:
         client.oneway("Foo.add", 1)
         wait_until(lambda: caplog.records)

@@ -19,6 +19,7 @@ from libevrpc import (
 )
 from libevrpc import UsageError as Misuse
 from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.client.drivers import LoopDriver
 from libevrpc.clock import monotonic_s
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.protocols.events import Request
@@ -169,26 +170,36 @@ class Choiceless(Balancer):
         return None
 
 
+@pytest.mark.timeout(WAIT_S)
+@pytest.mark.parametrize("waiting", [True, False], ids=["waiting", "future"])
 def test_a_balancer_without_a_choice_ends_the_call_at_its_deadline(
-    serve: Callable[..., Serving],
+    serve: Callable[..., Serving], waiting: bool
 ) -> None:
     target = f"list://{serve().address},{serve().address}"
-    with (
-        RpcClient(target, balancer=Choiceless) as client,
-        pytest.raises(RpcError, match="no server of Foo is known"),
-    ):
-        client.call("Foo.Sum", timeout_s=0.05)
+    with RpcClient(target, balancer=Choiceless, timeout_s=0.05) as client:
+        call = client.call if waiting else lambda name: client.future(name).result(WAIT_S / 2)
+        with pytest.raises(RpcError, match="no server of Foo is known"):
+            call("Foo.Sum")
 
 
-def test_a_future_can_be_cancelled_between_its_tries(fake: Callable[..., Fake]) -> None:
+def test_a_future_can_be_cancelled_between_its_tries(
+    fake: Callable[..., Fake], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[Callable[[], object]] = []
+    monkeypatch.setattr(LoopDriver, "_call_at", lambda self, at_s, step: pauses.append(step))
     busy = fake(refuse(2004))
     with RpcClient(busy.address, retries_max=100, timeout_s=60.0) as client:
         future = client.future("Foo.x")
-        wait_until(lambda: future._pausing)  # type: ignore[attr-defined] # noqa: SLF001
-        wait_until(future.cancel)
+        wait_until(lambda: pauses)
+        assert future.cancel()
         assert isinstance(future.exception(WAIT_S), RpcError)
         assert future.cancelled()
         assert not future.cancel()
+        tries = len(busy.requests)
+        pauses[0]()  # the end of the pause starts no other try
+        client.future("Foo.last")
+        wait_until(lambda: any(each.method == "last" for each in busy.requests))
+        assert [each.method for each in busy.requests].count("x") == tries
 
 
 def test_closed_client_probes_no_more(fake: Callable[..., Fake]) -> None:

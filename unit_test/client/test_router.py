@@ -55,6 +55,6 @@ def test_a_cancelled_call_counts_for_neither_side(router: Router, balancer: Rand
 def test_a_connection_that_breaks_late_does_not_look_slow(
     router: Router, balancer: RandomBalancer
 ) -> None:
-    router.succeeded(ONE, 10.0, 0.01)
+    router.succeeded(ONE, 10.0, 0.01, "", 0.0)
     router.failed(ONE, GONE, 40.0, 30.0, broken=True)
     assert balancer.states()[0].latency_s(40.0, balancer.mean_s) == pytest.approx(0.01)

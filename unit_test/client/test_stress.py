@@ -19,9 +19,8 @@ from typing import Any
 import pytest
 
 from libevrpc import CallFuture, RpcClient, RpcError, RpcServer
-from libevrpc.protocols.prpc import plane
 from unit_test.fix_net import free_ports
-from unit_test.fix_rpc import ECHO, WAIT_S, echo_pb2, request, wait_until
+from unit_test.fix_rpc import ECHO, WAIT_S, echo_pb2, pool_of, request, wait_until
 
 SECONDS = float(os.environ.get("LIBEVRPC_TEST_STRESS_S", "10"))
 pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(SECONDS + 290)]
@@ -30,10 +29,8 @@ CALLERS = 16
 
 @pytest.fixture
 def busy_interpreter(monkeypatch) -> Iterator[None]:
-    """Switch threads as often as the interpreter can; in C, let late handlers lose the loop."""
-    # In this order: the first import of plane_loop would otherwise keep the patched value.
-    for module in ("plane_loop", "methods") if plane.IN_USE else ():
-        monkeypatch.setattr(f"libevrpc.server.{module}.FAST_HANDLER_S", 0.5)
+    """Switch threads as often as the interpreter can; let late handlers lose the loop."""
+    monkeypatch.setattr("libevrpc.server.calls.methods.FAST_HANDLER_S", 0.5)
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield
@@ -114,14 +111,14 @@ class Storm:
 
     def _cut(self, rng: random.Random) -> None:
         """Close connections from the server's side."""
-        for thread in rng.choice(self.servers)._pool:  # noqa: SLF001 - as a network would
+        for thread in pool_of(rng.choice(self.servers)):  # as a network would
             for session in list(thread.sessions):
                 if rng.random() < 0.5:
                     session.close("cut by the test")
 
     def _stall(self, rng: random.Random) -> None:
         """Hold a loop up, as a handler that blocks would."""
-        thread = rng.choice(rng.choice(self.servers)._pool)  # noqa: SLF001
+        thread = rng.choice(pool_of(rng.choice(self.servers)))
         thread.loop.post(lambda: self._pause.wait(0.1))
 
     def _restart(self, rng: random.Random) -> None:

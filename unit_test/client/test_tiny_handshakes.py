@@ -13,7 +13,7 @@ import pytest
 from libevrpc import Errno, RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.net.dialer import DialTimes, dial_in_background
-from libevrpc.protocols.tinyrpc.codec import FILLED_OPTION_BYTES, ServerStream
+from libevrpc.protocols.tinyrpc.codec import FILLED_OPTION_BYTES, ServerCodec
 from unit_test.client.tiny import Args, answered, call, failure, serve
 from unit_test.fix_net import dead_address
 from unit_test.fix_peers import Peers, read_exactly, read_to_end
@@ -79,7 +79,7 @@ def test_an_answer_in_any_pieces() -> None:
         read_exactly(sock, 29)
         for byte in b"HTTP/1.1 200 Connected to RPC\r\nA: b\r\n\r\n":
             sock.sendall(bytes([byte]))
-        stream = ServerStream("tinyrpc", 1 << 20)
+        stream = ServerCodec("tinyrpc", 1 << 20)
         stream.feed(read_exactly(sock, len(stream_option)))
         for byte in stream.option_answer():
             sock.sendall(bytes([byte]))
@@ -96,13 +96,13 @@ def test_an_answer_in_any_pieces() -> None:
 
 def test_an_answer_without_its_line_feed() -> None:
     def bare(sock: socket.socket) -> None:
-        stream = ServerStream("tinyrpc", 1 << 20)
+        stream = ServerCodec("tinyrpc", 1 << 20)
         while not stream.feed(sock.recv(4096)):
             pass
         sock.sendall(stream.option_answer().rstrip())
         serve_on(stream, sock)
 
-    def serve_on(stream: ServerStream, sock: socket.socket) -> None:
+    def serve_on(stream: ServerCodec, sock: socket.socket) -> None:
         while data := sock.recv(65536):
             stream.feed(data)
             while (message := stream.next_message()) is not None:
@@ -180,7 +180,7 @@ def test_closing_ends_a_handshake_that_waits(begun: bool, monkeypatch: pytest.Mo
         read_to_end(sock)
         ended.set()
 
-    monkeypatch.setattr("libevrpc.protocols.prpc.connection.dial_in_background", dial)
+    monkeypatch.setattr("libevrpc.channel.connection.dial_in_background", dial)
     with Peers(silent) as peers:
         client = RpcClient(peers.address, wire="tinyrpc", connect_timeout_s=600)
         future = client.future("Foo.Sum", Args(1, 2), timeout_s=600)
@@ -201,7 +201,7 @@ def test_geerpc_gets_an_option_that_go_reads_to_its_end() -> None:
     def gee(sock: socket.socket) -> None:
         head = read_exactly(sock, FILLED_OPTION_BYTES)
         seen.append(head)
-        stream = ServerStream("geerpc", 1 << 20)
+        stream = ServerCodec("geerpc", 1 << 20)
         assert stream.feed(head)
         while data := sock.recv(65536):
             stream.feed(data)

@@ -23,7 +23,7 @@ from libevrpc import (
 from libevrpc import UsageError as Misuse
 from libevrpc.client.future import CallFuture
 from libevrpc.protocols.tinyrpc.bodies import Header
-from libevrpc.protocols.tinyrpc.codec import ClientStream, Message, Option, ServerStream
+from libevrpc.protocols.tinyrpc.codec import ClientCodec, Message, Option, ServerCodec
 from unit_test.client.restarts import failed_while_restarting
 from unit_test.client.tiny import Args, answered, serve
 from unit_test.fix_net import dead_address, free_port
@@ -109,10 +109,10 @@ def test_a_type_definition_is_sent_before_its_first_use(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Of two threads the first has written its request, and with it the type, and is held up."""
-    write = ClientStream.request
+    write = ClientCodec.request
     written, told = threading.Event(), threading.Event()
 
-    def hesitating(self: ClientStream, method: str, seq: int, body: Sized) -> bytes:
+    def hesitating(self: ClientCodec, method: str, seq: int, body: Sized) -> bytes:
         frame = write(self, method, seq, body)
         if method == "Foo.Sum" and not written.is_set():
             written.set()
@@ -121,7 +121,7 @@ def test_a_type_definition_is_sent_before_its_first_use(
 
     with RpcClient(address, wire="tinyrpc", codec="gob") as client:
         client.call("Foo.Echo", b"connects")
-        monkeypatch.setattr(ClientStream, "request", hesitating)
+        monkeypatch.setattr(ClientCodec, "request", hesitating)
         first: list[int] = []
         thread = threading.Thread(
             target=lambda: first.append(client.call("Foo.Sum", Args(1, 2), result=int))
@@ -192,7 +192,7 @@ def test_the_option_carries_the_handle_timeout(address: str) -> None:
 
 @pytest.mark.parametrize("garbage", [b"\x01\xff" * 40, b"GARBAGE!" * 10, b"\x00"])
 def test_garbage_fails_the_calls_and_the_next_one_dials_anew(garbage: bytes) -> None:
-    def script(stream: ServerStream, message: Message) -> bytes:
+    def script(stream: ServerCodec, message: Message) -> bytes:
         return garbage if peers.accepted == 1 else answered(stream, message)
 
     with Peers(serve(script)) as peers, RpcClient(peers.address, wire="tinyrpc") as client:
@@ -210,7 +210,7 @@ def test_after_an_unknown_method_of_gee_rpc_calls_use_a_new_connection(text: str
     """A server of gee-rpc leaves the argument unread, and so misreads all later requests."""
 
     def as_gee_rpc(sock: socket.socket) -> None:
-        stream = ServerStream("geerpc", 1 << 20)
+        stream = ServerCodec("geerpc", 1 << 20)
         while data := sock.recv(65536):
             stream.feed(data)
             while (message := stream.next_message()) is not None:
@@ -240,7 +240,7 @@ def test_a_dead_connection_fails_its_calls_by_name() -> None:
     hang_up = threading.Event()
 
     def three(sock: socket.socket) -> None:
-        stream = ServerStream("tinyrpc", 1 << 20)
+        stream = ServerCodec("tinyrpc", 1 << 20)
         count = 0
         while count < 3:
             if stream.feed(sock.recv(65536)):
@@ -269,7 +269,7 @@ def test_a_server_that_stops_gives_notice_as_a_failure_of_call_0(http: bool) -> 
     server.start()
     host, _, port = server.address.rpartition(":")
     with socket.create_connection((host, int(port)), WAIT_S) as sock:
-        stream = ClientStream("tinyrpc", Option(), 1 << 20)
+        stream = ClientCodec("tinyrpc", Option(), 1 << 20)
         if http:
             sock.sendall(b"CONNECT /_tinyrpc_ HTTP/1.0\n\n")
             read_exactly(sock, 31)
@@ -291,7 +291,7 @@ def test_a_server_that_stops_gives_notice_as_a_failure_of_call_0(http: bool) -> 
     assert not stopping.is_alive()
 
 
-def received(stream: ClientStream, sock: socket.socket) -> Message:
+def received(stream: ClientCodec, sock: socket.socket) -> Message:
     while (message := stream.next_message()) is None:
         data = sock.recv(4096)
         assert data, "the server closed the connection"
@@ -344,7 +344,7 @@ def test_what_the_server_does_not_read_is_bounded() -> None:
     release = threading.Event()
 
     def stuck(sock: socket.socket) -> None:
-        stream = ServerStream("tinyrpc", 1 << 20)
+        stream = ServerCodec("tinyrpc", 1 << 20)
         while not stream.feed(sock.recv(4096)):
             pass
         sock.sendall(stream.option_answer())

@@ -65,10 +65,9 @@ def test_a_dropped_client_of_a_cluster_gives_its_pulls_back(
 def test_a_call_on_its_way_is_finished_first(serving: Serving) -> None:
     future = RpcClient(serving.address).stub(ECHO).Echo.future(request("hold"))
     assert serving.handler.entered.wait(WAIT_S)
-    serving.handler.release.set()
-    assert future.result(WAIT_S).response == "hold"
     with pytest.warns(ResourceWarning, match="unclosed") as warned:  # noqa: PT031
-        del future
+        serving.handler.release.set()
+        assert future.result(WAIT_S).response == "hold"
         wait_until(lambda: len(warned))  # the loop that has completed it may still refer to it
     wait_until(lambda: not ours())
 

@@ -10,14 +10,16 @@ import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer
 from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.call.link import Link
+from libevrpc.channel.connection import Connection
+from libevrpc.channel.interface import ConnectionOptions
+from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport, TransportOwner
-from libevrpc.protocols.client_connection import ClientCall, OnewayCall
 from libevrpc.protocols.events import MessageLimits
-from libevrpc.protocols.prpc.connection import Connection, ConnectionOptions
 from unit_test.client.tiny import Args
-from unit_test.fix_channel import Ends
+from unit_test.fix_channel import Ends, without_hello
 from unit_test.fix_rpc import ECHO, WAIT_S, EchoHandler, request, wait_until
 
 pytestmark = pytest.mark.live
@@ -78,9 +80,9 @@ def refusals(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     start = Transport.start
 
     def broken(self: Transport, owner: TransportOwner, *, reading: bool = True) -> None:
-        if left and type(owner).__module__.startswith("libevrpc.protocols."):
+        if left and type(owner).__module__.startswith("libevrpc.channel."):
             left.pop()
-            self._sock.shutdown(socket.SHUT_WR)  # EPIPE, as after a reset by the peer
+            self.sock.shutdown(socket.SHUT_WR)  # EPIPE, as after a reset by the peer
         start(self, owner, reading=reading)
 
     monkeypatch.setattr(Transport, "start", broken)
@@ -116,7 +118,7 @@ def test_its_retries_are_bounded_as_those_of_others(refusals: list[str], wire: s
 def wide(loop: EventLoop) -> Iterator[tuple[Connection, socket.socket]]:
     """Give a connection that lets much wait to be sent, and its other end."""
     options = ConnectionOptions(MessageLimits(), calls_max=8, unsent_bytes_max=1 << 24)
-    connection = Connection(Endpoint("peer", 1), loop, options, lambda _: None)
+    connection = Connection(Endpoint("peer", 1), loop, options, lambda _: None, without_hello)
     near, far = socket.socketpair()
     near.setblocking(False)
     far.settimeout(WAIT_S)
@@ -143,20 +145,25 @@ def test_what_waits_behind_a_peer_that_reads_nothing_was_not_sent(
     assert [call.failure.sent for call in calls if call.failure] == [True, True, False]
 
 
+@pytest.mark.parametrize("first", [True, False], ids=["by the engine", "as it is"])
 def test_a_call_that_meets_the_end_before_it_is_written_was_not_sent(
-    ends: Ends, monkeypatch: pytest.MonkeyPatch
+    ends: Ends, monkeypatch: pytest.MonkeyPatch, first: bool
 ) -> None:
     """The loop reads the end of the stream when the call is registered and not yet written."""
-    ends.connection.connected(ends.near)
-    wait_until(lambda: ends.connection._loop_reads)  # noqa: SLF001 - the loop reads
-    send = Transport.send
+    ends.connect()
+    if not first:
+        earlier, _ = ends.future()
+        ends.connection.start(earlier, b"earlier")
+    wait_until(lambda: ends.connection._reader.loop_reads)  # noqa: SLF001 - the loop reads
+    kind, name = (Link, "request") if first else (Transport, "send")
+    send = getattr(kind, name)
 
-    def late(self: Transport, frame: bytes, call: ClientCall) -> bool:
+    def late(*given: object) -> bool:
         ends.far.close()
-        wait_until(lambda: not ends.connection.in_flight)  # the loop has failed the call
-        return send(self, frame, call)
+        wait_until(lambda: not ends.in_flight)  # the loop has failed the call
+        return send(*given)
 
-    monkeypatch.setattr(Transport, "send", late)
+    monkeypatch.setattr(kind, name, late)
     call = ends.call()
     ends.connection.run(call, b"x")
     assert call.failure is not None
@@ -164,9 +171,9 @@ def test_a_call_that_meets_the_end_before_it_is_written_was_not_sent(
 
 
 def test_a_oneway_request_that_was_refused_whole_counts_as_unsent(ends: Ends) -> None:
-    done = threading.Event()
-    call = OnewayCall(ends.connection.next_id(), monotonic_s() + WAIT_S, lambda _: done.set())
-    ends.connection.start_oneway(call, b"x")
+    call, done = ends.future()
+    call.oneway = True
+    assert not ends.connection.send_oneway(call, b"x")
     ends.far.close()
     ends.connection.connected(ends.near)
     assert done.wait(WAIT_S)

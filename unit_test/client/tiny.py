@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from libevrpc import RpcClient, RpcError
-from libevrpc.protocols.tinyrpc.codec import Message, ServerStream
+from libevrpc.protocols.tinyrpc.codec import Message, ServerCodec
 
 
 @dataclass
@@ -19,11 +19,11 @@ class Args:
     Num2: int
 
 
-def serve(script: Callable[[ServerStream, Message], bytes]) -> Callable[[socket.socket], object]:
+def serve(script: Callable[[ServerCodec, Message], bytes]) -> Callable[[socket.socket], object]:
     """Give a peer that greets as TinyRPC does and answers each request with what `script` says."""
 
     def run(sock: socket.socket) -> None:
-        stream = ServerStream("tinyrpc", 1 << 20)
+        stream = ServerCodec("tinyrpc", 1 << 20)
         while data := sock.recv(65536):
             if stream.feed(data):
                 sock.sendall(stream.option_answer())
@@ -33,7 +33,7 @@ def serve(script: Callable[[ServerStream, Message], bytes]) -> Callable[[socket.
     return run
 
 
-def answered(stream: ServerStream, message: Message) -> bytes:
+def answered(stream: ServerCodec, message: Message) -> bytes:
     header = message.header
     args = message.body.decode(Args)
     total = stream.encode_body(args.Num1 + args.Num2, int)

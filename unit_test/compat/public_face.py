@@ -228,7 +228,7 @@ def used(value: Any) -> Entry:
     bound = isinstance(value, classmethod)
     if isinstance(value, classmethod | staticmethod):
         value = value.__func__
-    elif inspect.isfunction(value):
+    elif inspect.isfunction(inspect.unwrap(value) if callable(value) else value):
         bound = "." in value.__qualname__.rpartition("<locals>.")[2]
     if not inspect.isroutine(value) and not isinstance(value, type):
         return {}

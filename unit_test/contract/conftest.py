@@ -82,5 +82,5 @@ class Backend:
 @pytest.fixture(scope="module")
 def backend():
     with testing.serve(service := Backend()) as served:
-        service.client = served.client
+        service.client, service.server = served.client, served.server
         yield service

@@ -47,10 +47,7 @@ class Caller:
     async def _await(self, options):
         async with self.site.async_client(self.protocol) as client:
             begun = self._begin(client, options)
-            answer = [each async for each in begun] if self.verb == "stream" else await begun
-            if self.verb == "oneway":  # in some protocols, closing would cancel the call
-                self.site.arrived.wait(WAIT_S)
-            return answer
+            return [each async for each in begun] if self.verb == "stream" else await begun
 
     def _begin(self, client, options):
         name = "Stream" if self.verb == "stream" else "Worker"
@@ -116,7 +113,7 @@ def test_a_call_after_its_deadline_is_not_sent(caller, site):
         caller(timeout_s=0)
 
 
-@over(["prpc", "grpc", "mprpc"], ["Worker"])
+@over(["prpc", "grpc", "tinyrpc", "mprpc"], ["Worker"])
 def test_no_context_variable_reaches_the_next_callback(way):
     seen, added = queue.SimpleQueue(), threading.Semaphore(0)
     way.behave(lambda *_: str(added.acquire(timeout=WAIT_S)))

@@ -162,11 +162,14 @@ def test_a_cancel_ends_the_streams_of_the_handler(way, backend):
                 seen.put(error.code)
         return text
 
+    calls = backend.server.statistics().calls
     call = way.start()
     assert seen.get(timeout=WAIT_S) == "first"
     call.cancel()
     assert [seen.get(timeout=WAIT_S) for _ in range(2)] == [StatusCode.CANCELLED] * 2
     assert backend.closed.get(timeout=WAIT_S) == "watch"
+    backend.client.call("Backend.left")  # it arrives after the second stream, if that was sent
+    assert backend.server.statistics().calls == calls + 2
 
 
 @over(WITH_STREAMS, ["Worker"])

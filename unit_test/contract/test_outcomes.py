@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import queue
 import threading
+from collections import Counter
 
 import grpc
 import pytest
@@ -20,7 +21,7 @@ from unit_test.contract.ways import (
     over,
     user,
 )
-from unit_test.fix_rpc import WAIT_S, UnprintableError, request
+from unit_test.fix_rpc import WAIT_S, UnprintableError, request, wait_until
 
 pytestmark = pytest.mark.live
 
@@ -147,9 +148,18 @@ def test_metadata_belongs_to_one_call(way):
 def test_a_call_ends_at_its_deadline_and_its_late_result_is_dropped(way):
     release = threading.Event()
     way.behave(lambda text, _: text if text == "next" else str(release.wait(WAIT_S)))
+    before = Counter(way.site.counters())
     way.fails(StatusCode.DEADLINE_EXCEEDED, timeout_s=0.03)
+    wait_until(lambda: not way.site.server.statistics().in_flight)
     release.set()
     assert way.call("next") == "next"
+
+    def is_counted_once():
+        # On a busy machine the request may not be sent in time, or be cancelled before it expires.
+        added = Counter(way.site.counters()) - before
+        return (added["calls"] - 1, added["failed"]) == (added["expired"] + added["cancelled"], 0)
+
+    wait_until(is_counted_once)
 
 
 @over(WITH_STREAMS, WITH_CONTROLLER[1:])
@@ -169,10 +179,17 @@ def test_a_cancel_reaches_the_handler_and_counts_once(way):
         assert seen.get(timeout=2 * WAIT_S) is True
 
 
-@pytest.mark.parametrize("protocol", ["prpc", "grpc", "tinyrpc"])
-def test_an_unknown_method_is_refused(site, protocol):
-    with site.counting(refused=1), pytest.raises(RpcError, match="Missing"):
-        site.client(protocol).call("Values.Missing", "hi")
+@over(handlers=["Worker"])
+def test_an_unknown_method_is_refused(way):
+    way.site.server.remove_service("contract.Messages")
+    way.site.server.remove_service("Values")
+    try:
+        with way.site.counting(refused=1):
+            way.fails(
+                StatusCode.UNIMPLEMENTED, "Values" if way.protocol == "tinyrpc" else "Messages"
+            )
+    finally:
+        way.site.add_services()
 
 
 @over(WITH_STREAMS, ["Worker", "Async"])

@@ -25,7 +25,7 @@ WITH_STATUS = ("prpc", "grpc", "http")
 WITH_STREAMS = ("prpc", "grpc")
 """The protocols that carry streams and cancellation."""
 BARE = ("BareInline", "BareWorker")
-"""Handlers without a controller, which a server may run on a faster path."""
+"""Handlers without a controller."""
 WITH_CONTROLLER = ("Inline", "Worker", "Async", "Deferred", "Stream", "AsyncStream")
 HANDLERS = (*BARE, *WITH_CONTROLLER)
 OFF_THE_LOOP = tuple(each for each in HANDLERS if "Inline" not in each)
@@ -108,18 +108,20 @@ class Site(contextlib.ExitStack):
             "127.0.0.1:0",
             workers=WORKERS,
             drain_s=0,
-            client_timeout_s=3600,  # heartbeats count as calls
             tls_cert_file=own if self.trust else "",
             **settings,
         )
         self._settings = {"timeout_s": WAIT_S, "tls_ca_file": issuer if self.trust else ""}
         self._settings |= settings
         self._clients = {}
+        self.add_services()
+        self.enter_context(self.server)
+
+    def add_services(self):
         messages = Handlers(self._run_message)
         messages.Upload, messages.AsyncUpload = self._upload, self._upload_async
         self.server.add_service(messages, MESSAGES)
         self.server.add_object(Handlers(lambda *given: self.behaviour(*given)), "Values")
-        self.enter_context(self.server)
 
     def _intercept(self, call):
         self.intercepted.append(call.side)
@@ -160,10 +162,8 @@ class Site(contextlib.ExitStack):
         return answer.get("response", "")
 
     def counters(self):
-        """Return the counters; `calls` is the sum of the methods', which omits heartbeats."""
         found = self.server.statistics()
-        counters = {name: getattr(found, name) for name in COUNTERS}
-        return counters | {"calls": sum(each.calls for each in found.methods)}
+        return {name: getattr(found, name) for name in COUNTERS}
 
     @contextlib.contextmanager
     def counting(self, **expected):
@@ -200,6 +200,8 @@ class Way:
 
     def start(self):
         """Start a call, and return what cancels it."""
+        if self.protocol == "tinyrpc":
+            return self.site.client(self.protocol).future(f"Values.{self.handler}", "hi")
         start = self.method if "Stream" in self.handler else self.method.future
         return start(request("hi"), timeout_s=10 * WAIT_S)
 
@@ -214,10 +216,10 @@ class Way:
         assert words in caught.value.text or self.protocol == "mprpc"
 
     def behave(self, behaviour):
-        """Give the handlers a behaviour, after enough quick calls to reach the fastest path."""
-        if self.protocol == "prpc" and self.handler in BARE:
+        """Give the handlers a behaviour, after enough quick calls for a worker to run the loop."""
+        if self.handler.endswith("Worker"):
             self.site.behaviour = echo
-            for _ in range(150):
+            for _ in range(150 if self.protocol == "prpc" else 5):
                 self.call()
         self.site.behaviour = behaviour
         return behaviour

@@ -71,7 +71,14 @@ def start(request, rpc_serve):
 
 @pytest.mark.parametrize("compress", ["none", "gzip"])
 def test_four_kinds(start, compress):
-    with RpcClient(start(Kinds())[0], wire="grpc", compress=compress, timeout_s=30) as client:
+    # grpcio refuses streams until its threads, which share our GIL, have released finished ones.
+    settings = {
+        "compress": compress,
+        "timeout_s": 30,
+        "retries_max": 10,
+        "retry_budget_percent": 100,
+    }
+    with RpcClient(start(Kinds())[0], wire="grpc", **settings) as client:
         stub = client.stub(KINDS)
         values = [message(each) for each in (b"", b"a", BLOCK * 40, BLOCK, b"z")]
         assert list(stub.Both(values)) == values

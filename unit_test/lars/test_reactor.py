@@ -55,6 +55,17 @@ def test_faults_are_counted_and_logged_once(site, caplog):
     assert len(caplog.records) == 3
 
 
+def test_each_of_many_peers_gets_what_was_sent_before_its_close(site):
+    server = site.enter_context(TcpServer(FREE))
+    server.add_handler(1, lambda peer, body: peer.send(1, b"%d" % peer.unsent_bytes))
+    server.add_handler(2, lambda peer, body: (peer.send(2, body), peer.close()))
+    peers = [site.connect(server) for _ in range(40)]
+    for number, body in ((1, b"0"), (1, b"0"), (2, b"last")):
+        for peer in peers:
+            peer.send(number, body)
+        assert {peer.receive() for peer in peers} == {(number, body)}
+
+
 def test_a_peer_that_does_not_read_is_closed(site, monkeypatch):
     monkeypatch.setattr(reactor, "UNSENT_BYTES_MAX", 100_000)
     opened = queue.SimpleQueue()

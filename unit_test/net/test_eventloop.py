@@ -153,7 +153,7 @@ def test_full_pipe_is_as_good_as_a_written_one() -> None:
     for _ in range(70_000):
         pipe.wake()
     assert select.select([pipe.fileno()], [], [], 0)[0]
-    pipe.drain()
+    pipe.on_readable()
     assert not select.select([pipe.fileno()], [], [], 0)[0]
     pipe.close()
 
@@ -175,7 +175,7 @@ def test_hang_up_shows_as_both(loop, socket_pair) -> None:
     assert readable.is_set()
 
 
-def test_the_end_of_turn_is_repeated_until_it_returns_none(loop) -> None:
+def test_the_end_of_turn_is_repeated_until_it_returns_none(loop, caplog) -> None:
     answers = [0.001, 0.0, None]
     over = threading.Event()
 
@@ -184,9 +184,12 @@ def test_the_end_of_turn_is_repeated_until_it_returns_none(loop) -> None:
             loop.post(over.set)
         return answers.pop(0)
 
-    loop.post(lambda: setattr(loop, "end_turn", end_turn))
+    loop.post(lambda: loop.call_after_turns(end_turn))
     assert over.wait(WAIT_S)
-    assert (answers, loop.end_turn) == ([], None)
+    for _ in range(3):  # further turns, in which a call of the hook would be logged as a failure
+        loop.post((turned := threading.Event()).set)
+        assert turned.wait(WAIT_S)
+    assert (answers, caplog.text) == ([], "")
 
 
 def test_callbacks_that_exit_do_not_end_the_loop(
@@ -218,4 +221,4 @@ def test_threads_of_a_forked_child_are_no_loops(loop: EventLoop) -> None:
     loop.post(lambda: on_any_loop() and on_loop.set())
     assert on_loop.wait(WAIT_S)
     # a thread of the child may get the number that the loop has in the parent
-    assert result_in_child(lambda: len(eventloop_module._loop_threads)) == 0  # noqa: SLF001
+    assert result_in_child(lambda: len(eventloop_module.LOOP_THREADS)) == 0

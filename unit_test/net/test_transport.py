@@ -13,7 +13,7 @@ from libevrpc.errors import ConfigError
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener, bind_endpoints
 from libevrpc.net.pieces import Pieces
-from libevrpc.net.transport import Transport
+from libevrpc.net.transport import HELD_FRAMES_MAX, Transport
 from unit_test.fix_rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
@@ -161,29 +161,44 @@ def test_reading_pauses_once_the_queue_has_grown_long(make: Callable[..., Made])
     assert not transport.paused
 
 
-def test_held_pieces_leave_with_the_next_or_when_flushed(make: Callable[..., Made]) -> None:
+def test_held_pieces_leave_together_when_uncorked(make: Callable[..., Made]) -> None:
     transport, _, peer = make()
-    assert transport.hold(b"a", 16)
-    assert transport.hold(b"b", 16)
-    assert transport.unsent_bytes == 2
+    transport.cork()
+    assert transport.send(b"a")
+    assert transport.send(b"b")
+    assert (transport.unsent_bytes, transport.bytes_out) == (2, 0)
     assert transport.stalled_since_s is None  # they wait for us, not for the peer
-    assert transport.send(b"c")
-    assert peer.recv(10) == b"abc"
-    assert transport.hold(b"d", 16)
-    transport.flush()
-    transport.flush()
-    assert peer.recv(10) == b"d"
+    transport.uncork()
+    transport.uncork()
+    assert peer.recv(10) == b"ab"
 
 
-def test_corked_pieces_leave_together(make: Callable[..., Made]) -> None:
-    transport, _, peer = make(unsent_bytes_max=10)
-    on_loop(transport.loop, transport.cork)
-    assert transport.send(b"one")
-    assert transport.send(b"two")
-    assert not transport.send(b"too long")
-    on_loop(transport.loop, transport.uncork)
-    on_loop(transport.loop, transport.uncork)
-    assert peer.recv(100) == b"onetwo"
+@pytest.mark.parametrize(
+    ("bytes_max", "held", "sent"), [(1 << 20, *[HELD_FRAMES_MAX] * 2), (10, 3, 4)]
+)
+def test_only_so_much_is_held(
+    make: Callable[..., Made], bytes_max: int, held: int, sent: int
+) -> None:
+    transport, _, peer = make(unsent_bytes_max=bytes_max)
+    transport.cork()
+    for _ in range(held + 1):
+        assert transport.send(b"one")
+    assert (peer.recv(100), transport.unsent_bytes) == (b"one" * sent, 3 * (held + 1 - sent))
+
+
+def test_held_frames_are_sent_before_the_end(make: Callable[..., Made]) -> None:
+    transport, _, peer = make()
+    transport.cork()
+    assert transport.send(b"last")
+    transport.close("done")
+    assert (peer.recv(10), peer.recv(10)) == (b"last", b"")
+
+
+def test_a_cork_does_not_lift_the_limit(make: Callable[..., Made]) -> None:
+    transport, _, _ = make(unsent_bytes_max=10)
+    transport.cork()
+    wait_until(lambda: not all(transport.send(b"too long") for _ in range(10_000)))
+    assert transport.unsent_bytes <= 10
 
 
 def test_end_of_stream_is_reported_once(make: Callable[..., Made]) -> None:
@@ -194,7 +209,8 @@ def test_end_of_stream_is_reported_once(make: Callable[..., Made]) -> None:
     assert owner.reason == "peer closed"
     assert transport.closed
     assert not transport.send(b"x")
-    assert not transport.hold(b"x", 16)
+    transport.cork()
+    assert not transport.send(b"x")
 
 
 def test_write_to_a_broken_peer_closes(make: Callable[..., Made]) -> None:
@@ -285,14 +301,16 @@ def finish(transport: Transport) -> None:
 def test_finish_sends_what_waits_and_then_ends(make: Callable[..., Made]) -> None:
     transport, owner, peer = make()
     data = b"x" * 3_000_000
-    assert transport.hold(b"first", 16)
+    transport.cork()
+    assert transport.send(b"first")
     assert transport.send(data)
     assert transport.unsent_bytes > 0
     finish(transport)
     finish(transport)
     assert transport.closed
     assert not transport.send(b"more")
-    assert not transport.hold(b"more", 16)
+    transport.cork()
+    assert not transport.send(b"more")
     peer.sendall(b"discarded")
     assert receive(peer, 5 + len(data)) == b"first" + data
     assert peer.recv(1) == b""
@@ -386,9 +404,8 @@ def test_an_end_is_a_reset_where_that_was_asked_for_unless_it_is_finished() -> N
 def test_the_parts_of_a_long_message_keep_their_place(make) -> None:
     transport, _, peer = make()
     long = Pieces(b"head", bytes(range(251)) * 4000, b"", b"tail")
-    assert transport.hold(b"held", 1)
-    assert not transport.hold(b"one too many", 1)
-    for each in (long, b"short", long):
+    transport.cork()
+    for each in (b"held", long, b"short", long):
         assert transport.send(each)
     expected = b"held" + bytes(long) + b"short" + bytes(long)
     with peer.makefile("rb") as stream:
@@ -419,7 +436,8 @@ def test_a_read_grows_with_what_has_arrived_of_a_long_message(missing, buffered,
 def test_a_long_message_to_a_closed_peer_is_refused(make, held) -> None:
     transport, owner, peer = make()
     on_loop(transport.loop, transport.pause_reading)
-    assert not held or transport.hold(b"held", 1)
+    transport.cork()
+    assert not held or transport.send(b"held")
     peer.close()
     assert not transport.send(Pieces(b"head", bytes(100_000)))
     assert not transport.took_from(0)

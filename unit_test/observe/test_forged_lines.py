@@ -8,7 +8,7 @@ import pytest
 
 from libevrpc import RpcError
 from libevrpc.logqueue import DailyFiles, LogQueue
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import escape_traceback
 
 TEXT = "FORGED\nFORGED\rFORGED\u2028FORGED\x1b"
 

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import itertools
 
+from fuzz.plain_frames import GeneralDecoder
 from hypothesis import strategies as st
 
 from libevrpc.protocols.events import (
-    BadRequest,
     Broken,
     Dropped,
     Event,
     MessageLimits,
+    Rejected,
     Reply,
     Request,
 )
-from libevrpc.protocols.prpc.codec import PrpcDecoder, request_of
+from libevrpc.protocols.prpc.codec import PrpcDecoder
 
-REQUEST_FIELDS = tuple(sorted(set(Request.__slots__) - {"observer", "offer", "stream"}))
+REQUEST_FIELDS = (
+    "attachment", "compress_type", "content_type", "correlation_id", "log_id", "method", "payload",
+    "service", "timeout_ms", "user_fields",
+)  # fmt: skip
 REPLY_FIELDS = tuple(sorted(Reply.__slots__))
 SMALL = MessageLimits(body_bytes_max=4096, header_bytes_max=1024)
 
@@ -27,16 +31,15 @@ def plain(event: Event) -> tuple[object, ...]:
     match event:
         case Request():
             return ("Request", *((name, getattr(event, name)) for name in REQUEST_FIELDS))
-        case tuple():
-            return plain(request_of(event))
         case Reply():
             return ("Reply", *((name, getattr(event, name)) for name in REPLY_FIELDS))
-        case BadRequest(correlation_id, errno, text):
-            return ("BadRequest", correlation_id, int(errno), text)
+        case Rejected(request, error):
+            return ("BadRequest", request.correlation_id, int(error.errno), error.text)
         case Dropped(reason):
             return ("Dropped", reason)
         case Broken(error):
             return ("Broken", type(error).__name__, str(error))
+    return (type(event).__name__, event)
 
 
 def frame(meta: bytes, body: bytes = b"") -> bytes:
@@ -75,7 +78,8 @@ def feed(decoder: PrpcDecoder, chunks: list[bytes]) -> list[tuple[object, ...]]:
 
 
 def decode(side: str, data: bytes, limits: MessageLimits = SMALL) -> list[tuple[object, ...]]:
-    return feed(PrpcDecoder(side, limits), [data])  # type: ignore[arg-type]
+    """Decode without the cutter of plain frames."""
+    return feed(GeneralDecoder(side, limits), [data])  # type: ignore[arg-type]
 
 
 CUTS = st.lists(st.integers(0, 300), max_size=12)

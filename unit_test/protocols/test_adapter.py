@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import pytest
+from fuzz.offline import OfflineConnection
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libevrpc.errors import ProtocolError
-from libevrpc.protocols.adapter import PROBE_BYTES_MAX, Probe, ProtocolAdapter, ProtocolSwitch
-from libevrpc.protocols.events import Broken, Dropped, Event, MessageLimits
+from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe, ProtocolAdapter
+from libevrpc.protocols.events import Broken, Dropped, MessageLimits, Switch
+from unit_test.protocols.contexts import ToyEngine, connection_of
 from unit_test.protocols.prpc_frames import (
     CUTS,
     SMALL,
@@ -25,35 +27,27 @@ PRPC = frame(call() + field(4, 7), b"body")
 [REQUEST] = decode("server", PRPC)
 
 
-class LineReader:
+class LineReader(ToyEngine):
     """Reads lines; each becomes an event. `!` breaks it."""
 
     def __init__(self, name: str, sticky: bool) -> None:
-        self.name = name
-        self.sticky = sticky
-        self.held = b""
+        super().__init__()
+        self.name, self.sticky = name, sticky
 
-    @property
-    def partial(self) -> bool:
-        return bool(self.held)
-
-    @property
-    def buffered_bytes(self) -> int:
-        return len(self.held)
-
-    def receive(self, data: bytes) -> tuple[list[Event], bytes | None]:
-        events: list[Event] = []
-        data, self.held = self.held + data, b""
+    def receive(self, data: bytes) -> None:
+        data, self.data = self.data + data, b""
         while True:
             line, end, data = data.partition(b"\n")
             if b"!" in line:
-                return [*events, Broken(ProtocolError(f"{self.name} broke"))], None
+                self._events.append(Broken(ProtocolError(f"{self.name} broke")))
+                return
             if not end:
-                self.held = line
-                return events, None if line or self.sticky else b""
-            events.append(Dropped(f"{self.name}:{line.decode('latin-1')}"))
+                self.data = line
+                return
+            self._events.append(Dropped(f"{self.name}:{line.decode('latin-1')}"))
             if not self.sticky:
-                return events, data
+                self._events.append(Switch(data))
+                return
 
 
 def protocol(name: str, start: bytes, *, sticky: bool = False) -> ProtocolAdapter:
@@ -72,8 +66,8 @@ ADAPTERS = (
 )
 
 
-def switch() -> ProtocolSwitch:
-    return ProtocolSwitch(SMALL, ADAPTERS)
+def switch() -> OfflineConnection:
+    return connection_of(SMALL, *ADAPTERS)
 
 
 def line(text: str) -> tuple[object, ...]:
@@ -110,7 +104,7 @@ def test_any_cut_gives_the_same_events(data: bytes, at: list[int]) -> None:
 @settings(max_examples=200)
 @given(st.binary(max_size=200), CUTS)
 def test_without_adapters_it_is_the_prpc_decoder(data: bytes, at: list[int]) -> None:
-    received = feed(ProtocolSwitch(SMALL), cut(PRPC + data, at))
+    received = feed(connection_of(SMALL), cut(PRPC + data, at))
     wanted = decode("server", PRPC + data)
     assert [event[:2] for event in received] == [event[:2] for event in wanted]
 
@@ -149,6 +143,9 @@ def test_an_unknown_message_ends_the_stream_with_an_error() -> None:
     assert feed(decoder, [PRPC]) == []
     [event] = feed(switch(), [b"POST /echo"])
     assert event[2].endswith("keep does; HTTP needs http in the setting wires")
+    assert "begins TLS" in feed(switch(), [b"\x16\x03\x01\x02"])[0][2]
+    [event] = feed(connection_of(SMALL), [b"what is this"])
+    assert event[2] == "message begins with b'what', not b'PRPC'"
     assert "libevrpc[grpc]" in feed(switch(), [b"PRI * HTTP/2.0"])[0][2]
 
 
@@ -156,7 +153,7 @@ def test_undecided_bytes_are_kept_up_to_a_limit() -> None:
     slow = ProtocolAdapter(
         "slow", False, lambda head: Probe.MORE, lambda: LineReader("slow", False)
     )
-    decoder = ProtocolSwitch(SMALL, (slow,))
+    decoder = connection_of(SMALL, slow)
     assert feed(decoder, [b"x" * (PROBE_BYTES_MAX - 1)]) == []
     assert decoder.buffered_bytes == PROBE_BYTES_MAX - 1
     assert decoder.partial
@@ -167,7 +164,7 @@ def test_a_later_yes_beats_an_earlier_more() -> None:
     slow = ProtocolAdapter(
         "slow", False, lambda head: Probe.MORE, lambda: LineReader("slow", False)
     )
-    assert feed(ProtocolSwitch(SMALL, (slow, *ADAPTERS)), [b"LINE1\n"]) == [line("line:LINE1")]
+    assert feed(connection_of(SMALL, slow, *ADAPTERS), [b"LINE1\n"]) == [line("line:LINE1")]
 
 
 def test_an_error_of_a_reader_ends_the_stream() -> None:
@@ -184,7 +181,7 @@ def test_a_reader_is_opened_once_per_connection() -> None:
         return made[-1]
 
     counted = ProtocolAdapter("line", False, ADAPTERS[0].probe, opened)
-    decoder = ProtocolSwitch(MessageLimits(), (counted,))
+    decoder = connection_of(MessageLimits(), counted)
     feed(decoder, [b"LINE1\n", PRPC, b"LINE2\n"])
     assert len(made) == 1
     assert not decoder.partial

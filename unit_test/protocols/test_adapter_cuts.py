@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
+from fuzz.offline import OfflineConnection
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libevrpc.errors import ProtocolError
-from libevrpc.protocols.adapter import PROBE_BYTES_MAX, Probe, ProtocolAdapter, ProtocolSwitch
-from libevrpc.protocols.events import Broken, Dropped, Event
+from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe, ProtocolAdapter
+from libevrpc.protocols.events import Broken, Dropped, Switch
 from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_request
+from unit_test.protocols.contexts import ToyEngine, connection_of
 from unit_test.protocols.prpc_frames import CUTS, SMALL, cut, decode, feed, frame
 
 PRPC = encode_request("a.B", "C", 7, b"body", timeout_ms=5)
@@ -18,52 +22,30 @@ OTHER = encode_request("x.Y", "Z", 8, b"more", timeout_ms=0, attachment=b"raw")
 [OTHER_REQUEST] = decode("server", OTHER)
 
 
-class Counted:
+class Counted(ToyEngine):
     """Reads `toy:5;hello`: a message is `Dropped(its body)`, and other protocols may follow."""
 
-    def __init__(self) -> None:
-        self._data = b""
-
-    @property
-    def partial(self) -> bool:
-        return bool(self._data)
-
-    @property
-    def buffered_bytes(self) -> int:
-        return len(self._data)
-
-    def receive(self, data: bytes) -> tuple[list[Event], bytes | None]:
-        self._data += data
-        events: list[Event] = []
-        while probe_counted(self._data[:PROBE_BYTES_MAX]) is Probe.YES:
-            head, _, rest = self._data[4:].partition(b";")
+    def receive(self, data: bytes) -> None:
+        self.data += data
+        while probe_counted(self.data[:PROBE_BYTES_MAX]) is Probe.YES:
+            head, _, rest = self.data[4:].partition(b";")
             if len(rest) < int(head):
-                return events, None
-            events.append(Dropped(rest[: int(head)].decode()))
-            self._data = rest[int(head) :]
-            if events[-1] == Dropped("die"):
-                return [*events, Broken(ProtocolError("died"))], b""
-        left, self._data = self._data, b""
-        return events, left
+                return
+            self._events.append(Dropped(rest[: int(head)].decode()))
+            self.data = rest[int(head) :]
+            if self._events[-1] == Dropped("die"):
+                self._events.append(Broken(ProtocolError("died")))
+                return
+        self._events.append(Switch(self.data))
+        self.data = b""
 
 
-class Lines:
+class Lines(ToyEngine):
     """Reads lines for ever: each is `Dropped(its text)`."""
 
-    def __init__(self) -> None:
-        self._data = b""
-
-    @property
-    def partial(self) -> bool:
-        return bool(self._data)
-
-    @property
-    def buffered_bytes(self) -> int:
-        return len(self._data)
-
-    def receive(self, data: bytes) -> tuple[list[Event], bytes | None]:
-        *lines, self._data = (self._data + data).split(b"\n")
-        return [Dropped(line.decode("latin-1")) for line in lines], None
+    def receive(self, data: bytes) -> None:
+        *lines, self.data = (self.data + data).split(b"\n")
+        self._events += [Dropped(line.decode("latin-1")) for line in lines]
 
 
 def probe_counted(head: bytes) -> Probe:
@@ -84,8 +66,8 @@ COUNTED = ProtocolAdapter("counted", False, probe_counted, Counted)
 LINES = ProtocolAdapter("lines", True, probe_lines, Lines)
 
 
-def switch() -> ProtocolSwitch:
-    return ProtocolSwitch(SMALL, (LINES, COUNTED))
+def switch() -> OfflineConnection:
+    return connection_of(SMALL, LINES, COUNTED)
 
 
 def toy(body: bytes) -> bytes:
@@ -94,6 +76,15 @@ def toy(body: bytes) -> bytes:
 
 def dropped(text: str) -> tuple[object, ...]:
     return ("Dropped", text)
+
+
+def without_hints(events: list[tuple[object, ...]]) -> list[tuple[object, ...]]:
+    """Cut off the advice about other protocols, in which a server and a client differ."""
+    hint = r"not b'PRPC'.*|the client begins TLS.*"
+    return [
+        ("Broken", "no PRPC") if each[0] == "Broken" and re.search(hint, each[2]) else each
+        for each in events
+    ]
 
 
 STREAMS = {
@@ -186,10 +177,13 @@ def test_any_cut_of_any_protocols_gives_the_same_events(pieces: list[bytes], at:
 )
 def test_without_adapters_it_is_the_plain_decoder(pieces: list[bytes], at: list[int]) -> None:
     chunks = cut(b"".join(pieces), at)
-    alone, plain = ProtocolSwitch(SMALL), PrpcDecoder("server", SMALL)
+    alone, plain = connection_of(SMALL), PrpcDecoder("server", SMALL)
     for chunk in chunks:
-        assert feed(alone, [chunk]) == feed(plain, [chunk])
-        assert (alone.partial, alone.buffered_bytes) == (plain.partial, plain.buffered_bytes)
+        assert without_hints(feed(alone, [chunk])) == without_hints(feed(plain, [chunk]))
+        assert (alone.partial, alone.buffered_bytes) == (
+            plain.mid_message and not alone.ended,
+            plain.buffered_bytes,
+        )
 
 
 @pytest.mark.parametrize(
@@ -216,13 +210,3 @@ def test_half_messages_of_every_protocol_are_counted(data: bytes, buffered_bytes
     decoder.receive_data(data)
     assert decoder.buffered_bytes == buffered_bytes
     assert decoder.partial == (buffered_bytes > 0)
-
-
-def test_a_reader_that_takes_nothing_of_its_message_is_an_error() -> None:
-    class Idle(Counted):
-        def receive(self, data: bytes) -> tuple[list[Event], bytes | None]:
-            return [], data
-
-    decoder = ProtocolSwitch(SMALL, (ProtocolAdapter("idle", False, lambda _: Probe.YES, Idle),))
-    with pytest.raises(AssertionError, match="took nothing"):
-        decoder.receive_data(b"anything")

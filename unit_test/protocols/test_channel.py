@@ -11,13 +11,14 @@ import pytest
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.channel.channel import Channel
+from libevrpc.channel.connection import Connection
+from libevrpc.channel.interface import ClientConnection
+from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.dialer import DialTimes
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.protocols.client_connection import ClientCall, ClientConnection
 from libevrpc.protocols.prpc.codec import encode_reply, encode_request
-from libevrpc.protocols.prpc.connection import Connection
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, NOTICE_ID
 from unit_test.fix_channel import LIMITS, Fake
 from unit_test.fix_net import dead_address

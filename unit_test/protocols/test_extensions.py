@@ -6,39 +6,43 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libevrpc.protocols.prpc.extensions import (
-    CLIENT_HELLO,
-    GOAWAY_FIELD,
-    HELLO_FIELD,
-    HELLO_VERSION,
-    HeartbeatClient,
-    HeartbeatStep,
-    Hello,
-    answer_fields,
-    read_hello,
-)
+from libevrpc.channel.heartbeats import HeartbeatClient, HeartbeatStep
+from libevrpc.protocols.events import MessageLimits
+from libevrpc.protocols.prpc.codec import PrpcDecoder
+from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, hello_field, read_hello
+from libevrpc.protocols.prpc.server import PrpcServer
+from unit_test.protocols.contexts import context_of
+
+
+def answer_fields(client_timeout_s: float, stopping: bool) -> dict[str, str]:
+    server = PrpcServer(context_of(MessageLimits()))
+    server.greet(client_timeout_s, stopping)
+    [notice] = PrpcDecoder("client", MessageLimits()).receive_data(*server.data_to_send())
+    return notice.user_fields
 
 
 @given(st.integers(1, 86_400_000))
 def test_hello_comes_back_as_said(client_timeout_ms: int) -> None:
-    hello = Hello(HELLO_VERSION, client_timeout_ms)
-    assert read_hello({"other": "x", HELLO_FIELD: hello.field()}) == hello
+    timeout_s = client_timeout_ms / 1000.0
+    field = hello_field(timeout_s + 0.0005)  # parts of a millisecond are cut off
+    assert read_hello({"other": "x", HELLO_FIELD: field}) == timeout_s
 
 
 def test_servers_understand_what_clients_say() -> None:
-    assert read_hello({HELLO_FIELD: CLIENT_HELLO.field()}) == CLIENT_HELLO
+    assert hello_field() == "version=1;client_timeout_ms=30000"
+    assert read_hello({HELLO_FIELD: hello_field()}) == 30.0
 
 
 @pytest.mark.parametrize("stopping", [False, True])
 def test_a_server_answers_with_its_span_and_whether_it_stops(stopping: bool) -> None:
     fields = answer_fields(1.5, stopping=stopping)
-    assert read_hello(fields) == Hello(HELLO_VERSION, 1500)
+    assert read_hello(fields) == 1.5
     assert (GOAWAY_FIELD in fields) is stopping
 
 
 def test_unknown_keys_are_for_later_versions() -> None:
     text = "colour=red;version=1;features=;client_timeout_ms=30000;x"
-    assert read_hello({HELLO_FIELD: text}) == Hello(1, 30_000)
+    assert read_hello({HELLO_FIELD: text}) == 30.0
 
 
 @pytest.mark.parametrize(
@@ -72,12 +76,12 @@ def test_most_requests_have_no_hello(fields: dict[str, str] | None) -> None:
 @given(st.text() | st.text("version=1;client_timeout_ms=0 ", max_size=60))
 def test_any_text_is_a_hello_or_none(text: str) -> None:
     hello = read_hello({HELLO_FIELD: text})
-    assert hello is None or 0 < hello.client_timeout_ms <= 86_400_000
+    assert hello is None or 0 < hello <= 86_400
 
 
 def test_a_servers_answer_says_when_it_is_going_away() -> None:
     fields = answer_fields(1.5, stopping=False)
-    assert read_hello(fields) == Hello(1, 1500)
+    assert read_hello(fields) == 1.5
     assert GOAWAY_FIELD not in fields
     assert answer_fields(1.5, stopping=True) == {**fields, GOAWAY_FIELD: "stopping"}
 

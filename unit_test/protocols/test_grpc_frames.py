@@ -10,7 +10,7 @@ from h2 import events
 
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.protocols.grpc import headers
-from libevrpc.protocols.grpc.link import LONG_MESSAGES_MAX, PREFIX, WINDOW_BYTES
+from libevrpc.protocols.grpc.http2 import LONG_MESSAGES_MAX, PREFIX, WINDOW_BYTES
 from unit_test.fix_http2 import EMPTY, HEAD, Peer
 from unit_test.fix_rpc import WAIT_S, Raw, wait_until
 from unit_test.fix_streams import BLOCK, KINDS, Kinds, message

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from libevrpc.errors import ProtocolError
-from libevrpc.protocols.adapter import PROBE_BYTES_MAX, Probe
+from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe
 from libevrpc.protocols.http.http1 import (
     BLANK_BYTES_MAX,
     CHUNK_BYTES_MIN,
@@ -251,7 +251,8 @@ def test_we_may_end_a_connection_that_could_go_on() -> None:
 def test_an_answer_before_the_body_ends_the_connection() -> None:
     connection = HttpConnection(LIMITS)
     all_of(connection, POST[:-1])
-    assert connection.buffered_bytes == 4
+    assert connection.begun
+    assert not connection.whole
     assert b"Connection: close\r\n" in connection.respond(HttpReply.text(401, "who?"))
     assert connection.closing
 

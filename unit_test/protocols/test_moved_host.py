@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer
+from libevrpc.channel import heartbeats
 from libevrpc.config.credentials import write_secret
 from libevrpc.gen import center_pb2
 from libevrpc.protocols.events import Request
-from libevrpc.protocols.prpc import connection
 from libevrpc.protocols.prpc.codec import encode_reply
 from libevrpc.registry.center_link import CenterLink
 from unit_test.fix_channel import Fake
@@ -72,7 +72,7 @@ def moving(wire: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Host, l
         return real(named[0], port, *more, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", answer)
-    monkeypatch.setattr(connection, "ANSWER_S", 0.05)
+    monkeypatch.setattr(heartbeats, "ANSWER_S", 0.05)
     with RpcServer("127.0.0.3:0", threads=1, wires=() if wire == "prpc" else wire) as server:
         server.add_object(Shop())
         port = int(server.address.rpartition(":")[2])
@@ -148,7 +148,7 @@ def test_a_connection_that_a_nat_has_forgotten_is_replaced_without_a_hello(
     fake: Callable[..., Fake], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As with brpc's servers, which send no hello with a time-out."""
-    monkeypatch.setattr(connection, "ANSWER_S", 0.05)
+    monkeypatch.setattr(heartbeats, "ANSWER_S", 0.05)
     known: set[socket.socket] = set()
     forgotten: set[socket.socket] = set()
 

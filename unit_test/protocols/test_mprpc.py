@@ -5,28 +5,22 @@ from __future__ import annotations
 from typing import Literal
 
 import pytest
+from fuzz.offline import OfflineConnection
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from libevrpc.errors import Errno, RpcError
 from libevrpc.gen.mprpc_pb2 import MprpcHeader
-from libevrpc.protocols.adapter import (
-    AdapterRequest,
-    InOrderReader,
-    Out,
-    Probe,
-    ProtocolAdapter,
-    ProtocolSwitch,
-)
-from libevrpc.protocols.events import Broken, Dropped, EndByReset, Event
+from libevrpc.protocols.detection import Probe, ProtocolAdapter
+from libevrpc.protocols.events import Broken, Close, Dropped, Event, Head, Request
 from libevrpc.protocols.mprpc.codec import (
     HEADER_BYTES_MAX,
     Order,
     encode_request,
 )
-from libevrpc.protocols.mprpc.server import MprpcWriter, mprpc_adapter
+from libevrpc.protocols.mprpc.server import mprpc_adapter
 from libevrpc.protocols.prpc.codec import encode_request as encode_prpc
-from unit_test.protocols.contexts import context_of
+from unit_test.protocols.contexts import connection_of, context_of
 from unit_test.protocols.golden import golden
 from unit_test.protocols.prpc_frames import CUTS, SMALL, cut
 
@@ -43,14 +37,20 @@ def adapter(order: Order) -> ProtocolAdapter:
     return mprpc_adapter(NAMES[order], context_of(SMALL))
 
 
-def switch(order: Order = "little") -> ProtocolSwitch:
-    return ProtocolSwitch(SMALL, (adapter(order),))
+def switch(order: Order = "little") -> OfflineConnection:
+    return connection_of(SMALL, adapter(order))
+
+
+def answered(connection: OfflineConnection) -> list[Event]:
+    """Answer the running call with an empty message; return the events that follow."""
+    found = connection.respond(Request(connection.engine, Head("", "")), b"")
+    return [each for each in found if not isinstance(each, bytes)]
 
 
 def shown(events: list[Event]) -> list[object]:
     """Return what can be compared of events."""
     return [
-        (each.service, each.method, each.payload) if isinstance(each, AdapterRequest) else
+        (each.service, each.method, each.payload) if isinstance(each, Request) else
         str(each.error) if isinstance(each, Broken) else each
         for each in events
     ]  # fmt: skip
@@ -63,8 +63,8 @@ def test_the_documented_example_is_written_and_read() -> None:
     assert encode_request("UserServiceRpc", "Login", ARGS) == LOGIN
     assert encode_request("fixbug.UserServiceRpc", "Login", ARGS) == LOGIN
     assert encode_request("fixbug.UserServiceRpc", "Login", ARGS, "big") == LOGIN_BE
-    assert shown(switch().receive_data(LOGIN)) == [EndByReset(), CALL]
-    assert shown(switch("big").receive_data(LOGIN_BE)) == [EndByReset(), CALL]
+    assert shown(switch().receive_data(LOGIN)) == [CALL]
+    assert shown(switch("big").receive_data(LOGIN_BE)) == [CALL]
 
 
 @settings(max_examples=200)
@@ -76,21 +76,21 @@ def test_a_request_may_be_cut_and_followed_by_anything(
     decoder = switch(order)
     events: list[Event] = []
     for chunk in cut(data, at):
-        assert decoder.buffered_bytes <= len(data)
+        assert decoder.held_bytes <= len(data)
         events += decoder.receive_data(chunk)
-    assert shown(events) == [EndByReset(), CALL]
+    assert shown(events) == [CALL]
+    assert decoder.resets
     assert not decoder.partial
     assert decoder.receive_data(more) == []
     if order == "little":  # one call a connection: the rest is ignored
-        assert decoder.buffered_bytes == 0
-        assert decoder.answered() == []
         assert decoder.receive_data(data) == []
+        assert decoder.held_bytes == 0
+        assert answered(decoder) == [Close()]
 
 
 def test_bytes_behind_a_request_are_reported_once() -> None:
     decoder = switch()
     assert shown(decoder.receive_data(LOGIN + LOGIN)) == [
-        EndByReset(),
         CALL,
         Dropped(f"{len(LOGIN)} bytes behind the request of an mprpc connection"),
     ]
@@ -98,11 +98,11 @@ def test_bytes_behind_a_request_are_reported_once() -> None:
 
 def test_the_variant_reads_one_request_at_a_time() -> None:
     decoder = switch("big")
-    assert shown(decoder.receive_data(LOGIN_BE * 2 + LOGIN_BE[:5])) == [EndByReset(), CALL]
+    assert shown(decoder.receive_data(LOGIN_BE * 2 + LOGIN_BE[:5])) == [CALL]
     assert decoder.held_bytes == len(LOGIN_BE) + 5
     assert not decoder.partial
-    assert shown(decoder.answered()) == [CALL]
-    assert decoder.answered() == []
+    assert shown(answered(decoder)) == [CALL]
+    assert answered(decoder) == []
     assert decoder.partial
     assert decoder.held_bytes == 0
     assert shown(decoder.receive_data(LOGIN_BE[5:])) == [CALL]
@@ -110,7 +110,7 @@ def test_the_variant_reads_one_request_at_a_time() -> None:
 
 def test_readers_wait_for_answers() -> None:
     quiet = adapter("little").open()
-    assert isinstance(quiet, InOrderReader)
+    assert quiet.features.ordered
     quiet.receive(LOGIN[:10])
     assert quiet.partial
     quiet.receive(LOGIN[10 : len(LOGIN) - 3])
@@ -138,18 +138,17 @@ def header(service: bytes, method: bytes, args_bytes: int) -> bytes:
 def test_wrong_headers_end_the_connection_with_an_error(data: bytes, text: str) -> None:
     decoder = switch()
     events = shown(decoder.receive_data(data))
-    assert events[0] == EndByReset()
-    assert str(events[1]).startswith(f"mprpc: {text}")
+    assert decoder.resets
+    assert str(events[0]).startswith(f"mprpc: {text}")
     assert decoder.receive_data(LOGIN) == []
 
 
 def test_a_second_header_may_be_wrong_too() -> None:
     decoder = switch("big")
     decoder.receive_data(LOGIN_BE + b"\0\0\x04\x01\x0a")
-    [event] = decoder.answered()
+    [event] = answered(decoder)
     assert isinstance(event, Broken)
     assert str(event.error) == f"mprpc: header of {1025} bytes; 4 to {HEADER_BYTES_MAX} are right"
-    assert decoder.answered() == []
 
 
 def test_names_that_fit_no_header_are_refused() -> None:
@@ -159,20 +158,23 @@ def test_names_that_fit_no_header_are_refused() -> None:
     longest = "S" * (HEADER_BYTES_MAX - 6)
     whole = encode_request(longest, "M", b"")
     assert len(whole) == 4 + HEADER_BYTES_MAX
-    assert shown(switch().receive_data(whole)) == [EndByReset(), (longest, "M", b"")]
+    assert shown(switch().receive_data(whole)) == [(longest, "M", b"")]
 
 
 @pytest.mark.parametrize("order", ["little", "big"])
 def test_replies_are_bare_or_have_a_length(order: Order, caplog: pytest.LogCaptureFixture) -> None:
-    writer = MprpcWriter(order)
-    request = AdapterRequest(writer, "UserServiceRpc", "Login", ARGS)
+    def sent_for(outcome: bytes | RpcError) -> list[object]:
+        connection = switch(order)
+        [request] = connection.receive_data(LOGIN if order == "little" else LOGIN_BE)
+        return connection.respond(request, outcome)
+
     reply = golden("mprpc/reply_success.hex")
     if order == "little":
-        assert writer.reply(request, reply) == Out(reply, close=True)
-        assert writer.reply(request, b"") == Out(b"", close=True)
+        assert sent_for(reply) == [reply, Close()]
+        assert sent_for(b"") == [Close()]
     else:
-        assert writer.reply(request, reply) == Out(golden("mprpc/reply_success_be.hex"))
-    assert writer.error(request, RpcError.from_errno(1002, "no such")) == Out(b"", reset=True)
+        assert sent_for(reply) == [golden("mprpc/reply_success_be.hex")]
+    assert sent_for(RpcError.from_errno(1002, "no such")) == [Close(reset=True)]
     assert "method=UserServiceRpc.Login count=1" in caplog.text
     assert "no such" in caplog.text
 
@@ -186,8 +188,8 @@ def test_random_bytes_raise_nothing(random_bytes: bytes, at: list[int], order: O
     for chunk in cut(start + random_bytes, at):
         received += len(chunk)
         for event in decoder.receive_data(chunk):
-            assert isinstance(event, AdapterRequest | Broken | EndByReset | Dropped)
-        assert decoder.buffered_bytes <= received
+            assert isinstance(event, Request | Broken | Dropped)
+        assert decoder.held_bytes <= received
 
 
 OTHERS = st.one_of(
@@ -234,4 +236,4 @@ def test_every_request_is_known_by_its_first_five_bytes(
     assert opened.probe(data[:4]) is Probe.MORE
     assert opened.probe(data[:5]) is Probe.YES
     assert adapter(other).probe(data[:64]) is Probe.NO
-    assert shown(switch(order).receive_data(data)) == [EndByReset(), (service, method, args)]
+    assert shown(switch(order).receive_data(data)) == [(service, method, args)]

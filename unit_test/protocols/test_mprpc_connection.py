@@ -6,19 +6,20 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.channel.channel import Channel
+from libevrpc.channel.interface import ConnectionOptions
+from libevrpc.channel.pending import ClientCall
+from libevrpc.channel.short_connections import ShortConnections
 from libevrpc.errors import Errno
 from libevrpc.net.dialer import DialTimes
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.protocols.client_connection import ClientCall, OnewayCall
 from libevrpc.protocols.events import MessageLimits
-from libevrpc.protocols.mprpc.connection import PrefixedConnections, ShortConnections
-from libevrpc.protocols.prpc.connection import ConnectionOptions
 from unit_test.fix_net import dead_address
 from unit_test.fix_peers import Peers, full_queue, read_exactly, read_to_end, reset
 from unit_test.fix_rpc import WAIT_S, wait_until
@@ -41,9 +42,10 @@ class Line:
         *,
         calls_max: int = 4,
         times: DialTimes = TIMES,
-        kind: type[ShortConnections] = ShortConnections,
+        order: str = "little",
     ) -> ShortConnections:
         options = ConnectionOptions(MessageLimits(8192), calls_max, 8 * 1024 * 1024)
+        kind = partial(ShortConnections, order=order)
         channel = Channel(parse_endpoint(address), self.loop, options, times, factory=kind)
         self.channels.append(channel)
         connection = channel.connection()
@@ -74,12 +76,13 @@ def run(connection: ShortConnections, timeout_s: float = WAIT_S, data: bytes = A
 
 
 def started(
-    connection: ShortConnections, timeout_s: float = WAIT_S, kind: type[ClientCall] = ClientCall
+    connection: ShortConnections, timeout_s: float = WAIT_S, oneway: bool = False
 ) -> tuple[ClientCall, threading.Event]:
     done = threading.Event()
-    call = kind(connection.next_id(), time.monotonic() + timeout_s, lambda _: done.set())
-    if kind is OnewayCall:
-        connection.start_oneway(call, ASKED)
+    call = ClientCall(connection.next_id(), time.monotonic() + timeout_s, lambda _: done.set())
+    if oneway:
+        call.oneway = True
+        assert not connection.send_oneway(call, ASKED)
     else:
         connection.start(call, ASKED)
     return call, done
@@ -128,7 +131,7 @@ def test_a_call_that_is_quicker_than_the_dial_waits_for_it(
             assert call.failure.errno == Errno.CLOSED
         else:
             assert payload(call) == b"reply"
-        wait_until(lambda: connection.in_flight == 0)
+        wait_until(lambda: not connection.exchanges)
 
 
 @pytest.mark.parametrize("size", [0, 1, 3584, 8192])
@@ -296,7 +299,7 @@ def test_closing_gives_up_a_connection_that_is_being_made(line: Line) -> None:
 
 def being_made(connection: ShortConnections) -> int:
     """Return how many connections are on their way."""
-    return sum(each.connecting for each in list(connection._exchanges))  # noqa: SLF001
+    return sum(each.connecting for each in list(connection.exchanges.values()))
 
 
 def test_a_connection_being_made_counts_though_its_call_is_over(line: Line) -> None:
@@ -312,7 +315,7 @@ def test_a_connection_being_made_counts_though_its_call_is_over(line: Line) -> N
         assert failure is not None
         assert failure.errno == Errno.LIMIT
         line.close()
-        wait_until(lambda: not connection.in_flight)
+        wait_until(lambda: not connection.exchanges)
 
 
 def test_an_address_that_does_not_accept_in_time_is_given_up(line: Line) -> None:
@@ -330,7 +333,7 @@ def test_a_deadline_while_connecting_names_what_is_in_the_way(line: Line, tmp_pa
         full.bind(path)
         full.listen(0)
         first.connect(path)
-        connection = line.to(f"unix://{path}", kind=PrefixedConnections)
+        connection = line.to(f"unix://{path}", order="big")
         waiting, _ = started(connection)
         wait_until(lambda: connection._dialer and connection._dialer.last_errno)  # noqa: SLF001
         call, done = started(connection, 0.05)
@@ -398,7 +401,7 @@ def test_unix_sockets_are_connected_to(line: Line, tmp_path: Path) -> None:
     listener.bind(path)
     listener.listen(0)
     with Peers(answer(b"\0\0\0\2ok"), listener) as peers:
-        connection = line.to(peers.address, calls_max=30, kind=PrefixedConnections)
+        connection = line.to(peers.address, calls_max=30, order="big")
         calls = [started(connection) for _ in range(30)]  # more than its queue holds
         assert all(done.wait(WAIT_S) for _, done in calls)
         assert [payload(call) for call, _ in calls] == [b"ok"] * 30
@@ -422,7 +425,7 @@ def test_a_oneway_request_is_done_when_it_is_sent(line: Line) -> None:
 
     with Peers(quiet) as peers:
         connection = line.to(peers.address)
-        call, done = started(connection, kind=OnewayCall)
+        call, done = started(connection, oneway=True)
         assert done.wait(WAIT_S)
         assert call.done
         assert call.reply is None
@@ -431,8 +434,8 @@ def test_a_oneway_request_is_done_when_it_is_sent(line: Line) -> None:
         connection.drain_oneway(0.01)  # the server has not closed it
         release.set()
         connection.drain_oneway(WAIT_S)
-        assert not connection.in_flight
-    lost, done = started(connection, kind=OnewayCall)
+        assert not connection.exchanges
+    lost, done = started(connection, oneway=True)
     assert done.wait(WAIT_S)
     assert lost.failure is not None
     assert not lost.failure.sent
@@ -448,7 +451,6 @@ def test_a_probe_asks_for_nothing_but_a_connection(line: Line) -> None:
         assert done.wait(WAIT_S)
         assert payload(call) == b""
         wait_until(lambda: seen == [b""])
-    assert connection.send_oneway(ASKED) is not None
 
 
 def test_an_interrupted_caller_leaves_nothing(line: Line, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -469,7 +471,7 @@ def test_an_interrupted_caller_leaves_nothing(line: Line, monkeypatch: pytest.Mo
             def release(self) -> None:
                 return
 
-        import libevrpc.protocols.mprpc.connection as module
+        import libevrpc.channel.short_connections as module
 
         class Threading:
             Lock = Interrupted
@@ -477,4 +479,4 @@ def test_an_interrupted_caller_leaves_nothing(line: Line, monkeypatch: pytest.Mo
         monkeypatch.setattr(module, "threading", Threading)
         with pytest.raises(KeyboardInterrupt):
             connection.run(call, ASKED)
-        wait_until(lambda: not connection.in_flight)
+        wait_until(lambda: not connection.exchanges)

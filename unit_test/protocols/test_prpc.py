@@ -7,13 +7,13 @@ import tracemalloc
 import pytest
 
 from libevrpc.errors import Errno, ProtocolError
-from libevrpc.protocols.events import BadRequest, Broken, Dropped, MessageLimits, Reply, Request
+from libevrpc.protocols.events import Broken, Dropped, MessageLimits, Rejected, Reply, Request
 from libevrpc.protocols.prpc import codec as prpc
 from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_error, encode_reply, encode_request
 from unit_test.protocols.prpc_frames import SMALL, call, decode, feed, field, frame
 
 ID_7 = field(4, 7)
-USUAL = frame(call() + ID_7, b"body")
+PLAIN = frame(call() + ID_7, b"body")
 
 
 def server() -> PrpcDecoder:
@@ -48,20 +48,21 @@ def test_request_has_all_that_was_sent() -> None:
 
 def test_the_same_call_reads_the_same_from_memory() -> None:
     decoder = server()
-    [first, second] = feed(decoder, [USUAL, USUAL])
+    [first, second] = feed(decoder, [PLAIN, PLAIN])
     assert first == second
 
 
 def test_memory_of_calls_is_bounded() -> None:
     decoder = server()
-    decoder.usual = True
-    count = prpc.HEADS_MAX + 1
-    data = b"".join(frame(call(method=b"m%d" % each) + ID_7) for each in range(count))
-    events = decoder.receive_data(data)
-    assert [event.method for event in events if isinstance(event, Request)] == [
-        f"m{each}" for each in range(count)
-    ]
-    assert 0 < len(prpc._heads) <= prpc.HEADS_MAX  # noqa: SLF001
+    names = [f"m{each}" for each in range(20_000)]
+    data = b"".join(frame(call(method=each.encode()) + ID_7) for each in names)
+    tracemalloc.start()
+    try:
+        assert [event.method for event in decoder.receive_data(data)] == names
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes < 500_000  # a head for each name would take megabytes
 
 
 def test_long_names_are_read() -> None:
@@ -89,10 +90,10 @@ def test_bad_request_is_answered_and_the_connection_kept(
     meta: bytes, errno: int, text: str
 ) -> None:
     decoder = server()
-    bad, good = decoder.receive_data(frame(meta, b"body") + USUAL)
-    assert isinstance(bad, BadRequest)
-    assert (bad.correlation_id, bad.errno) == (7, errno)
-    assert bad.text.startswith(text)
+    bad, good = decoder.receive_data(frame(meta, b"body") + PLAIN)
+    assert isinstance(bad, Rejected)
+    assert (bad.request.correlation_id, bad.error.errno, bad.answered) == (7, errno, False)
+    assert bad.error.text.startswith(text)
     assert isinstance(good, Request)
 
 
@@ -110,7 +111,7 @@ def test_bad_request_is_answered_and_the_connection_kept(
     ],
 )
 def test_undecodable_meta_ends_the_stream(meta: bytes, text: str) -> None:
-    good, broken = server().receive_data(USUAL + frame(meta, b"body") + USUAL)
+    good, broken = server().receive_data(PLAIN + frame(meta, b"body") + PLAIN)
     assert isinstance(good, Request)
     assert isinstance(broken, Broken)
     assert isinstance(broken.error, ProtocolError)
@@ -120,10 +121,10 @@ def test_undecodable_meta_ends_the_stream(meta: bytes, text: str) -> None:
 def test_nothing_comes_after_the_end() -> None:
     decoder = server()
     assert isinstance(only(decoder, b"GARBAGE"), Broken)
-    assert decoder.receive_data(USUAL) == []
+    assert decoder.receive_data(PLAIN) == []
     assert decoder.receive_data(b"") == []
     assert decoder.buffered_bytes == 0
-    assert not decoder.partial
+    assert decoder.mid_message  # so no reader passes the next bytes to its cutter
 
 
 def test_last_of_several_equal_fields_counts() -> None:
@@ -139,7 +140,7 @@ def test_second_call_field_under_an_overlong_tag_is_not_remembered_as_the_first(
     merged = frame(call() + overlong_tag + call(b"x.Y", b"Z")[1:] + ID_7)
     alone = decode("server", merged)  # merged by one runtime, skipped by the other
     assert feed(decoder, [merged, merged]) == alone * 2
-    after = only(decoder, USUAL)
+    after = only(decoder, PLAIN)
     assert isinstance(after, Request)
     assert after.service == "a.B"
 
@@ -157,7 +158,7 @@ def test_checksum_over_the_attachment_too_where_the_peer_says_so() -> None:
     crc = prpc_checksum(whole)
     meta = call() + ID_7 + field(5, 3) + field(11, 1) + field(12, crc)
     assert isinstance(only(server(), frame(meta + field(13, 1), whole)), Request)
-    assert isinstance(only(server(), frame(meta, whole)), BadRequest)
+    assert isinstance(only(server(), frame(meta, whole)), Rejected)
 
 
 def prpc_checksum(data: bytes) -> bytes:
@@ -199,7 +200,7 @@ def test_reply_with_a_bad_body_is_an_error_of_that_call_alone() -> None:
 
 
 def test_request_sent_to_a_client_is_dropped() -> None:
-    assert decode("client", USUAL) == [("Dropped", "request sent to a client")]
+    assert decode("client", PLAIN) == [("Dropped", "request sent to a client")]
 
 
 def test_reply_id_that_is_no_plain_varint_is_read_in_full() -> None:
@@ -223,7 +224,7 @@ def test_announced_sizes_are_not_believed() -> None:
         tracemalloc.stop()
     assert peak_bytes < 100_000
     assert decoder.buffered_bytes == 13
-    assert decoder.partial
+    assert decoder.mid_message
 
 
 def test_body_at_the_limit_is_read_and_one_more_byte_is_not() -> None:
@@ -240,12 +241,12 @@ def test_dropped_frame_is_skipped_without_being_kept() -> None:
     dropped = b"PRPC" + (4000).to_bytes(4, "big") + (4001).to_bytes(4, "big")
     [event] = decoder.receive_data(dropped + b"x" * 1000)
     assert isinstance(event, Dropped)
-    assert decoder.partial
+    assert decoder.mid_message
     assert decoder.buffered_bytes == 0
     assert decoder.receive_data(b"x" * 2999) == []
-    assert decoder.partial
-    assert isinstance(only(decoder, b"x" + USUAL), Request)
-    assert not decoder.partial
+    assert decoder.mid_message
+    assert isinstance(only(decoder, b"x" + PLAIN), Request)
+    assert not decoder.mid_message
 
 
 def test_frame_in_very_many_pieces_is_joined_in_between() -> None:
@@ -257,7 +258,7 @@ def test_frame_in_very_many_pieces_is_joined_in_between() -> None:
     [event] = [event for piece in pieces for event in decoder.receive_data(piece)]
     assert isinstance(event, Request)
     assert event.payload == body
-    assert not decoder.partial
+    assert not decoder.mid_message
 
 
 def test_error_reply_reads_as_sent() -> None:
@@ -279,3 +280,9 @@ def test_what_an_error_reply_says_of_its_body_does_not_count(given: bytes) -> No
     assert isinstance(reply, Reply)
     assert (reply.correlation_id, reply.error_code, reply.error_text) == (7, 2004, "full")
     assert (reply.payload, reply.attachment, reply.compress_type) == (b"", b"", 0)
+
+
+def test_undecodable_meta_of_a_stream_ends_the_connection() -> None:
+    broken = only(server(), b"STRM" + frame(b"\xff")[4:])
+    assert isinstance(broken, Broken)
+    assert str(broken.error).startswith("meta of a stream cannot be decoded")

@@ -2,30 +2,30 @@
 
 from __future__ import annotations
 
+import queue
 import socket
 import threading
 from collections.abc import Callable
+from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from libevrpc import ClientController, RpcClient, RpcError, StatusCode
+from libevrpc.channel.pending import CallFailure, CallStage, ClientCall, PendingCalls
+from libevrpc.channel.shared_reader import SharedReader
 from libevrpc.gen import internal_pb2
-from libevrpc.net.dialer import DialTimes
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
-from libevrpc.protocols.client_connection import ClientCall
-from libevrpc.protocols.events import Reply, Request
-from libevrpc.protocols.prpc import plane
-from libevrpc.protocols.prpc.codec import encode_error, encode_reply
-from libevrpc.protocols.prpc.connection import Connection
+from libevrpc.protocols.events import MessageLimits, Request, Writable
+from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_error, encode_reply, encode_request
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, NOTICE_ID
 from unit_test.fix_channel import Ends, Fake
 from unit_test.fix_peers import full_queue
 from unit_test.fix_rpc import ECHO, WAIT_S, Serving, outlast_a_silent_peer, request, wait_until
 
 pytestmark = pytest.mark.live
-TIMES = DialTimes(resolve_s=1.0, connect_s=1.0)
 
 
 def test_silent_server_is_found_dead_by_its_missed_heartbeats(fake: Callable[..., Fake]) -> None:
@@ -234,25 +234,56 @@ def test_early_calls_wait_for_the_socket(ends: Ends) -> None:
     ends.connection.start(late, b"never sent")
     assert expired.wait(WAIT_S)
     assert late.failure is not None
-    refusal = ends.connection.send_oneway(b"one too many")
+    ends.connection.start(ends.future()[0], b", next")
+    refusal = ends.oneway(b"one too many")
     assert refusal is not None
-    assert refusal.errno == 1011
+    assert (refusal.errno, refusal.sent) == (2004, False)
     ends.connection.connected(ends.near)
-    assert ends.far.recv(100) == b"frame"
+    assert ends.far.recv(100) == b"frame, next"
     ends.far.sendall(encode_reply(future.correlation_id, b"ok"))
     assert done.wait(WAIT_S)
     assert future.reply is not None
 
 
-def test_requests_beyond_the_unsent_limit_are_refused(ends: Ends) -> None:
-    first, first_done = ends.future()
-    ends.connection.start(first, b"x" * 2000)
+@pytest.mark.parametrize("way", ["interrupted", "moved to another server"])
+def test_an_early_call_that_has_ended_is_not_sent(
+    ends: Ends, monkeypatch: pytest.MonkeyPatch, way: str
+) -> None:
+    def interrupted(self: SharedReader, call: ClientCall, frame: bytes) -> None:
+        self.pending.launch(call, frame)
+        call.stage = CallStage.WAITING
+        raise KeyboardInterrupt
+
+    if way == "interrupted":
+        monkeypatch.setattr(SharedReader, "run_as_waiter", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            ends.connection.run(ends.call(), b"given up")
+    else:
+        call, done = ends.future()
+        call.repeatable = True
+        ends.connection.start(call, b"given up")
+        ends.connection.fail_repeatable_calls()
+        assert done.wait(WAIT_S)
+    ends.connection.start(ends.future()[0], b"wanted")
+    ends.connect()
+    assert ends.far.recv(100) == b"wanted"
+
+
+def test_early_requests_beyond_the_unsent_limit_are_refused(ends: Ends) -> None:
+    ends.connection.start(ends.future()[0], bytes(4 * 2**20))  # more than the kernel takes
+    second, done = ends.future()
+    ends.connection.start(second, b"x")
     ends.connection.connected(ends.near)
-    assert first_done.wait(WAIT_S)
-    assert first.failure is not None
-    assert (first.failure.errno, first.failure.sent) == (1011, False)
-    while ends.connection.send_oneway(b"x" * 900) is None:
+    assert done.wait(WAIT_S)
+    assert second.failure is not None
+    assert (second.failure.errno, second.failure.sent) == (1011, False)
+
+
+def test_requests_beyond_the_unsent_limit_are_refused(ends: Ends) -> None:
+    ends.connect()
+    while (refusal := ends.oneway(b"x" * 900)) is None:
         pass
+    assert (refusal.errno, refusal.sent) == (1011, False)
     call = ends.call()
     ends.connection.run(call, b"x" * 900)
     assert call.failure is not None
@@ -262,7 +293,7 @@ def test_requests_beyond_the_unsent_limit_are_refused(ends: Ends) -> None:
 def test_calls_over_the_limit_are_refused(ends: Ends) -> None:
     for _ in range(2):
         ends.connection.start(ends.future()[0], b"x")
-    assert ends.connection.in_flight == 2
+    assert ends.in_flight == 2
     call = ends.call()
     ends.connection.run(call, b"x")
     assert call.failure is not None
@@ -356,7 +387,6 @@ def test_a_retired_connection_refuses_calls_unsent(ends: Ends) -> None:
 def test_a_call_on_a_stale_connection_takes_a_new_one(
     serving: Serving, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
-    monkeypatch.setattr(plane, "IN_USE", False)  # the GOAWAY is injected into the Python path
     client = serving.client(retries_max=0)
     assert client.call("Foo.Sum", 1) == 1
     go_away_at_next_call(monkeypatch, "idle")
@@ -365,45 +395,91 @@ def test_a_call_on_a_stale_connection_takes_a_new_one(
     else:
         assert client.future("Foo.Sum", 2).result(WAIT_S) == 2
     go_away_at_next_call(monkeypatch, "stopping")
-    with pytest.raises(RpcError, match="takes no more calls"):
+    with pytest.raises(RpcError, match="takes no more calls|is not used any more"):
         client.call("Foo.Sum", 3)
 
 
 def test_a_call_takes_only_one_new_connection(
     serving: Serving, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(plane, "IN_USE", False)  # the GOAWAY is injected into the Python path
     client = serving.client(retries_max=0)
     go_away_at_next_call(monkeypatch, "idle", "idle")
-    with pytest.raises(RpcError, match="takes no more calls"):
+    with pytest.raises(RpcError, match="takes no more calls|is not used any more"):
         client.call("Foo.Sum", 1)
     assert client.call("Foo.Sum", 2) == 2
 
 
 def go_away_at_next_call(monkeypatch: pytest.MonkeyPatch, *reasons: str) -> None:
     """Have a GOAWAY arrive just before a call is sent, once for each reason."""
-    launch, left = Connection._launch, [*reasons]  # noqa: SLF001
+    left = [*reasons]
 
-    def late(self: Connection, call: ClientCall, frame: bytes) -> bool:
+    def late(pending: PendingCalls, call: ClientCall, frame: bytes) -> bool:
         if left:
-            fields = {GOAWAY_FIELD: left.pop()}
-            self._take_notice(Reply(NOTICE_ID, 0, "", b"", user_fields=fields), 0.0)
-        return launch(self, call, frame)
+            connection, fields = pending._owner, {GOAWAY_FIELD: left.pop()}  # noqa: SLF001
+            wait_until(lambda: connection.open)
+            connection.receive(encode_reply(NOTICE_ID, b"", user_fields=fields))
+        return launch(pending, call, frame)
 
-    monkeypatch.setattr(Connection, "_launch", late)
+    launch = PendingCalls.launch
+    monkeypatch.setattr(PendingCalls, "launch", late)
 
 
-def test_another_call_carries_the_hello_if_the_first_was_never_sent(ends: Ends) -> None:
-    ends.connection.needs_hello = False  # the first call carries it
-    first, expired = ends.future(timeout_s=0.02)
-    ends.connection.start(first, b"hello")
-    assert expired.wait(WAIT_S)
-    ends.connection.connected(ends.near)
-    wait_until(lambda: ends.connection.needs_hello)
-    fields = {HELLO_FIELD: "version=1;client_timeout_ms=5000"}
-    ends.far.sendall(encode_reply(NOTICE_ID, b"", user_fields=fields))
-    wait_until(lambda: ends.connection.extended)
-    ends.connection.needs_hello = False
-    ends.connection.close("end")
-    ends.connection.run(ends.call(), b"x")
-    assert not ends.connection.needs_hello
+def test_another_call_carries_the_hello_if_the_first_was_never_sent(loop: EventLoop) -> None:
+    def start(timeout_s: float) -> threading.Event:
+        call, done = ends.future(timeout_s)
+        frame = encode_request("Foo", "x", call.correlation_id, b"", timeout_ms=1000)
+        ends.connection.start(call, frame)
+        return done
+
+    with closing(ends := Ends(loop, hello=True)):
+        assert start(0.02).wait(WAIT_S)
+        ends.connect()
+        start(WAIT_S)
+        start(WAIT_S)
+        decoder, requests = PrpcDecoder("server", MessageLimits()), []
+        while len(requests) < 2:
+            requests += decoder.receive_data(ends.far.recv(1000))
+    hellos = [(each.correlation_id, HELLO_FIELD in (each.user_fields or {})) for each in requests]
+    assert hellos == [(2, True), (3, False)]
+
+
+def test_a_one_way_caller_does_not_get_the_error_of_a_dial_however_early(ends: Ends) -> None:
+    ends.connection.end(CallFailure(111, "cannot connect", sent=False))
+    call, done = ends.future()
+    call.oneway = True
+    assert not ends.connection.send_oneway(call, b"x")
+    assert done.wait(WAIT_S)
+    assert call.failure == CallFailure(111, "cannot connect", sent=False)
+
+
+def test_a_step_does_not_wait_for_the_lock_of_another_stream(ends: Ends) -> None:
+    """The thread that holds it may be in a step too, and wake the stream of this thread."""
+    ends.connect()
+    link, threads = ends.connection._link, queue.SimpleQueue()  # noqa: SLF001
+    link.streams[7] = SimpleNamespace(on_event=lambda _: threads.put(threading.current_thread()))
+    link.act(lambda: link.engine._events.append(Writable(7)))  # noqa: SLF001
+    assert threads.get(timeout=WAIT_S) is not threading.current_thread()
+
+
+def test_a_retired_connection_waits_for_its_one_way_requests_with_one_timer(
+    ends: Ends, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timers: list[Callable[[], object]] = []
+    call_at = EventLoop.call_at
+
+    def noted(self: EventLoop, at_s: float, job: Callable[[], object]) -> object:
+        return timers.append(job) if "drain" in job.__name__ else call_at(self, at_s, job)
+
+    monkeypatch.setattr(EventLoop, "call_at", noted)
+    ends.connect()
+    assert ends.oneway(b"x") is None
+    ends.connection.retire()
+    for _ in range(20):
+        ends.connection.receive(b"")
+    assert ends.connection._loop.post((posted := threading.Event()).set)  # noqa: SLF001
+    assert posted.wait(WAIT_S)
+    (check,) = timers
+    assert ends.connection.down is None
+    assert ends.far.recv(10) == b"x"
+    check()
+    assert ends.far.recv(10) == b""

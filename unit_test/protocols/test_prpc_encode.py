@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import pytest
 
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, RpcError
 from libevrpc.protocols.prpc import codec as prpc_encode
-from libevrpc.protocols.prpc.codec import RequestEncoder, encode_error, encode_reply
+from libevrpc.protocols.prpc.codec import PrpcEncoder, encode_error, encode_reply
 from unit_test.protocols.prpc_frames import decode
 
 REQUEST_HEX = (
@@ -26,22 +28,27 @@ def prpc_encode_limits():
     return MessageLimits()
 
 
-def test_usual_request_has_the_bytes_of_brpc() -> None:
-    encoder = RequestEncoder("example.EchoService", "Echo")
+def test_plain_request_has_the_bytes_of_brpc() -> None:
+    encoder = PrpcEncoder("example.EchoService", "Echo")
     for _ in range(2):
-        data = encoder.encode(7, bytes.fromhex("0a026869"), timeout_ms=777)
+        data = encoder.encode(7, bytes.fromhex("0a026869"), 777, None, None)
         assert data == bytes.fromhex(REQUEST_HEX)
 
 
-def test_usual_reply_says_success_by_an_empty_response() -> None:
+def test_plain_reply_says_success_by_an_empty_response() -> None:
     assert encode_reply(7, b"hi") == b"PRPC" + bytes.fromhex("00000006 00000004 1200 2007 6869")
 
 
 def test_memory_of_timeouts_is_bounded() -> None:
-    encoder = RequestEncoder("a.B", "C")
-    for timeout_ms in range(3 * prpc_encode._METAS_MAX):  # noqa: SLF001
-        encoder.encode(1, b"", timeout_ms=timeout_ms)
-        assert len(encoder._metas) <= prpc_encode._METAS_MAX  # noqa: SLF001
+    encoder = PrpcEncoder("a.B", "C")
+    tracemalloc.start()
+    try:
+        for timeout_ms in range(10_000):
+            encoder.encode(1, b"", timeout_ms, None, None)
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert kept_bytes < 50_000
 
 
 @pytest.mark.parametrize("width", [1, 2, 3, 4])

@@ -12,14 +12,15 @@ from hypothesis import strategies as st
 
 from libevrpc.gen import rpc_meta_pb2
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta
+from libevrpc.net.pieces import LONG_BYTES
+from libevrpc.protocols.engine import RequestExtras
 from libevrpc.protocols.events import MessageLimits, Request
 from libevrpc.protocols.prpc.codec import (
     PrpcDecoder,
-    RequestEncoder,
+    PrpcEncoder,
     encode_error,
     encode_reply,
     encode_request,
-    encode_usual_reply,
 )
 from unit_test.protocols.prpc_frames import (
     CUTS,
@@ -60,7 +61,7 @@ REST = st.one_of(
     st.just(field(9, field(1, b"k") + field(2, b"v"))),
 )
 METAS = st.lists(CALLS | IDS | REST, max_size=5).map(b"".join) | st.tuples(CALLS, IDS).map(b"".join)
-NEARLY_USUAL = st.tuples(
+NEARLY_PLAIN = st.tuples(
     st.sampled_from([call(), call() + field(3, 0), call() + field(3, 2), field(2, b"")]),
     IDS,
     st.sampled_from([b"", field(10, 1001), field(10, 0), field(10, 1001) + field(10, 0)]) | REST,
@@ -98,11 +99,9 @@ def test_any_bytes_give_events_or_one_named_error_and_never_fill_memory(
 
 
 @MANY
-@given(SIDES, st.lists(METAS | NEARLY_USUAL, min_size=1, max_size=4), BODY)
-def test_the_short_way_reads_what_the_general_way_reads(side, metas, body) -> None:
-    """A new decoder has remembered nothing, so `decode` takes the general way."""
+@given(SIDES, st.lists(METAS | NEARLY_PLAIN, min_size=1, max_size=4), BODY)
+def test_the_cutter_reads_what_the_general_decoder_reads(side, metas, body) -> None:
     decoder = PrpcDecoder(side, SMALL)
-    decoder.usual = side == "server"
     for meta in metas:
         expected = decode(side, frame(meta, body))
         assert feed(decoder, [frame(meta, body)]) == expected
@@ -115,13 +114,12 @@ def test_the_short_way_reads_what_the_general_way_reads(side, metas, body) -> No
 @pytest.mark.parametrize("suffix", [b"", field(10, 1001)])
 def test_one_changed_byte_of_a_remembered_frame_is_noticed(side, suffix) -> None:
     meta = (call() if side == "server" else field(2, b"")) + field(4, 20_000) + suffix
-    usual = frame(meta, b"body")
-    for position in range(len(usual)):
+    known = frame(meta, b"body")
+    for position in range(len(known)):
         for byte in (0x00, 0x01, 0x0A, 0x20, 0x28, 0x7F, 0x80, 0xFF):
             decoder = PrpcDecoder(side, SMALL)
-            decoder.usual = side == "server"
-            decoder.receive_data(usual * 2)
-            changed = usual[:position] + bytes([byte]) + usual[position + 1 :] + bytes(9000)
+            decoder.receive_data(known * 2)
+            changed = known[:position] + bytes([byte]) + known[position + 1 :] + bytes(9000)
             assert feed(decoder, [changed]) == decode(side, changed)
 
 
@@ -134,14 +132,20 @@ def test_one_changed_byte_of_a_remembered_frame_is_noticed(side, suffix) -> None
     ],
     ids=["protobuf", "plain object", "brpc"],
 )
-def test_usual_requests_take_the_short_way_to_the_same_reply(tail, content_type) -> None:
+def test_the_cutter_takes_plain_requests_and_makes_the_same_reply(tail, content_type) -> None:
     decoder = PrpcDecoder("server", SMALL)
-    decoder.usual = True
-    *_, (head, encoded, payload) = decoder.receive_data(frame(call() + tail, b"body") * 3)
-    assert (payload, head.content_type) == (b"body", content_type)
-    for result in (b"x", bytes(70_000)):
-        expected = encode_reply(300, result, content_type=content_type)
-        assert bytes(encode_usual_reply(head, encoded, result)) == bytes(expected)
+    data, requests = frame(call() + tail, b"body") * 3, []
+    assert decoder.cut(data, 0, requests) == len(data)
+    assert len(requests) == 3
+    for request in requests:
+        assert (request.payload, request.content_type, request.plain) == (
+            b"body",
+            content_type,
+            True,
+        )
+        for result in (b"x", bytes(LONG_BYTES - 1)):
+            expected = encode_reply(300, result, content_type=content_type)
+            assert decoder.reply_frame(request, result) == expected
 
 
 @pytest.mark.parametrize("first_bytes", [3, 12, 14, 8192])
@@ -149,7 +153,7 @@ def test_usual_requests_take_the_short_way_to_the_same_reply(tail, content_type)
 def test_a_long_frame_is_sent_without_a_copy_and_read_in_any_cut(first_bytes, attachment) -> None:
     payload = bytes(range(251)) * 400
     for side, pieces in [
-        ("server", RequestEncoder("a.B", "C").encode(7, payload, 5)),
+        ("server", PrpcEncoder("a.B", "C").encode(7, payload, 5, None, None)),
         ("server", encode_request("a.B", "C", 7, payload, timeout_ms=5, attachment=attachment)),
         ("client", encode_reply(7, payload, attachment=attachment)),
     ]:
@@ -198,15 +202,17 @@ def test_decoder_and_protobuf_agree_on_what_can_be_decoded(meta: bytes) -> None:
 )  # fmt: skip
 def test_request_round_trip(service, method, correlation_id, payload, timeout_ms, **more) -> None:
     first = encode_request(service, method, correlation_id, payload, timeout_ms=timeout_ms, **more)
-    usual = RequestEncoder(service, method, more["content_type"])
-    assert usual.encode(correlation_id, payload, timeout_ms) == encode_request(
-        service,
-        method,
-        correlation_id,
-        payload,
-        timeout_ms=timeout_ms,
-        content_type=more["content_type"],
+    encoder = PrpcEncoder(service, method, more["content_type"])
+    for metadata in (None, more["user_fields"]):
+        encoded = encoder.encode(correlation_id, payload, timeout_ms, metadata, None)
+        assert encoded == encode_request(
+            service, method, correlation_id, payload, timeout_ms=timeout_ms,
+            content_type=more["content_type"], user_fields=metadata,
+        )  # fmt: skip
+    extras = RequestExtras(
+        more["attachment"], more["compress_type"], more["log_id"], more["checksum"]
     )
+    assert encoder.encode(correlation_id, payload, timeout_ms, more["user_fields"], extras) == first
     [(kind, *fields)] = decode("server", first)
     assert kind == "Request"
     more.pop("checksum")
@@ -307,7 +313,7 @@ def test_we_read_what_brpc_writes(service, method, correlation_id, timeout_ms, u
 
 @MANY
 @given(INT64)
-def test_ids_of_the_usual_frames_are_canonical(correlation_id: int) -> None:
+def test_ids_of_plain_frames_are_canonical(correlation_id: int) -> None:
     meta = AS_BRPC(correlation_id=correlation_id)
     meta.response.SetInParent()
     assert encode_reply(correlation_id, b"x") == frame(meta.SerializeToString(), b"x")

@@ -12,6 +12,7 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent.parent
 REPLAY = """
 import sys
+sys.path.append("tools")
 from google.protobuf.internal import api_implementation
 from unit_test.protocols import test_prpc_golden as golden
 

@@ -12,13 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from libevrpc.net.dialer import DialTimes
 from libevrpc.protocols.prpc.codec import encode_reply
 from unit_test.fix_channel import Ends
 from unit_test.fix_rpc import WAIT_S, Serving, wait_until
 
 pytestmark = pytest.mark.live
-TIMES = DialTimes(resolve_s=1.0, connect_s=1.0)
 
 
 @pytest.fixture
@@ -32,7 +30,8 @@ def interrupt() -> Iterator[Callable[[Callable[[], object]], None]]:
         frame = sys._current_frames()[main.ident or 0]  # noqa: SLF001 - no public way
         status = Path(f"/proc/self/task/{main.native_id}/stat").read_text()
         waits = status.rpartition(")")[2].split()[0] == "S"
-        return waits and frame.f_code.co_name in ("_wait_until_done", "_read_until_done")
+        name = frame.f_code.co_name  # in C, the reader has no frame of its own
+        return waits and (name in ("run_as_waiter", "_is_readable") or name.startswith("test_"))
 
     def when(holds: Callable[[], object]) -> None:
         def work() -> None:
@@ -51,13 +50,13 @@ def interrupt() -> Iterator[Callable[[Callable[[], object]], None]]:
 
 def test_a_waiter_becomes_the_reader_when_the_reader_leaves(ends: Ends) -> None:
     ends.connection.connected(ends.near)
-    assert ends.connection.send_oneway(b"hi") is None
+    assert ends.oneway(b"hi") is None
     assert ends.far.recv(10) == b"hi"
     calls = [ends.call(), ends.call()]
     threads = [threading.Thread(target=ends.connection.run, args=(call, b"x")) for call in calls]
     for thread in threads:
         thread.start()
-    wait_until(lambda: ends.connection.in_flight == 2)
+    wait_until(lambda: ends.in_flight == 2)
     for call in calls:
         ends.far.sendall(encode_reply(call.correlation_id, b"r"))
     for thread in threads:
@@ -71,22 +70,22 @@ def test_interrupted_caller_is_not_made_the_reader(
 ) -> None:
     connection = ends.connection
     connection.connected(ends.near)
-    assert connection.send_oneway(b"hi") is None
+    assert ends.oneway(b"hi") is None
     assert ends.far.recv(10) == b"hi"
     other = ends.call()
     reader = threading.Thread(target=connection.run, args=(other, b"1"))
     if place != "reader":
         reader.start()
-        wait_until(lambda: connection.in_flight == 1)
+        wait_until(lambda: ends.in_flight == 1)
     call = ends.call()
     waits_for = 1 if place == "reader" else 2
 
     def ready() -> bool:
-        if connection.in_flight != waits_for:
+        if ends.in_flight != waits_for:
             return False
         if place == "waiter made the reader" and not other.done:
             ends.far.sendall(encode_reply(other.correlation_id, b""))  # its reader leaves
-            wait_until(lambda: connection._reader is call)  # noqa: SLF001
+            wait_until(lambda: connection._reader.reader is call)  # noqa: SLF001
         return True
 
     interrupt(ready)
@@ -94,7 +93,7 @@ def test_interrupted_caller_is_not_made_the_reader(
         connection.run(call, b"2")
     if place == "reader":
         reader.start()
-    wait_until(lambda: connection.in_flight == (0 if place == "waiter made the reader" else 1))
+    wait_until(lambda: ends.in_flight == (0 if place == "waiter made the reader" else 1))
     ends.far.sendall(encode_reply(call.correlation_id, b"too late"))
     ends.far.sendall(encode_reply(other.correlation_id, b"in time"))
     reader.join(WAIT_S)
@@ -102,7 +101,7 @@ def test_interrupted_caller_is_not_made_the_reader(
     last = ends.call()
 
     def answer() -> None:
-        wait_until(lambda: connection.in_flight == 1)
+        wait_until(lambda: ends.in_flight == 1)
         ends.far.sendall(encode_reply(last.correlation_id, b""))
 
     answering = threading.Thread(target=answer)

@@ -20,11 +20,11 @@ from libevrpc.protocols.tinyrpc.codec import (
     DIALECTS,
     HEADER_BYTES_MAX,
     OPTION_BYTES_MAX,
-    ClientStream,
+    ClientCodec,
     Dialect,
     Message,
     Option,
-    ServerStream,
+    ServerCodec,
     TooLongMessageError,
     go_duration,
 )
@@ -40,10 +40,10 @@ class Args:
     Num2: int = 0
 
 
-def pair(codec: str = GOB, dialect: Dialect = "tinyrpc") -> tuple[ClientStream, ServerStream]:
+def pair(codec: str = GOB, dialect: Dialect = "tinyrpc") -> tuple[ClientCodec, ServerCodec]:
     """Return both ends, the option exchanged."""
-    client = ClientStream(dialect, Option(codec), LIMIT)
-    server = ServerStream(dialect, LIMIT)
+    client = ClientCodec(dialect, Option(codec), LIMIT)
+    server = ServerCodec(dialect, LIMIT)
     assert server.feed(client.hello())
     welcome = server.option_answer()
     if welcome:
@@ -54,7 +54,7 @@ def pair(codec: str = GOB, dialect: Dialect = "tinyrpc") -> tuple[ClientStream, 
     return client, server
 
 
-def message(stream: ClientStream | ServerStream, data: bytes) -> Message:
+def message(stream: ClientCodec | ServerCodec, data: bytes) -> Message:
     stream.feed(data)
     found = stream.next_message()
     assert found is not None
@@ -120,7 +120,7 @@ def _stream(codec: str) -> tuple[bytes, list[tuple[Header, Any]]]:
 def test_a_stream_may_be_cut_anywhere(codec: str, cuts: set[int]) -> None:
     data, wanted = _stream(codec)
     inner = sorted(cut for cut in cuts if cut < len(data))
-    server = ServerStream("tinyrpc", LIMIT)
+    server = ServerCodec("tinyrpc", LIMIT)
     found = []
     for start, end in zip([0, *inner], [*inner, len(data)], strict=True):
         server.feed(data[start:end])
@@ -133,7 +133,7 @@ def test_a_stream_may_be_cut_anywhere(codec: str, cuts: set[int]) -> None:
 @EACH
 def test_a_stream_may_come_byte_by_byte(codec: str) -> None:
     data, wanted = _stream(codec)
-    server = ServerStream("tinyrpc", LIMIT)
+    server = ServerCodec("tinyrpc", LIMIT)
     found = []
     for at in range(len(data)):
         server.feed(data[at : at + 1])
@@ -145,16 +145,16 @@ def test_a_stream_may_come_byte_by_byte(codec: str) -> None:
 
 def test_the_option_s_line_feed_may_be_missing() -> None:
     client, server = pair(MSGPACK)
-    server = ServerStream("tinyrpc", LIMIT)
+    server = ServerCodec("tinyrpc", LIMIT)
     assert server.feed(client.hello().rstrip())
     assert message(server, client.request("F.M", 1, client.encode_body(1))).body.decode() == 1
 
 
 def test_gee_rpc_s_option_ends_where_its_reader_s_buffer_does() -> None:
-    hello = ClientStream("geerpc", Option(), LIMIT).hello()
+    hello = ClientCodec("geerpc", Option(), LIMIT).hello()
     assert len(hello) == 512
     assert hello.endswith(b" }")
-    assert ServerStream("geerpc", LIMIT).feed(hello)
+    assert ServerCodec("geerpc", LIMIT).feed(hello)
 
 
 @dataclass(frozen=True)
@@ -188,10 +188,10 @@ def golden() -> list[Golden]:
 @pytest.mark.parametrize("each", golden(), ids=lambda each: each.note[:40])
 @pytest.mark.parametrize("whole", [True, False])
 def test_captured_bytes_are_read(each: Golden, whole: bool) -> None:
-    server = ServerStream(each.dialect, LIMIT)
-    client = ClientStream(each.dialect, Option(), LIMIT)
+    server = ServerCodec(each.dialect, LIMIT)
+    client = ClientCodec(each.dialect, Option(), LIMIT)
     found = []
-    streams: list[tuple[ServerStream | ClientStream, bytes]] = [
+    streams: list[tuple[ServerCodec | ClientCodec, bytes]] = [
         (server, each.sent_bytes["client"]),
         (client, each.sent_bytes["server"]),
     ]
@@ -232,13 +232,13 @@ def test_captured_bytes_are_read(each: Golden, whole: bool) -> None:
     ],
 )
 def test_a_wrong_option_is_refused_with_the_reason(data: bytes, named: str) -> None:
-    server = ServerStream("tinyrpc", LIMIT)
+    server = ServerCodec("tinyrpc", LIMIT)
     with pytest.raises(ProtocolError, match=re.escape(named)):
         server.feed(data)
 
 
 def test_an_option_of_its_magic_number_alone_will_do() -> None:
-    server = ServerStream("tinyrpc", LIMIT)
+    server = ServerCodec("tinyrpc", LIMIT)
     assert not server.feed(b'{"MagicNumber":')
     assert server.next_message() is None
     assert server.feed(b' 3927900, "More": {"is": ["ignored"]}}')
@@ -246,7 +246,7 @@ def test_an_option_of_its_magic_number_alone_will_do() -> None:
 
 
 def test_a_server_that_answers_another_codec_is_refused() -> None:
-    client = ClientStream("tinyrpc", Option(GOB), LIMIT)
+    client = ClientCodec("tinyrpc", Option(GOB), LIMIT)
     with pytest.raises(ProtocolError, match="server answers application/json, not application/gob"):
         client.feed(Option(JSON).encode())
 

@@ -1,7 +1,7 @@
 """Two small protocols for tests: requests are lines, `CALL` one at a time, `MANY` all at once.
 
 A line is `CALL SERVICE.METHOD KEY=VALUE... : JSON`, keys `ms`, `token`, `close`, `field`. Answers
-are `OK JSON` and `ERR NUMBER TEXT`. `CALL SAY text` is answered by the reader itself, `CALL BYE`
+are `OK JSON` and `ERR NUMBER TEXT`. `CALL SAY text` is answered by the engine itself, `CALL BYE`
 too, with an end; `CALL BREAK` breaks the stream.
 """
 
@@ -12,83 +12,70 @@ from typing import Any, ClassVar
 import pytest
 
 from libevrpc.errors import ProtocolError, RpcError
-from libevrpc.protocols.adapter import (
-    AdapterRequest,
-    BodyWriter,
-    Out,
-    Probe,
-    ProtocolAdapter,
-)
-from libevrpc.protocols.adapter_context import AdapterContext
-from libevrpc.protocols.events import Broken, Event, SendNow
+from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
+from libevrpc.protocols.engine import Features
+from libevrpc.protocols.events import Broken, Close, Handshake, Head, Later, Request, Switch
 from libevrpc.server import adapters
-
-CLOSE = "close"
-
-
-class LineWriter(BodyWriter):
-    """Answers in lines."""
-
-    def reply(self, request: AdapterRequest, encoded: object) -> Out:
-        assert isinstance(encoded, bytes)
-        if b"unwritable" in encoded:
-            raise ValueError("as asked")
-        return Out(b"OK " + encoded + b"\n", CLOSE in request.extra)
-
-    def error(self, request: AdapterRequest, error: RpcError) -> Out:
-        return Out(f"ERR {error.errno} {error.text}\n".encode(), CLOSE in request.extra)
+from unit_test.protocols.contexts import ToyEngine
 
 
-class ManyReader:
+class ManyEngine(ToyEngine):
     """Reads on while calls run."""
 
-    def __init__(self) -> None:
-        self._data = b""
-        self._writer = LineWriter()
+    features = Features(metadata=True)
+    ended = False
 
-    @property
-    def partial(self) -> bool:
-        return bool(self._data)
+    def receive(self, data: bytes) -> None:
+        *lines, self.data = (self.data + data).split(b"\n")
+        for line in lines:
+            self.read(line)
 
-    @property
-    def buffered_bytes(self) -> int:
-        return len(self._data)
-
-    def receive(self, data: bytes) -> tuple[list[Event], bytes | None]:
-        *lines, self._data = (self._data + data).split(b"\n")
-        return [self.event(line) for line in lines], None
-
-    def event(self, line: bytes) -> Event:
+    def read(self, line: bytes) -> bool:
+        """Take a line; return True if it is a request."""
         head, _, payload = line.partition(b" : ")
         _, name, *words = head.decode().split(" ")
         if name == "SAY":
-            return SendNow(f"SAID {' '.join(words)}\n".encode())
-        if name == "BYE":
-            return SendNow(b"BYE\n", close=True)
-        if name == "BREAK":
-            return Broken(ProtocolError("line broke"))
-        service, _, method = name.rpartition(".")
-        given: dict[str, Any] = dict(word.split("=") for word in words)
-        return AdapterRequest(
-            self._writer,
-            service,
-            method,
-            payload,
-            content_type=1,
-            timeout_ms=int(given.get("ms", 0)),
-            user_fields={given["field"]: "1"} if "field" in given else None,
-            token=given.get("token", "").encode(),
-            extra=given,
-        )
+            self._output.append(f"SAID {' '.join(words)}\n".encode())
+            self._events.append(Handshake())
+        elif name == "BYE":
+            self._output.append(b"BYE\n")
+            self.end(Close())
+        elif name == "BREAK":
+            self.end(Broken(ProtocolError("line broke")))
+        else:
+            service, _, method = name.rpartition(".")
+            given: dict[str, Any] = dict(word.split("=") for word in words)
+            fields = {given["field"]: "1"} if "field" in given else None
+            timeout_ms = int(given.get("ms", 0))
+            request = Request(self, Head(service, method, 1), 0, timeout_ms, payload, fields)
+            request.token, request.state = given.get("token", "").encode() or None, given
+            self._events.append(request)
+            return True
+        return False
+
+    def end(self, event: Close | Broken) -> None:
+        self.ended = True
+        self._events.append(event)
+
+    def respond(self, request: Request, outcome: bytes | RpcError) -> None:
+        if isinstance(outcome, RpcError):
+            self._output.append(f"ERR {outcome.errno} {outcome.text}\n".encode())
+        elif b"unwritable" in outcome:
+            raise ValueError("as asked")
+        else:
+            self._output.append(b"OK " + outcome + b"\n")
+        if "close" in request.state:
+            self.end(Close())
 
 
-class CallReader(ManyReader):
+class CallEngine(ManyEngine):
     """Gives one request at a time.
 
     Attributes:
-        peaks: the most bytes that each reader has held back.
+        peaks: the most bytes that each engine has held back.
     """
 
+    features = Features(metadata=True, ordered=True)
     peaks: ClassVar[list[int]] = []
 
     def __init__(self) -> None:
@@ -99,43 +86,39 @@ class CallReader(ManyReader):
 
     @property
     def partial(self) -> bool:
-        return bool(self._data) and not self._owed
+        return bool(self.data) and not self._owed
 
     @property
     def held_bytes(self) -> int:
-        return len(self._data) if self._owed else 0
+        return len(self.data) if self._owed and not self.ended else 0
 
-    def receive(self, data: bytes) -> tuple[list[Event], bytes | None]:
-        self._data += data
+    def receive(self, data: bytes) -> None:
+        self.data += b"" if self.ended else data
         self.peaks[self._number] = max(self.peaks[self._number], self.held_bytes)
-        return ([], None) if self._owed else self._next()
+        while not (self._owed or self.ended):
+            if not self.data.startswith(b"CALL"):
+                self._switch()
+                break
+            if b"\n" not in self.data:
+                break
+            line, _, self.data = self.data.partition(b"\n")
+            self._owed = self.read(line)
 
-    def answered(self) -> tuple[list[Event], bytes | None]:
-        assert self._owed
-        self._owed = False
-        return self._next()
+    def respond(self, request: Request, outcome: bytes | RpcError) -> None:
+        super().respond(request, outcome)
+        if not self.ended:
+            self._events.append(Later(0.0, self._switch))
 
-    def _next(self) -> tuple[list[Event], bytes | None]:
-        events: list[Event] = []
-        while self._data.startswith(b"CALL") and b"\n" in self._data:
-            line, _, self._data = self._data.partition(b"\n")
-            events.append(self.event(line))
-            if isinstance(events[-1], AdapterRequest):
-                self._owed = True
-                return events, None
-            if isinstance(events[-1], Broken):
-                return events, None
-        if self._data.startswith(b"CALL"):
-            return events, None
-        rest, self._data = self._data, b""
-        return events, rest
+    def _switch(self) -> None:
+        self._events.append(Switch(self.data))
+        self._owed, self.data = False, b""
 
 
-def _wire(name: str, sticky: bool, reader: type[ManyReader]) -> ProtocolAdapter:
+def _wire(name: str, sticky: bool, engine: type[ManyEngine]) -> ProtocolAdapter:
     def probe(head: bytes) -> Probe:
         return Probe.YES if head.startswith(name.encode()) else Probe.NO
 
-    return ProtocolAdapter(name, sticky, probe, reader)
+    return ProtocolAdapter(name, sticky, probe, engine)
 
 
 @pytest.fixture
@@ -145,10 +128,10 @@ def lines(monkeypatch: pytest.MonkeyPatch) -> list[AdapterContext]:
 
     def calls(context: AdapterContext) -> ProtocolAdapter:
         contexts.append(context)
-        return _wire("CALL", False, CallReader)
+        return _wire("CALL", False, CallEngine)
 
-    CallReader.peaks.clear()
+    CallEngine.peaks.clear()
     monkeypatch.setitem(adapters.ADAPTERS, "CALL", adapters.AdapterEntry(calls))
-    many = adapters.AdapterEntry(lambda _: _wire("MANY", True, ManyReader))
+    many = adapters.AdapterEntry(lambda _: _wire("MANY", True, ManyEngine))
     monkeypatch.setitem(adapters.ADAPTERS, "MANY", many)
     return contexts

@@ -9,7 +9,7 @@ from fuzz.target import server_of
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libevrpc.protocols.adapter import PROBE_BYTES_MAX, Probe, ProtocolAdapter
+from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe, ProtocolAdapter
 from libevrpc.protocols.prpc.codec import encode_request
 
 NAMES = tuple(name for name in SEEDS if name != "prpc")
@@ -29,7 +29,7 @@ def willing(head: bytes) -> set[str]:
 
 @pytest.mark.parametrize("name", SEEDS)
 def test_each_protocol_recognizes_its_own_messages_alone(name: str) -> None:
-    owner = set() if name == "prpc" else {name}
+    owner = {name}
     for stream in SEEDS[name]():
         assert takers(stream[:PROBE_BYTES_MAX]) == owner, stream[:20]
         for size in range(4, min(len(stream), PROBE_BYTES_MAX)):
@@ -45,10 +45,10 @@ def test_no_bytes_are_recognized_by_two_protocols(head: bytes) -> None:
 
 @settings(max_examples=200)
 @given(st.text(min_size=1, max_size=20), st.binary(max_size=30), st.integers(5, PROBE_BYTES_MAX))
-def test_no_adapter_recognizes_frames_of_prpc_and_streaming(
+def test_no_other_adapter_recognizes_frames_of_prpc_and_streaming(
     service: str, body: bytes, size: int
 ) -> None:
     frame = encode_request(service, "Echo", 1, body, timeout_ms=5)
     for data in (frame, b"STRM" + frame[4:]):
-        assert takers(data[:4]) == set()
-        assert willing(data[:size]) == set()
+        assert takers(data[:4]) == {"prpc"}
+        assert willing(data[:size]) == {"prpc"}

@@ -15,16 +15,15 @@ from libevrpc import ConfigError, Deferred, RpcError, ServerController, StatusCo
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import write_secret
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.protocols.adapter import HELD_BYTES_MAX, ProtocolAdapter
-from libevrpc.protocols.adapter_context import AdapterContext
+from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.events import MessageLimits, Reply
-from libevrpc.protocols.prpc.codec import PrpcDecoder
-from libevrpc.protocols.prpc.extensions import ONEWAY_FIELD
+from libevrpc.protocols.prpc.codec import ONEWAY_FIELD, PrpcDecoder
 from libevrpc.server import adapters
 from libevrpc.server.connection_timers import ConnectionTimers
+from libevrpc.server.session import HELD_BYTES_MAX
 from unit_test.fix_rpc import WAIT_S, Raw, Serving, body, wait_until
 from unit_test.protocols.contexts import context_of
-from unit_test.server.line_protocol import CallReader, lines
+from unit_test.server.line_protocol import CallEngine, lines
 
 __all__ = ["lines"]
 
@@ -118,7 +117,7 @@ def test_prpc_alternates_with_another_protocol(serving: Serving) -> None:
 
 
 @pytest.mark.parametrize("inline", [False, True])
-def test_the_writer_formats_errors(
+def test_the_engine_formats_errors(
     serve: Callable[..., Serving], talk: MessageHandler, inline: bool
 ) -> None:
     peer = talk(serve(inline=inline))
@@ -138,7 +137,7 @@ def test_the_writer_formats_errors(
     assert peer.line() == ok("still here")
 
 
-def test_readers_may_send_bytes_of_their_own(serving: Serving, talk: MessageHandler) -> None:
+def test_engines_may_send_bytes_of_their_own(serving: Serving, talk: MessageHandler) -> None:
     peer = talk(serving)
     peer.send("CALL SAY hello : \n")
     peer.echo("between")
@@ -177,7 +176,7 @@ def test_close_behind_a_reply_loses_none_of_it(
     wait_until(lambda: serving.server.statistics().connections == 0)
 
 
-def test_an_answer_on_its_way_to_the_loop_is_no_idleness(
+def test_a_request_that_waits_for_the_loop_is_no_idleness(
     serve: Callable[..., Serving], talk: MessageHandler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answered, goes_on = threading.Event(), threading.Event()
@@ -185,7 +184,7 @@ def test_an_answer_on_its_way_to_the_loop_is_no_idleness(
     due, real_post = ConnectionTimers.due, EventLoop.post
 
     def post(self: EventLoop, job: Callable[[], object]) -> bool:
-        if threading.current_thread().name.startswith("libevrpc-work"):
+        if not self.on_loop() and serving.handler.release.is_set():
             answered.set()
             goes_on.wait(WAIT_S)
         return real_post(self, job)
@@ -194,16 +193,18 @@ def test_an_answer_on_its_way_to_the_loop_is_no_idleness(
         looks.append(monotonic_s())
         return due(self, owed, unsent_since_s)
 
-    monkeypatch.setattr(EventLoop, "post", post)
     monkeypatch.setattr(ConnectionTimers, "due", looked)
     serving = serve(idle_timeout_s=0.05)
+    monkeypatch.setattr(EventLoop, "post", post)
     peer = talk(serving)
-    peer.echo("x")
+    peer.send("".join(f'CALL {ECHO} : {{"request": "{text}"}}\n' for text in ("hold", "x")))
+    assert serving.handler.entered.wait(WAIT_S)
+    serving.handler.release.set()
     assert answered.wait(WAIT_S)
     since_s = monotonic_s()
     wait_until(lambda: looks[-1] > since_s + 0.1)
     goes_on.set()
-    assert peer.line() == ok("x")
+    assert [peer.line(), peer.line()] == [ok("hold"), ok("x")]
 
 
 def test_finished_connection_does_not_wait_for_ever(serving: Serving, talk: MessageHandler) -> None:
@@ -226,12 +227,12 @@ def test_held_back_requests_are_bounded_and_then_answered(
     more = "".join(f"CALL SAY {text} : \n" for text in sent_bytes).encode()
     sender = threading.Thread(target=peer.sock.sendall, args=(more,))
     sender.start()
-    wait_until(lambda: CallReader.peaks[0] > HELD_BYTES_MAX)
+    wait_until(lambda: CallEngine.peaks[0] > HELD_BYTES_MAX)
     other = talk(serving)
     for _ in range(50):  # turns of the loop in which it could read more
         other.echo("turn")
         assert other.line() == ok("turn")
-    assert CallReader.peaks[0] <= HELD_BYTES_MAX + (1 << 20)
+    assert CallEngine.peaks[0] <= HELD_BYTES_MAX + (1 << 20)
     serving.handler.release.set()
     assert peer.line() == ok("hold")
     assert [peer.line() for _ in sent_bytes] == [f"SAID {text}" for text in sent_bytes]
@@ -267,7 +268,7 @@ def test_slow_inline_handler_is_named(
     assert [record for record in caplog.messages if record.startswith(text)] == [ANY]
 
 
-def test_the_writer_formats_an_expired_deadline(serving: Serving, talk: MessageHandler) -> None:
+def test_the_engine_formats_an_expired_deadline(serving: Serving, talk: MessageHandler) -> None:
     peer = talk(serving)
     peer.echo("until cancelled", " ms=40")
     peer.echo("until cancelled", " ms=40")
@@ -456,7 +457,7 @@ def test_a_late_answer_of_a_stopped_server_is_dropped(
     assert peer.ended()
 
 
-def test_unread_replies_end_the_connection(
+def test_replies_beyond_the_limit_of_unread_ones_become_errors(
     serve: Callable[..., Serving], talk: MessageHandler
 ) -> None:
     serving = serve(body_bytes_max=1 << 20, unsent_bytes_max=1 << 20, unsent_pause_bytes=1 << 20)
@@ -465,7 +466,10 @@ def test_unread_replies_end_the_connection(
     # In one piece: once replies wait, the server reads no further requests.
     peer.send("MANY Later.long : [1000000]\n" * 32)
     statistics = serving.server.statistics
-    wait_until(lambda: statistics().calls and not statistics().connections)
+    wait_until(lambda: statistics().calls == 32 and not statistics().in_flight)
+    answers = [peer.line()[:8] for _ in range(32)]
+    assert set(answers) == {'OK "xxxx', "ERR 4008"}
+    assert answers.count("ERR 4008") > 16
 
 
 def test_protocols_are_chosen_by_name(
@@ -488,7 +492,7 @@ def test_protocols_are_chosen_by_name(
         context = context_of(MessageLimits())
         return [adapter.name for adapter in adapters.open_adapters(("CALL", *wires), context)]
 
-    assert names() == ["CALL"]
+    assert names() == ["prpc", "CALL"]
     assert "PICK" not in names("all")
     assert {"CALL", "MANY"} <= set(names("all"))
     assert "PICK" in names("all", "PICK")

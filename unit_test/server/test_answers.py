@@ -9,8 +9,8 @@ import pytest
 
 from libevrpc.encoding.objects import ContentType, encode_arguments
 from libevrpc.protocols.prpc.codec import encode_request
-from libevrpc.protocols.prpc.extensions import HELLO_FIELD
-from unit_test.fix_rpc import WAIT_S, Raw, Serving, body, echo_pb2, wait_until
+from libevrpc.protocols.prpc.extensions import FEATURES, HELLO_FIELD
+from unit_test.fix_rpc import WAIT_S, Foo, Raw, Serving, body, echo_pb2, wait_until
 
 pytestmark = pytest.mark.live
 ECHO = "echo.EchoService.Echo"
@@ -158,7 +158,16 @@ def test_a_reply_that_is_too_long_becomes_an_error(serve: Callable[..., Serving]
     raw.call(ECHO, zlib.compress(body("x" * 9000)), compress_type=3)
     code, text = error(raw)
     assert code == 2002
-    assert "limit 4096" in text
+    assert f"limit {8192 - FEATURES.reply_room_bytes} " in text
+
+
+def test_a_description_that_is_too_long_becomes_an_error(serve: Callable[..., Serving]) -> None:
+    serving = serve(body_bytes_max=8192)
+    serving.server.add_object(Foo(), "x" * 9000)
+    raw = serving.raw()
+    raw.call("evrpc.Internal.Describe", b"")
+    code, text = error(raw)
+    assert (code, "body_bytes_max" in text) == (2002, True)
 
 
 def test_describe_hands_out_descriptors(serving: Serving) -> None:

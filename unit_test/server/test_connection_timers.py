@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libevrpc.protocols.prpc.extensions import IDLE
+from libevrpc.protocols.engine import IDLE
 from libevrpc.server.connection_timers import TIMEOUT_NOTICE_S, ConnectionTimers, TimerLimits
 
 LIMITS = TimerLimits(

@@ -104,7 +104,7 @@ def test_slow_reader_whose_pings_we_do_not_read_is_alive(serve: Callable[..., Se
 
     pinger = threading.Thread(target=ping_on)
     pinger.start()
-    wait_until(lambda: all(each._transport.paused for each in sessions(serving)))  # noqa: SLF001
+    wait_until(lambda: all(each.transport.paused for each in sessions(serving)))
     assert not over.wait(1.2)
     while raw.reply().correlation_id != 1:  # what was pinged before that long answer was there
         pass
@@ -152,4 +152,4 @@ def test_internal_requests_are_short_and_not_compressed(serving: Serving) -> Non
 
 
 def sessions(serving: Serving) -> list[Session]:
-    return [each for thread in serving.server._pool for each in thread.sessions]  # noqa: SLF001
+    return [each for thread in serving.pool for each in thread.sessions]

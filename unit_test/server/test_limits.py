@@ -13,7 +13,7 @@ import pytest
 from libevrpc import ConfigError, Deferred, RpcError, RpcServer, ServerController, UsageError
 from libevrpc.gen import internal_pb2
 from libevrpc.protocols.prpc.codec import encode_request
-from libevrpc.protocols.prpc.extensions import CLIENT_HELLO, GOAWAY_FIELD, HELLO_FIELD, NOTICE_ID
+from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, NOTICE_ID, hello_field
 from libevrpc.server import connection_timers
 from unit_test.fix_rpc import (
     ECHO,
@@ -29,7 +29,7 @@ from unit_test.fix_rpc import (
 
 pytestmark = pytest.mark.live
 NAME = "echo.EchoService.Echo"
-HELLO = CLIENT_HELLO.field()
+HELLO = hello_field()
 
 
 def test_calls_over_the_connection_limit_are_refused(serve: Callable[..., Serving]) -> None:

@@ -11,7 +11,7 @@ import pytest
 
 from libevrpc import Deferred, RpcClient, RpcError, RpcServer, ServerController, StatusCode
 from libevrpc.protocols.prpc.codec import encode_reply, encode_request
-from unit_test.fix_rpc import ECHO, WAIT_S, Raw, Serving, echo_pb2, wait_until
+from unit_test.fix_rpc import ECHO, WAIT_S, Raw, Serving, echo_pb2, pool_of, wait_until
 
 pytestmark = pytest.mark.live
 NOTHING = b"\x90"
@@ -129,16 +129,16 @@ def test_replies_held_back_by_us_are_no_fault_of_the_peer(serving: Serving) -> N
     assert raw.reply().error_code == 0
     looked = threading.Event()
 
-    def look() -> None:
-        for thread in serving.server._pool:  # noqa: SLF001 - holding lasts a millisecond
-            for session in thread.sessions:
-                session._transport.hold(encode_reply(-1, b"", user_fields={"a": "b"}), 1000)  # noqa: SLF001
-                session._check_timers()  # noqa: SLF001
-                session._transport.flush()  # noqa: SLF001
-                looked.set()
+    [session] = [each for thread in serving.pool for each in thread.sessions]
 
-    for thread in serving.server._pool:  # noqa: SLF001
-        thread.loop.post(look)
+    def look() -> None:
+        session.transport.cork()
+        session.transport.send(encode_reply(-1, b"", user_fields={"a": "b"}))
+        session.lifetime.check_timers()
+        session.transport.uncork()
+        looked.set()
+
+    session.transport.loop.post(look)
     assert looked.wait(WAIT_S)
     raw.call("Foo.Sum", NOTHING, 2, content_type=1001)
     assert raw.reply().error_code == 0
@@ -197,7 +197,7 @@ def test_amplified_inline_replies_are_bounded() -> None:
         raw.send(frames)
         go.set()
         wait_until(lambda: server.statistics().failed)
-        [session] = server._pool[0].sessions  # noqa: SLF001
-        assert session._transport.unsent_bytes < 5 << 20  # noqa: SLF001
+        [session] = pool_of(server)[0].sessions
+        assert session.transport.unsent_bytes < 5 << 20
         assert {raw.reply().error_code for _ in range(499)} == {0, 4008}
         raw.close()

@@ -166,8 +166,6 @@ def test_histogram():
     rng, histogram = random.Random(1), Histogram()
     values = [1e-5] * 300 + [*BUCKETS_S] + [10 ** rng.uniform(-5, 3) for _ in range(1000)]
     for value in values:
-        histogram.pending.append(value)
-        histogram.fold()
-        assert len(histogram.pending) < 256
+        histogram.add(value)
     counts = [sum(each <= bound for each in values) for bound in (*BUCKETS_S, 1e9)]
     assert histogram.read() == (counts, pytest.approx(sum(values)))

@@ -252,3 +252,23 @@ def test_a_killed_server_leaves_no_success_behind() -> None:
         assert silent.was_reset()
         for each in (caller, done, again, silent):
             each.sock.close()
+
+
+def test_the_variant_reads_on_after_a_pause_in_a_long_request(
+    serve: Callable[..., Serving], consumer: Make
+) -> None:
+    """Reading pauses while the first call runs, and the second request is not whole after it."""
+    serving = serve(wires=("mprpc-be",), threads=1)
+    peer, text = consumer(serving), "x" * 2_000_000
+    peer.send("hold", order="big")
+    assert serving.handler.entered.wait(WAIT_S)
+    sender = threading.Thread(target=peer.send, args=(text, "Echo", "big"))
+    sender.start()
+    (thread,) = serving.pool
+    wait_until(lambda: any(each._paused for each in thread.sessions))  # noqa: SLF001
+    serving.handler.release.set()
+    with peer.sock.makefile("rb") as replies:
+        for expected in ("hold", text):
+            reply = replies.read(int.from_bytes(replies.read(4), "big"))
+            assert echo_pb2.EchoResponse.FromString(reply).response == expected
+    sender.join(WAIT_S)

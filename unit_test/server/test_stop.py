@@ -9,22 +9,22 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import closing
+from typing import Any
 
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer, UsageError
 from libevrpc.clock import monotonic_s
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.net.transport import Transport
 from libevrpc.protocols.mprpc.codec import encode_request as encode_mprpc
-from libevrpc.protocols.prpc.extensions import CLIENT_HELLO, HELLO_FIELD, ONEWAY_FIELD
-from libevrpc.server import server as server_module
-from libevrpc.server import session as session_module
+from libevrpc.protocols.prpc.extensions import HELLO_FIELD, ONEWAY_FIELD, hello_field
+from libevrpc.server import lifetime, threads
 from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.lifetime import Lifetime
 from libevrpc.server.session import Session
 from libevrpc.server.thread_pool import PoolThread
 from unit_test.fix_net import free_ports
-from unit_test.fix_rpc import ECHO, WAIT_S, Serving, body, request, wait_until
+from unit_test.fix_rpc import ECHO, WAIT_S, Serving, body, pool_of, request, wait_until
 
 pytestmark = pytest.mark.live
 NAME = "echo.EchoService.Echo"
@@ -58,7 +58,7 @@ def test_one_way_calls_that_still_come_are_executed(serve: Callable[..., Serving
     assert serving.handler.entered.wait(WAIT_S)
     stopper = threading.Thread(target=serving.server.stop)
     stopper.start()
-    wait_until(lambda: any(thread.stopping for thread in serving.server._pool))  # noqa: SLF001
+    wait_until(lambda: any(thread.calls.stopping for thread in serving.pool))
     raw.call(NAME, body("one way"), 2, user_fields={ONEWAY_FIELD: "1"})
     wait_until(lambda: "one way" in serving.handler.calls)
     serving.handler.release.set()
@@ -72,7 +72,7 @@ def test_two_threads_may_stop_a_server_and_both_wait(serve: Callable[..., Servin
     stoppers = [threading.Thread(target=serving.server.stop) for _ in range(2)]
     for stopper in stoppers:
         stopper.start()
-    wait_until(lambda: any(thread.stopping for thread in serving.server._pool))  # noqa: SLF001
+    wait_until(lambda: any(thread.calls.stopping for thread in serving.pool))
     assert not serving.server.wait(0.05)
     assert all(stopper.is_alive() for stopper in stoppers)
     serving.handler.release.set()
@@ -103,7 +103,7 @@ def test_a_reply_on_its_way_to_the_loop_is_waited_for(
     assert answered.wait(WAIT_S)
     stopper = threading.Thread(target=serving.server.stop)
     stopper.start()
-    wait_until(lambda: any(thread.stopping for thread in serving.server._pool))  # noqa: SLF001
+    wait_until(lambda: any(thread.calls.stopping for thread in serving.pool))
     assert not serving.server.wait(0.3)
     goes_on.set()
     assert future.result(WAIT_S).response == "x"
@@ -115,13 +115,13 @@ def test_a_stop_waits_for_the_first_request_of_a_new_connection(
     serve: Callable[..., Serving], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """mprpc's clients open a connection for each call."""
-    monkeypatch.setattr(session_module, "_NEXT_BYTES_S", 60.0)
+    monkeypatch.setattr(lifetime, "_NEXT_BYTES_S", 60.0)
     serving = serve()
     raw = serving.raw()
     wait_until(lambda: serving.server.statistics().connections == 1)
     stopper = threading.Thread(target=serving.server.stop)
     stopper.start()
-    wait_until(lambda: any(thread.stopping for thread in serving.server._pool))  # noqa: SLF001
+    wait_until(lambda: any(thread.calls.stopping for thread in serving.pool))
     raw.send(encode_mprpc("EchoService", "Echo", body("x")))
     assert raw.sock.recv(100) == body("x")
     stopper.join(WAIT_S)
@@ -139,7 +139,7 @@ def test_a_call_that_begins_after_the_last_one_ended_is_waited_for(serve, monkey
         return close_connections(thread)
 
     monkeypatch.setattr(PoolThread, "close_connections", after_a_request)
-    monkeypatch.setattr(server_module, "_LEAVE_S", 0.01)
+    monkeypatch.setattr(threads, "_LEAVE_S", 0.01)
     with closing(http.client.HTTPConnection(serving.server.address, timeout=WAIT_S)) as caller:
         caller.connect()
         wait_until(lambda: serving.server.statistics().connections)
@@ -166,7 +166,7 @@ def test_a_stop_waits_until_all_threads_are_idle_at_once(serve, monkeypatch, fir
     serving.server.add_object(Jobs())
     peers = [serving.raw(), serving.raw()]
     for peer in peers:  # after a hello, the server leaves it to the peer to close
-        peer.call(NAME, body("x"), user_fields={HELLO_FIELD: CLIENT_HELLO.field()})
+        peer.call(NAME, body("x"), user_fields={HELLO_FIELD: hello_field()})
         peer.reply()
     assert serving.server.statistics().connections_per_loop == (1, 1)
 
@@ -182,7 +182,7 @@ def test_a_stop_waits_until_all_threads_are_idle_at_once(serve, monkeypatch, fir
 
     close_connections = PoolThread.close_connections
     monkeypatch.setattr(PoolThread, "close_connections", after_a_call)
-    monkeypatch.setattr(server_module, "_LEAVE_S", 0.2)
+    monkeypatch.setattr(threads, "_LEAVE_S", 0.2)
     stopper = threading.Thread(target=serving.server.stop)
     stopper.start()
     assert entered[first].wait(WAIT_S)
@@ -211,19 +211,19 @@ def test_a_reply_is_waited_for_until_it_is_written(
     """Its call is answered, so nothing else can be; the connection must not close before it."""
     answered, goes_on = threading.Event(), threading.Event()
     looks: list[bool] = []
-    write, idle = Transport.send, Session.is_idle
+    write, idle = Session.respond, Lifetime.is_idle
 
-    def write_later(self: Transport, frame: bytes) -> bool:
+    def write_later(self: Session, *given: Any) -> bool:
         answered.set()
         goes_on.wait(WAIT_S)
-        return write(self, frame)
+        return write(self, *given)
 
-    def idle_seen(self: Session, except_call: ServerCall | None = None) -> bool:
+    def idle_seen(self: Lifetime, except_call: ServerCall | None = None) -> bool:
         looks.append(idle(self, except_call))
         return looks[-1]
 
-    monkeypatch.setattr(Transport, "send", write_later)
-    monkeypatch.setattr(Session, "is_idle", idle_seen)
+    monkeypatch.setattr(Session, "respond", write_later)
+    monkeypatch.setattr(Lifetime, "is_idle", idle_seen)
     serving = serve()
     raw = serving.raw()
     raw.call(method, said, 1, content_type=0 if method == NAME else 1)
@@ -288,7 +288,7 @@ def test_handler_that_stops_its_server_waits_for_all_calls_but_its_own() -> None
         future = client.future("Ender.hold")
         assert entered.wait(WAIT_S)
         ending = client.future("Ender.end")
-        wait_until(lambda: any(thread.stopping for thread in server._pool))  # noqa: SLF001
+        wait_until(lambda: any(thread.calls.stopping for thread in pool_of(server)))
         release.set()
         assert future.result(WAIT_S) == "held"
         assert server.wait(WAIT_S)
@@ -298,7 +298,7 @@ def test_handler_that_stops_its_server_waits_for_all_calls_but_its_own() -> None
 
 
 def test_stuck_handlers_hold_up_a_stop_once_not_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server_module, "_JOIN_S", 1.0)
+    monkeypatch.setattr(threads, "_JOIN_S", 1.0)
     serving = Serving(workers=8)
     echo = serving.echo(retries_max=0)
     futures = [echo.future(request("hold")) for _ in range(8)]

@@ -11,13 +11,16 @@ import sys
 import threading
 import traceback
 import weakref
+from types import SimpleNamespace
 
 import pytest
 
 from libevrpc import HttpReply, RpcClient, RpcServer, StatusCode
-from libevrpc.net.eventloop import EventLoop, WakeupPipe
+from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.serial_thread import SerialThread
+from libevrpc.net.timers import TimerHeap
 from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.executors.workers import WorkerPool
 from unit_test.fix_rpc import WAIT_S, request, wait_until
 
 pytestmark = pytest.mark.live
@@ -27,13 +30,21 @@ def fail(*ignored):
     raise MemoryError
 
 
-def test_a_worker_survives_a_failure_of_ours(serve, monkeypatch, caplog):
+def test_a_failure_of_ours_ends_the_connection_and_not_the_worker(serve, monkeypatch, caplog):
     echo = serve(workers=1).echo()
     with monkeypatch.context() as patch:
-        patch.setattr(ServerCall, "fail", fail)
-        echo.future(request("raise"))
-        wait_until(lambda: "worker failed" in caplog.text)
+        patch.setattr(ServerCall, "error_of", fail)
+        assert echo.future(request("raise")).exception().code is StatusCode.UNAVAILABLE
+        wait_until(lambda: "call cannot be answered" in caplog.text)
     assert echo(request("hi")).response == "hi"
+
+
+def test_a_worker_survives_a_job_that_raises(caplog):
+    pool, ran = WorkerPool(1, 10), threading.Event()
+    pool.submit([SimpleNamespace(run=run, fast=False, returned_s=0.0) for run in (fail, ran.set)])
+    assert ran.wait(WAIT_S)
+    pool.stop()
+    assert "worker failed" in caplog.text
 
 
 @pytest.mark.parametrize("inline", [False, True])
@@ -48,8 +59,9 @@ def test_a_loop_survives_its_own_failure(monkeypatch, caplog):
     loop, ran = EventLoop("test"), threading.Event()
     loop.start()
     with monkeypatch.context() as patch:
-        patch.setattr(WakeupPipe, "drain", fail)
-        wait_until(lambda: loop.post(int) and "turn of the loop failed" in caplog.text)
+        patch.setattr(TimerHeap, "pop_due", fail)
+        loop.post(lambda: loop.call_at(0.0, int))
+        wait_until(lambda: "turn of the loop failed" in caplog.text)
     monkeypatch.setattr(logging.Logger, "handle", fail)
     loop.post(fail)
     loop.post(ran.set)

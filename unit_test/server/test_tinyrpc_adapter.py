@@ -18,8 +18,8 @@ from libevrpc.encoding.gob.stream import Walk
 from libevrpc.errors import UsageError
 from libevrpc.protocols.tinyrpc.bodies import CODECS, GOB, JSON
 from libevrpc.protocols.tinyrpc.codec import STOPPING, Dialect, Option
-from libevrpc.server import session as session_module
-from unit_test.fix_rpc import WAIT_S, Serving, wait_until
+from libevrpc.server import lifetime
+from unit_test.fix_rpc import WAIT_S, Serving, pool_of, wait_until
 from unit_test.fix_tiny import Args, Caller, Everything, Foo, Point
 
 pytestmark = pytest.mark.live
@@ -335,12 +335,12 @@ def test_an_idle_client_gets_one_notice(connect: bool) -> None:
     server = RpcServer("127.0.0.1:0", threads=1, idle_timeout_s=600.0)
     server.add_object(Foo(), name="Foo")
     server.start()
-    (thread,) = server._pool  # noqa: SLF001
+    (thread,) = pool_of(server)
 
     def let_time_pass() -> None:
         (session,) = thread.sessions
-        session._timers.last_read_s -= 10_000.0  # noqa: SLF001
-        session._check_timers()  # noqa: SLF001
+        session.timers.last_read_s -= 10_000.0
+        session.lifetime.check_timers()
 
     with Caller(str(server.address)) as foo:
         if connect:
@@ -365,18 +365,18 @@ def test_a_valid_option_ends_the_handshake(tmp_path: Path, dialect: Dialect, tok
     server = RpcServer("127.0.0.1:0", threads=1, wires=("all", "geerpc"), **settings)
     server.add_object(Foo(), name="Foo")
     server.start()
-    (thread,) = server._pool  # noqa: SLF001
+    (thread,) = pool_of(server)
 
     def let_time_pass() -> None:
         (session,) = thread.sessions
-        session._timers._opened_s -= 10_000.0  # noqa: SLF001
-        session._check_timers()  # noqa: SLF001
+        session.timers._opened_s -= 10_000.0  # noqa: SLF001
+        session.lifetime.check_timers()
 
     with Caller(str(server.address), dialect=dialect) as foo:
         if token or dialect == "tinyrpc":  # this port reads a bare option as gee-rpc's
             foo.connect(f"Authorization: Bearer {token}\n" if token else "")
         foo.open()
-        wait_until(lambda: any(each._timers.message_received for each in thread.sessions))  # noqa: SLF001
+        wait_until(lambda: any(each.timers.message_received for each in thread.sessions))
         thread.loop.post(let_time_pass)
         assert foo.call("Foo.Sum", Args(1, 3), int) == 4
     server.stop(0.0)
@@ -449,14 +449,14 @@ def test_methods_without_useful_signatures_are_served() -> None:
 def test_after_a_handshake_during_a_stop_come_the_notice_and_calls(
     port: tuple[RpcServer, Foo], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_module, "_NEXT_BYTES_S", 60.0)
-    monkeypatch.setattr(session_module, "STOP_NOTICE_S", 60.0)
+    monkeypatch.setattr(lifetime, "_NEXT_BYTES_S", 60.0)
+    monkeypatch.setattr(lifetime, "STOP_NOTICE_S", 60.0)
     server, _ = port
     foo = Caller(str(server.address))
     wait_until(lambda: server.statistics().connections == 1)
     stopper = threading.Thread(target=server.stop)
     stopper.start()
-    wait_until(lambda: any(thread.stopping for thread in server._pool))  # noqa: SLF001
+    wait_until(lambda: any(thread.calls.stopping for thread in pool_of(server)))
     foo.open()
     notices = 0
     for _ in range(3):

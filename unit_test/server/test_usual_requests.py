@@ -1,4 +1,4 @@
-"""Usual requests take a short way through the server, with the results of the general one."""
+"""Plain requests skip the rules that cannot apply to them, with the results of all others."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import pytest
 
 from libevrpc import RpcError, StatusCode
 from libevrpc.encoding.objects import encode_arguments
+from libevrpc.protocols.events import Reply
 from libevrpc.protocols.prpc import codec
 from unit_test.fix_rpc import ECHO, request, wait_until
-from unit_test.protocols.prpc_frames import plain
 
 pytestmark = pytest.mark.live
 
@@ -61,16 +61,15 @@ CALLS = [
 @pytest.mark.parametrize("inline", [False, True])
 def test_replies_and_counters_are_those_of_the_general_way(serve, inline):
     results = []
-    for fields in (None, {"makes it": "unusual"}):
-        serving = serve(body_bytes_max=100_000)
+    for rules in ({}, {"concurrency_max": "Kinds=99", "log_calls": True}):
+        serving = serve(body_bytes_max=100_000, **rules)
         serving.server.add_object(Kinds(), inline=inline)
         raw, replies = serving.raw(), []
         for number, (method, *arguments) in enumerate(CALLS * 3, 120):
             body = encode_arguments(arguments, {}, 1001)
-            raw.call(
-                f"Kinds.{method}", body, number, content_type=1001, log_id=7, user_fields=fields
-            )
-            replies.append(plain(raw.reply()))
+            raw.call(f"Kinds.{method}", body, number, content_type=1001, log_id=7)
+            reply = raw.reply()
+            replies.append([getattr(reply, name) for name in Reply.__slots__])
         counts = serving.server.statistics()
         results.append((replies, counts.calls, counts.failed, counts.refused, counts.in_flight))
     assert results[0] == results[1]
@@ -79,13 +78,13 @@ def test_replies_and_counters_are_those_of_the_general_way(serve, inline):
 
 @pytest.mark.parametrize(("inline", "name"), [(True, "libevrpc-loop-"), (False, "libevrpc-work-")])
 def test_handlers_run_on_the_same_threads_on_both_ways(serve, inline, name):
-    serving = serve(workers=1)  # with more, the data plane may run a fast handler itself
+    serving = serve()
     serving.server.add_object(Kinds(), inline=inline)
     client = serving.client()
-    assert all(client.call("Kinds.thread").startswith(name) for _ in range(4))
+    assert all(client.call("Kinds.thread").startswith(name) for _ in range(200))
 
 
-def test_a_slow_inline_handler_is_logged_and_measured_on_the_short_way(serve, caplog):
+def test_a_slow_inline_handler_is_logged_and_measured_on_the_fast_path(serve, caplog):
     serving = serve(inline_warn_s=0.2)
     serving.server.add_object(Kinds(), inline=True)
     client = serving.client()
@@ -103,8 +102,8 @@ def test_repeated_calls_are_not_decoded(serve, tmp_path, monkeypatch, inline, to
     (tmp_path / "token").chmod(0o600)
     settings = {"token_file": str(tmp_path / "token")} if token else {}
     serving = serve(inline=inline, **settings)
-    made, make = [], codec.Request.__init__
-    monkeypatch.setattr(codec.Request, "__init__", lambda *all: made.append(make(*all)))
+    made, make = [], codec._request  # noqa: SLF001 - the general decoder
+    monkeypatch.setattr(codec, "_request", lambda *given: made.append(given) or make(*given))
     echo = serving.echo(**settings)
     for _ in range(50):
         assert echo(request("x")).response == "x"

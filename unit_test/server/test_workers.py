@@ -1,33 +1,348 @@
-"""A pool thread waits for fast calls, and for nothing else."""
+"""The workers: how many are started, and what a handover of a loop may change for handlers."""
 
+import os
+import random
+import select
+import signal
+import socket
 import threading
+from collections import Counter
+from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 import pytest
 
+from libevrpc import RpcClient, RpcServer, StatusCode, inline
+from libevrpc.net.eventloop import on_any_loop
+from libevrpc.protocols.prpc.codec import encode_request
+from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.executors import executors
 from libevrpc.server.executors.workers import WorkerPool
-from unit_test.fix_rpc import WAIT_S
+from unit_test.fix_rpc import WAIT_S, Raw, pool_of, wait_until
 
 pytestmark = pytest.mark.live
 
 
-def call(run, fast=True):
-    session, entry = SimpleNamespace(last_started=0), SimpleNamespace(fast=fast)
-    return SimpleNamespace(run=run, number=1, session=session, entry=entry)
+def thread_name():
+    return threading.current_thread().name
 
 
-@pytest.mark.parametrize("then_slow", [False, True])
-def test_the_wait_ends_with_the_fast_calls_or_its_time(then_slow):
-    pool, first, last = WorkerPool(1, 10), threading.Event(), threading.Event()
-    assert pool.wait_for_fast_calls(WAIT_S)
-    slow = [call(last.wait, fast=False)] * 2 if then_slow else []
-    pool.submit([call(first.wait), call(int), *slow])
+class Service:
+    """`act` runs `self.action` once, on a worker that runs a loop."""
+
+    action = None
+
+    def __init__(self):
+        self.order = []
+
+    def act(self):
+        if self.action and any(each.loop.poller.running for each in pool_of(self.server)):
+            action, self.action = self.action, None
+            return action()
+        return None
+
+    def divide(self, number):
+        return 6 // number
+
+    def work(self, wait_s=0):
+        self.order.append("work")
+        if wait_s:
+            threading.Event().wait(wait_s)
+        assert not on_any_loop()
+        return thread_name()
+
+    @inline
+    def note(self):
+        self.order.append("note")
+        assert on_any_loop()
+        return thread_name()
+
+    async def task(self):
+        self.order.append("task")
+        return thread_name()
+
+
+@pytest.fixture
+def start(monkeypatch):
+    """Give a function that starts a server; on a busy machine too, all its handlers are fast."""
+    monkeypatch.setattr(MethodEntry, "measured", lambda entry, _: setattr(entry, "fast", True))
+    with ExitStack() as stack:
+
+        def started(threads=1, **settings):
+            service = Service()
+            server = RpcServer("127.0.0.1:0", threads=threads, drain_s=0, **settings)
+            server.add_object(service)
+            service.server = stack.enter_context(server)
+            service.client = stack.enter_context(RpcClient(server.address, timeout_s=WAIT_S))
+            service.raw = stack.enter_context(closing(Raw(server.address)))
+            return service
+
+        yield started
+
+
+@pytest.fixture
+def no_takeover(monkeypatch):
+    monkeypatch.setattr(executors, "TAKEOVER_S", 3 * WAIT_S)
+
+
+def act(service, action, **options):
+    """Return the future of a call whose handler has begun `action` on a worker with the loop."""
+    service.action = action
+    while service.action:
+        future = service.client.future("Service.act", **options)
+        wait_until(lambda: future.done() or not service.action)  # noqa: B023
+    return future
+
+
+def hand_over(service):
+    """Make calls until a worker runs the loop."""
+    poller = pool_of(service.server)[0].loop.poller
+    wait_until(lambda: service.client.call("Service.work") and not poller.at_home)
+    service.order.clear()
+
+
+def frames(*calls):
+    """Return the requests for (method, JSON arguments), with ids from 0."""
+    return b"".join(
+        encode_request("Service", name, number, payload, timeout_ms=0, content_type=1)
+        for number, (name, payload) in enumerate(calls)
+    )
+
+
+@pytest.mark.parametrize("end", ["return", "raise", "cancel", "expire", "drain"])
+def test_a_call_that_loses_the_loop_is_like_any_other(start, end):
+    service, release = start(), threading.Event()
+    for _ in range(1 if end in ("drain", "expire") else 3):  # the loop moves back and forth
+        release.clear()
+        timeout_s = 1.0 if end == "expire" else None
+        future = act(service, lambda: release.wait(WAIT_S) // (end != "raise"), timeout_s=timeout_s)
+        assert service.client.call("Service.divide", 2) == 3
+        if end in ("cancel", "expire"):
+            future.cancel() if end == "cancel" else future.exception()
+            wait_until(lambda: not service.server.statistics().in_flight)
+        if end == "drain":
+            threading.Timer(0.05, release.set).start()
+            service.server.stop(WAIT_S)
+        release.set()
+        error = future.exception()
+        assert (error and error.errno) == {"raise": 2001, "cancel": 125, "expire": 1008}.get(end)
+
+
+def test_the_requests_around_one_that_blocks_are_answered_at_once(start):
+    service, release = start(), threading.Event()
+    service.action = lambda: release.wait(WAIT_S)
+    while True:
+        service.raw.send(frames(("divide", b"[1]"), ("act", b"[]"), ("divide", b"[2]")))
+        numbers = [service.raw.reply().correlation_id for _ in range(2)]
+        if not service.action:
+            break
+        service.raw.reply()
+    release.set()
+    assert (sorted(numbers), service.raw.reply().correlation_id) == ([0, 2], 1)
+
+
+def test_a_handler_with_the_loop_may_call_and_stop_its_server(start):
+    service = start()
+    assert act(service, lambda: service.client.call("Service.divide", 3)).result() == 2
+    act(service, lambda: service.server.stop(10 * WAIT_S))
+    assert service.server.wait(WAIT_S)
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_no_more_handlers_run_than_there_are_workers(start, workers):
+    service, release = start(workers=workers), threading.Event()
+    service.server.add_object(SimpleNamespace(hold=lambda: release.wait(WAIT_S)), "Other")
+    futures = [act(service, lambda: release.wait(WAIT_S))]
+    futures += [service.client.future("Other.hold") for _ in range(2)]
+    counts = service.server.statistics
+    wait_until(lambda: (counts().in_flight, counts().waiting) == (3, 3 - workers))
+    release.wait(0.05)
+    assert (counts().waiting, counts().worker_threads) == (3 - workers, workers)
+    release.set()
+    assert all(each.result() for each in futures)
+
+
+def test_a_worker_that_is_slow_to_wake_counts_against_the_limit(monkeypatch):
+    monkeypatch.setattr(WorkerPool, "_work", lambda _: None)
+    pool = WorkerPool(2, 10)
+    pool.submit([None] * 5)
+    for _ in range(5):
+        pool.wake_if_stalled()
+    assert pool.threads == 2
+
+
+def test_a_worker_that_cannot_be_started_is_tried_again(monkeypatch, caplog):
+    def refuse(thread):
+        raise RuntimeError("can't start new thread")
+
+    pool, ran = WorkerPool(1, 10), threading.Event()
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        pool.submit([SimpleNamespace(run=ran.set, fast=True)])
+    assert "worker 0 cannot be started" in caplog.text
+    wait_until(lambda: pool.wake_if_stalled() or ran.is_set())
+    pool.stop()
+    assert not pool.submit([None])
+
+
+@pytest.mark.usefixtures("no_takeover")
+@pytest.mark.parametrize("threads", [1, 3])
+def test_the_calls_of_a_lone_caller_stay_on_one_thread(start, monkeypatch, threads):
+    # A busy machine would look like a stall, for which a second worker is started on purpose.
+    monkeypatch.setattr(WorkerPool, "wake_if_stalled", lambda _: None)
+    service, names = start(threads), set()
+    with RpcClient(service.server.address) as second:
+        for number in range(300):
+            client = second if number % 7 == 0 else service.client
+            names.add(client.call("Service.work"))
+            if number % 5 == 0:
+                assert client.call("Service.note").startswith("libevrpc-loop-")
+    assert names == {"libevrpc-work-0"}
+
+
+@pytest.mark.usefixtures("no_takeover")
+@pytest.mark.parametrize("later", ["work", "task"])
+def test_no_request_starts_before_an_earlier_inline_call_has_ended(start, later):
+    service = start()
+    for _ in range(20):
+        hand_over(service)
+        service.raw.send(frames(("note", b"[]"), (later, b"[]")))
+        assert [service.raw.reply().error_code for _ in range(2)] == [0, 0]
+        assert service.order == ["note", later]
+
+
+@pytest.mark.usefixtures("no_takeover")
+def test_inline_calls_that_wait_for_the_pool_thread_meet_no_limit(start):
+    service = start(calls_per_connection_max=4)
+    hand_over(service)
+    service.raw.send(frames(*[("note", b"[]")] * 50))
+    assert {service.raw.reply().error_code for _ in range(50)} == {0}
+
+
+@pytest.mark.parametrize(
+    ("step", "logged"),
+    [
+        ("can_run_loop", "call cannot be answered"),
+        ("submit", "cannot be handed over"),
+        ("begin_handover", "worker failed"),
+    ],
+)
+def test_a_handover_that_fails_leaves_the_loop_running(start, monkeypatch, caplog, step, logged):
+    def fail(*ignored):
+        raise MemoryError
+
+    service = start()
+    for _ in range(2):  # the method counts as fast, and the pool thread has its loop
+        service.client.call("Service.work")
+        service.client.call("Service.note")
+    with monkeypatch.context() as patch:
+        patch.setattr(WorkerPool, step, fail)
+        while logged not in caplog.text:
+            error = service.client.future("Service.work").exception()
+            assert error is None or error.code is StatusCode.UNAVAILABLE
+    assert service.client.call("Service.divide", 2) == 3
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("taken_over", [False, True])
+def test_a_forked_child_ends_with_its_handler_and_runs_no_other_call(start, taken_over):
+    service, parent, children = start(), os.getpid(), []
+    ours, theirs = socket.socketpair()
+    other = SimpleNamespace(mark=lambda: os.getpid() == parent or theirs.send(b"ran twice"))
+    service.server.add_object(other, "Other")
+
+    def fork():
+        if taken_over:
+            service.client.call("Service.divide", 1)
+        children.append(os.fork())
+
+    service.action = fork
+    mark = encode_request("Other", "mark", 1, b"[]", timeout_ms=0, content_type=1)
+    while not children:
+        service.raw.send(frames(("act", b"[]")) + mark)
+        assert not any(service.raw.reply().error_code for _ in range(2))
+    theirs.close()
     try:
-        assert not pool.wait_for_fast_calls(0.01)
-        threading.Timer(0.02, first.set).start()
-        assert pool.wait_for_fast_calls(WAIT_S)
-        assert first.is_set()
+        assert select.select([ours], [], [], WAIT_S)[0], "the child still runs"
+        assert ours.recv(99) == b""
     finally:
-        first.set()
-        last.set()
-        pool.stop()
+        ours.close()
+        os.kill(children[0], signal.SIGKILL)
+        os.waitpid(children[0], 0)
+
+
+def test_a_slow_log_of_a_failed_handler_does_not_hold_the_loop(start, monkeypatch):
+    service, logs, release = start(), threading.Event(), threading.Event()
+    filters = [lambda _: logs.set() or not release.wait(WAIT_S)]
+    monkeypatch.setattr("libevrpc.server.calls.call.log.filters", filters)
+    future = act(service, lambda: 1 // 0)
+    try:
+        assert logs.wait(WAIT_S)
+        assert service.client.call("Service.divide", 2, timeout_s=WAIT_S / 2) == 3
+    finally:
+        release.set()
+    assert future.exception().errno == 2001
+
+
+def test_a_handler_with_the_loop_counts_as_busy_time_and_an_idle_loop_does_not(start):
+    service, release = start(), threading.Event()
+    future = act(service, lambda: release.wait(WAIT_S))
+    service.client.call("Service.note")  # after the takeover
+    before_s = service.server.statistics().worker_busy_s
+    release.wait(0.1)
+    during_s = service.server.statistics().worker_busy_s
+    release.set()
+    future.result()
+    assert before_s + 0.09 < during_s <= service.server.statistics().worker_busy_s
+    hand_over(service)
+    busy_s = lambda: service.server.statistics().worker_busy_s  # noqa: E731
+    wait_until(lambda: busy_s() == busy_s())
+
+
+@pytest.mark.parametrize(("threads", "workers"), [(1, 1), (3, 1), (3, 2), (2, 16)])
+@pytest.mark.parametrize("takeover_s", [0.00005, 0.001])
+def test_each_call_of_a_mix_runs_once_on_its_kind_of_thread(
+    start, monkeypatch, caplog, threads, workers, takeover_s
+):
+    monkeypatch.setattr(executors, "TAKEOVER_S", takeover_s)
+    service, faults, sent = start(threads, workers=workers, inline_warn_s=WAIT_S), [], []
+    kinds = {"work": "libevrpc-work-", "note": "libevrpc-loop-", "task": "libevrpc-asyncio"}
+    mix = [("work",)] * 30 + [("work", 0.003), ("note",), ("note",), ("task",)]
+
+    def call(seed):
+        rng = random.Random(seed)
+        with RpcClient(service.server.address, timeout_s=WAIT_S, retries_max=0) as client:
+            for _ in range(60):
+                chosen = rng.choices(mix, k=rng.choice((1, 1, 1, 8)))
+                futures = [client.future(f"Service.{name}", *rest) for name, *rest in chosen]
+                for (name, *_), future in zip(chosen, futures, strict=True):
+                    sent.append(name)
+                    if future.exception() or not future.result().startswith(kinds[name]):
+                        faults.append((name, future.exception() or future.result()))
+
+    callers = [threading.Thread(target=call, args=[seed]) for seed in range(4)]
+    for thread in callers:
+        thread.start()
+    for thread in callers:
+        thread.join()
+    counts = service.server.statistics()
+    assert (faults, Counter(service.order), caplog.text) == ([], Counter(sent), "")
+    assert (counts.calls, counts.in_flight) == (len(sent), 0)
+    assert counts.worker_threads <= workers
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_stop_among_handovers_answers_each_call_that_has_run(start, caplog, seed):
+    service, rng, futures = start(2, workers=3), random.Random(seed), []
+    stopper = threading.Thread(target=service.server.stop, args=[WAIT_S])
+    with RpcClient(service.server.address, timeout_s=WAIT_S, retries_max=0) as client:
+        for number in range(200):
+            futures.append(client.future("Service.work", rng.choice([0] * 20 + [0.003])))
+            if number % 4 == 0:
+                futures[-1].exception()
+            if number == 100:
+                stopper.start()
+        answered = sum(each.exception() is None for each in futures)
+    stopper.join()
+    assert len(service.order) == answered > 100
+    assert "ERROR" not in caplog.text

@@ -1,4 +1,4 @@
-"""Circles of imports are found, unless they exist only for type checkers."""
+"""Circles of imports are found, also if they exist only for type checkers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from tools.check_circles import find_circle
     [
         ("import shop.cart", {"shop.cart", "shop.price"}),
         ("def later():\n    import shop", {"shop", "shop.cart", "shop.price"}),
-        ("if TYPE_CHECKING:\n    import shop.cart", set()),
+        ("if TYPE_CHECKING:\n    import shop.cart", {"shop.cart", "shop.price"}),
+        ("", set()),
     ],
 )
 def test_circles(

@@ -8,9 +8,9 @@ import pytest
 from h2 import events
 
 from libevrpc import Errno, RpcError, StatusCode
-from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, token_frame
+from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD
 from unit_test.fix_http2 import EMPTY, Peer
-from unit_test.fix_rpc import ECHO, WAIT_S, body, request, wait_until
+from unit_test.fix_rpc import ECHO, WAIT_S, body, request, token_frame, wait_until
 
 pytestmark = pytest.mark.live
 

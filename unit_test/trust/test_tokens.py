@@ -11,22 +11,16 @@ from typing import Any
 import pytest
 
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer, StatusCode
+from libevrpc.call.link import Link
+from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.config.credentials import Tokens
-from libevrpc.errors import Errno, ProtocolError
-from libevrpc.net.transport import Transport
-from libevrpc.protocols.client_connection import ConnectionOptions
-from libevrpc.protocols.events import (
-    BadRequest,
-    Broken,
-    MessageLimits,
-    Request,
-    SignedRequest,
-)
+from libevrpc.errors import Errno
+from libevrpc.protocols.engine import ClientEngine
+from libevrpc.protocols.events import Head, MessageLimits, Request
 from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_request, encode_signed
-from libevrpc.protocols.prpc.connection import Connection
-from libevrpc.protocols.prpc.extensions import token_frame
-from libevrpc.server.calls.authentication import MISSING, WRONG, Authenticator
-from unit_test.fix_rpc import ECHO, WAIT_S, Raw, Serving, body, request, wait_until
+from libevrpc.protocols.prpc.server import PrpcServer
+from libevrpc.server.calls.authentication import MISSING, WRONG, Authenticator, PeerCredentials
+from unit_test.fix_rpc import ECHO, WAIT_S, Raw, Serving, body, request, token_frame, wait_until
 
 TOKEN = "the-token-of-this-cluster"
 OTHER = "the-token-of-another-cluster"
@@ -58,7 +52,7 @@ def signed(call_id: int, text: str, token: str) -> bytes:
     """Return a call that shows a token itself, as brpc's clients do."""
     empty = encode_signed("echo.EchoService", "Echo", call_id, token.encode(), 5000)
     (event,) = PrpcDecoder("server", MessageLimits()).receive_data(empty)
-    assert isinstance(event, SignedRequest)
+    assert event.token == token.encode()
     meta, payload = empty[12:], body(text)
     size = (len(meta) + len(payload)).to_bytes(4, "big")
     return b"PRPC" + size + len(meta).to_bytes(4, "big") + meta + payload
@@ -73,15 +67,14 @@ def test_any_cut_of_a_signed_request_gives_the_same_event() -> None:
         decoder = PrpcDecoder("server", MessageLimits())
         events = decoder.receive_data(frame[:cut]) + decoder.receive_data(frame[cut:])
         (event,) = events
-        assert isinstance(event, SignedRequest)
         assert (event.service, event.method) == ("evrpc.Internal", "Ping")
-        assert event.authentication_data == TOKEN.encode()
+        assert event.token == TOKEN.encode()
 
 
 def test_a_request_that_shows_nothing_is_no_signed_one() -> None:
     frame = encode_request("a.B", "C", 1, b"", timeout_ms=1, user_fields={"k": "v"})
     (event,) = PrpcDecoder("server", MessageLimits()).receive_data(frame)
-    assert type(event) is Request
+    assert event.token is None
 
 
 # -- authentication --------------------------------------------------------------------------
@@ -127,16 +120,17 @@ def test_a_call_that_finds_the_connection_just_opened_comes_after_the_token(
     guarded: Serving, file_with: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = guarded.client(token_file=file_with(TOKEN))
-    send_waiting = Connection._send_queued  # noqa: SLF001
+    begin = Link.__init__
     results: list[object] = []
     second = threading.Thread(target=lambda: results.append(client.call("Foo.Sum", 3, 4)))
 
-    def late(self: Connection, transport: Transport) -> Any:
-        second.start()
-        second.join(0.2)  # time enough to overtake, were it allowed to
-        return send_waiting(self, transport)
+    def late(link: Link[Any], engine: Any, *others: Any) -> None:
+        begin(link, engine, *others)
+        if isinstance(engine, ClientEngine):  # it has made the token's frame, which is not sent yet
+            second.start()
+            second.join(0.2)  # time enough to overtake, were it allowed to
 
-    monkeypatch.setattr(Connection, "_send_queued", late)
+    monkeypatch.setattr(Link, "__init__", late)
     assert client.call("Foo.Sum", 1, 2) == 3
     second.join(WAIT_S)
     assert results == [7]
@@ -320,13 +314,19 @@ def test_a_token_is_in_no_repr(file_with: Files) -> None:
         assert TOKEN not in repr(each)
 
 
-def test_the_end_of_a_stream_is_handled_without_a_token(caplog: pytest.LogCaptureFixture) -> None:
+@live
+def test_broken_bytes_end_a_connection_without_a_token(guarded: Serving, caplog: Any) -> None:
+    raw = guarded.raw()
+    raw.send(encode_request("", "Echo", 1, b"", timeout_ms=5000) + b"PRPC" + b"\xff" * 8)
+    assert raw.reply().error_text == MISSING
+    assert raw.closed()
+    assert "closing peer=" in caplog.text
+
+
+def test_refusals_are_logged_once_in_ten_seconds(caplog: pytest.LogCaptureFixture) -> None:
     authenticator = Authenticator(lambda: Tokens([TOKEN.encode()]))
-    bad = BadRequest(1, 1003, "bad")
-    broken = Broken(ProtocolError("junk"))
     for now_s in (100.0, 105.0, 111.0):
-        checked = authenticator.check([bad, broken], "127.0.0.1:5", now_s)
-        assert checked.allowed == [broken]
-        assert checked.refused == [(bad, MISSING)]
-        assert not checked.authenticated
+        peer = PeerCredentials(authenticator)
+        refusal = peer.check(Request(PrpcServer, Head("a.B", "C")), "127.0.0.1:5", now_s)
+        assert (refusal.text, peer.has_passed, peer.settled) == (MISSING, False, False)
     assert caplog.text.count("refused peer=127.0.0.1:5") == 2

@@ -19,7 +19,7 @@ from libevrpc.errors import RpcError, StatusCode
 from libevrpc.gen import health_pb2
 from libevrpc.gen.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from libevrpc.gen.reflection_pb2 import Answer, Query
-from libevrpc.protocols.adapter_context import AdapterContext
+from libevrpc.protocols.detection import AdapterContext
 
 HEALTH = "grpc.health.v1.Health"
 CHECK, WATCH = f"/{HEALTH}/Check", f"/{HEALTH}/Watch"
@@ -28,7 +28,7 @@ PATHS = {CHECK, WATCH} | {
     for version in ("v1", "v1alpha")
 }
 REQUEST_BYTES_MAX = 4096
-"""They hold a name, and are answered on the loop."""
+"""Longest request to these services. A request holds only a name, and is answered on the loop."""
 
 
 def respond(context: AdapterContext, path: str, request: bytes) -> bytes:

@@ -105,7 +105,7 @@ def read_status(headers: Mapping[str, str]) -> RpcError | None:
     code = _CODES.get(headers["grpc-status"], StatusCode.UNKNOWN)
     if code is StatusCode.OK:
         return None
-    # The usual number of RESOURCE_EXHAUSTED would let the call be repeated.
+    # The default number of RESOURCE_EXHAUSTED would let the call be repeated.
     errno = STATUS_ERRNO_BASE + code if code is StatusCode.RESOURCE_EXHAUSTED else errno_of(code)
     if re.fullmatch("[1-9][0-9]{0,9}", headers.get(ERRNO_HEADER, "")):
         errno = int(headers[ERRNO_HEADER])

@@ -6,6 +6,7 @@ answer. A client that sends one request uses `HttpAnswerReader`.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import unquote
@@ -13,7 +14,7 @@ from urllib.parse import unquote
 import h11
 
 from libevrpc.errors import ProtocolError
-from libevrpc.protocols.adapter import PROBE_BYTES_MAX, Probe
+from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe
 from libevrpc.protocols.http.messages import (
     HttpAnswer,
     HttpFault,
@@ -76,6 +77,7 @@ class HttpConnection:
     Attributes:
         closing: the connection must end.
         head: of the request that is read or answered; None until it has arrived.
+        whole: True from a whole, wrong or refused request until `rest` is called.
     """
 
     __slots__ = (
@@ -86,9 +88,9 @@ class HttpConnection:
         "_fresh",
         "_limits",
         "_peer",
-        "_whole",
         "closing",
         "head",
+        "whole",
     )
 
     def __init__(self, limits: HttpLimits) -> None:
@@ -105,23 +107,23 @@ class HttpConnection:
         self._body: list[bytes] = []
         self._body_bytes = 0
         self._chunks = 0
-        self._whole = False
+        self.whole = False
         self._fresh = True
         self._blank_bytes = 0
 
     @property
-    def whole(self) -> bool:
-        """True from a whole, wrong or refused request until `rest` is called."""
-        return self._whole
+    def begun(self) -> bool:
+        """True from the first byte of a request, or of empty lines before it."""
+        return not self._fresh or self._blank_bytes > 0
 
     @property
-    def buffered_bytes(self) -> int:
-        """Bytes kept: of the body, and those not read yet."""
-        return self._body_bytes + len(self._peer.trailing_data[0])
+    def behind(self) -> bytes:
+        """What has arrived behind a whole request."""
+        return bytes(self._peer.trailing_data[0])
 
     def receive(self, data: bytes) -> None:
         """Take what arrived (never empty, not after a whole request)."""
-        assert not self._whole, "the last request has not been answered"
+        assert not self.whole, "the last request has not been answered"
         if self._fresh:
             before = len(data)
             data = data.lstrip(b"\r\n")  # empty lines before a request mean nothing
@@ -131,12 +133,10 @@ class HttpConnection:
             self._peer.receive_data(data)
 
     def next(self) -> HttpHead | HttpRequest | HttpFault | None:
-        """Return what comes next: a head, then its whole request, or a fault; None: more bytes are
-        needed.
-        """
-        if self._blank_bytes > BLANK_BYTES_MAX and not self._whole:
+        """Return a head, then its whole request, or a fault; None if more bytes are needed."""
+        if self._blank_bytes > BLANK_BYTES_MAX and not self.whole:
             return self._fault(400, f"more than {BLANK_BYTES_MAX} bytes of empty lines")
-        while not self._whole:
+        while not self.whole:
             try:
                 event = self._peer.next_event()
             except h11.RemoteProtocolError as exc:
@@ -148,7 +148,7 @@ class HttpConnection:
                     return fault
             elif isinstance(event, h11.EndOfMessage):
                 assert self.head is not None
-                self._whole = True
+                self.whole = True
                 return HttpRequest(self.head, b"".join(self._body))
             else:
                 return None
@@ -166,10 +166,10 @@ class HttpConnection:
         headers = _headers(event.headers)
         if ambiguous := _ambiguous(headers, version):
             return self._fault(400, ambiguous)
+        path, query = _target(event.target.decode("ascii"), event.method)
         length = int(headers.get("content-length", "0"))
         if length > self._limits.body_bytes_max:
-            return self._too_long(length)
-        path, query = _target(event.target.decode("ascii"), event.method)
+            return replace(self._too_long(length), path=path)
         waits = self._peer.they_are_waiting_for_100_continue
         follows = "content-length" in headers or "transfer-encoding" in headers
         self.head = HttpHead(
@@ -192,9 +192,9 @@ class HttpConnection:
         return self._fault(413, f"body of {length} bytes or more, limit {limit}")
 
     def _fault(self, status: int, text: str) -> HttpFault:
-        self._whole = True
+        self.whole = True
         self._body.clear()
-        return HttpFault(status, text)
+        return HttpFault(status, text, self.head.path if self.head else "")
 
     def continue_response(self) -> bytes:
         """Return the `100 Continue` that a client waits for before it sends its body."""
@@ -209,7 +209,7 @@ class HttpConnection:
             close: end the connection though it could go on.
         """
         peer = self._peer
-        self._whole = True
+        self.whole = True
         headers = [
             (name, value)
             for name, value in ((_token(name), _value(value)) for name, value in reply.headers)
@@ -232,9 +232,9 @@ class HttpConnection:
 
     def rest(self) -> bytes:
         """Return what came behind the answered request, and expect the next one."""
-        data, _ = self._peer.trailing_data
+        data = self.behind
         self._begin()
-        return bytes(data)
+        return data
 
 
 def _headers(found: Any) -> dict[str, str]:

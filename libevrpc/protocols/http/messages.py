@@ -66,6 +66,7 @@ class HttpFault:
 
     status: int
     text: str
+    path: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)

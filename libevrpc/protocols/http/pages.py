@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from libevrpc.errors import UsageError
-from libevrpc.protocols.adapter import RequestReader
+from libevrpc.protocols.engine import ServerEngine
 
 if TYPE_CHECKING:  # not needed by a server without HTTP
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
@@ -68,12 +68,12 @@ class Upgrade:
 
     Attributes:
         greeting: the bytes that answer CONNECT, status line included.
-        open: makes the reader of all that follows; its argument is the token of the request
+        open: makes the engine for all that follows; its argument is the token of the request
             with CONNECT (b"": none).
     """
 
     greeting: bytes
-    open: Callable[[bytes], RequestReader]
+    open: Callable[[bytes], ServerEngine]
 
 
 class Pages:

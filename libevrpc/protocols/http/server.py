@@ -1,12 +1,11 @@
 """HTTP on a server's port: calls, pages and CONNECT, one request at a time, answered in order.
 
-`HttpRoutes` decides by the head of a request what it asks for; `HttpSession` reads the requests of
+`HttpRoutes` decides by the head of a request what it asks for; `HttpServer` reads the requests of
 one connection and writes the replies. `call_mapping` has how a call is expressed in HTTP.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection
 from contextvars import Context
 from dataclasses import dataclass, replace
@@ -16,21 +15,28 @@ from typing import Any, Final
 from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError
+from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import visible
-from libevrpc.observe.tracebacks import escape_traceback
-from libevrpc.protocols.adapter import (
-    AdapterRequest,
+from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
+from libevrpc.protocols.engine import (
     Callee,
-    InOrderReader,
+    Features,
     MissingMethod,
-    Out,
-    ProtocolAdapter,
-    RequestReader,
-    SendNow,
-    attachment_error,
+    Outcome,
+    ReplyExtras,
+    Response,
+    ServerEngine,
 )
-from libevrpc.protocols.adapter_context import AdapterContext
-from libevrpc.protocols.events import Event, PageRequest
+from libevrpc.protocols.events import (
+    Close,
+    Handshake,
+    Head,
+    Later,
+    PageRequest,
+    Rejected,
+    Request,
+    Switch,
+)
 from libevrpc.protocols.http.call_mapping import (
     ERROR_HEADER,
     META_PREFIX,
@@ -53,10 +59,9 @@ from libevrpc.protocols.http.messages import HttpFault, HttpHead, HttpLimits, Ht
 from libevrpc.protocols.http.page_maker import PageMaker
 from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
 
-__all__ = ["HttpSession", "http_adapter"]
+__all__ = ["HttpServer", "http_adapter"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 DEBUG_PATHS: Final = ("/debug/services", "/debug/tinyrpc", "/debug/geerpc")
 """Where the list of services is: at our own path, and at those of TinyRPC and gee-rpc."""
@@ -67,7 +72,7 @@ REFUSED_BODY_BYTES_MAX: Final = 64 * 1024
 def http_adapter(context: AdapterContext) -> ProtocolAdapter:
     """Return the adapter of one server, and add the pages that every server has."""
     routes = HttpRoutes(context)
-    return ProtocolAdapter("http", False, probe_http, lambda: HttpSession(context, routes))
+    return ProtocolAdapter("http", False, probe_http, lambda: HttpServer(context, routes))
 
 
 # -- what a request asks for ----------------------------------------------------------------
@@ -91,6 +96,13 @@ class HttpCall:
     compression: int = 0
     timeout_ms: int = 0
     page: MethodPage | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _ErrorReply(HttpReply):
+    """A reply that reports an error, and keeps it for the server's counters."""
+
+    error: RpcError
 
 
 _Target = HttpReply | Page | MonitorPage | HttpCall | Upgrade
@@ -238,8 +250,9 @@ def refusal(errno: int, text: str, *, status: int | None = None) -> HttpReply:
 def error_reply(error: RpcError, *, status: int | None = None) -> HttpReply:
     """Return an error as a reply, with the status that fits if none is given."""
     number = status_of_error(error.errno, error.code) if status is None else status
-    reply = HttpReply.json(number, error_body(error.errno, error.code, error.text, error.details))
-    reply = _with(reply, ERROR_HEADER, str(int(error.errno)))
+    body = error_body(error.errno, error.code, error.text, error.details)
+    made = HttpReply.json(number, body, (ERROR_HEADER, str(int(error.errno))))
+    reply = _ErrorReply(number, made.body, made.headers, error=error)
     if number == 401:
         return _with(reply, "WWW-Authenticate", "Bearer")
     # Not for every 429 or 503: it may be the handler's own, and a repeated call would run twice.
@@ -250,176 +263,152 @@ def error_reply(error: RpcError, *, status: int | None = None) -> HttpReply:
 # -- one connection -------------------------------------------------------------------------
 
 
-class HttpSession:
-    """HTTP on one connection: the `InOrderReader` of its requests and their `ReplyWriter`.
+class HttpServer(ServerEngine):
+    """HTTP on one connection; see `ServerEngine`.
 
     A request is read to its end and answered before the next one is looked at. While a call runs,
-    what follows is kept. After CONNECT, the other protocol's reader gets all further bytes.
+    what follows is kept.
     """
 
-    __slots__ = (
-        "_connection",
-        "_context",
-        "_going_away",
-        "_held",
-        "_is_call_running",
-        "_routes",
-        "_target",
-        "_upgraded",
-    )
+    __slots__ = ("_connection", "_context", "_going_away", "_held", "_routes", "_target")
+
+    features = Features(metadata=True, compression=True, ordered=True)
 
     def __init__(self, context: AdapterContext, routes: HttpRoutes) -> None:
-        limits = context.limits
+        super().__init__(limits := context.limits)
         self._context = context
         self._routes = routes
         self._connection = HttpConnection(
             HttpLimits(limits.header_bytes_max, limits.body_bytes_max)
         )
         self._target: _Target | None = None  # of the request read now
-        self._is_call_running = self._going_away = False
-        self._held: list[bytes] = []  # arrived while a call ran
-        self._upgraded: RequestReader | None = None
+        self._going_away = False
+        self._held: bytearray | None = None  # what has arrived since a call began to run
 
     # -- requests ---------------------------------------------------------------------------
 
     @property
     def partial(self) -> bool:
-        """True in the middle of a request."""
-        if self._upgraded is not None:
-            return self._upgraded.partial
-        return not self._connection.whole
-
-    @property
-    def buffered_bytes(self) -> int:
-        """Bytes kept of the request that is not whole yet."""
-        if self._upgraded is not None:
-            return self._upgraded.buffered_bytes
-        return self._connection.buffered_bytes
+        """See `Engine`."""
+        return self._connection.begun and not self._connection.whole
 
     @property
     def held_bytes(self) -> int:
-        """Bytes that wait until the running call is answered."""
-        if self._upgraded is not None:
-            return self._upgraded.held_bytes if isinstance(self._upgraded, InOrderReader) else 0
-        if not self._is_call_running:
-            return 0
-        return self._connection.buffered_bytes + sum(map(len, self._held))
+        """See `ServerEngine`."""
+        return len(self._held or b"")
 
-    def receive(self, data: bytes) -> tuple[list[Event], bytes | None]:
-        """Read on. See `RequestReader.receive`."""
-        if self._upgraded is not None:
-            return self._upgraded.receive(data)[0], None
-        if self._connection.closing:
-            return [], None
-        if self._is_call_running:
-            self._held.append(data)
-            return [], None
-        events: list[Event] = []
-        self._connection.receive(data)
-        while (item := self._connection.next()) is not None:
-            if isinstance(item, HttpHead):
-                self._target = self._routes.find(item)
-                if not self._refuse_before_body(item, events):
-                    continue
-            elif isinstance(item, HttpFault):
-                reply = refusal(Errno.BAD_REQUEST, item.text, status=item.status)
-                events.append(self._answer(reply, close=True))
-            elif not self._answer_request(item, events):
-                return events, None
-            return events, self._rest()
-        return events, None
+    def receive(self, data: bytes) -> None:
+        """See `Engine`."""
+        connection = self._connection
+        if self._held is not None:
+            self._held += data
+        elif connection.closing:
+            return
+        elif not connection.begun and self._target is not None:
+            self._switch(data)  # the last request is answered, and any protocol may follow
+        else:
+            connection.receive(data)
+            while (item := connection.next()) is not None:
+                if isinstance(item, HttpHead):
+                    self._on_head(item)
+                elif isinstance(item, HttpFault):
+                    reply = refusal(Errno.BAD_REQUEST, item.text, status=item.status)
+                    self._refuse(reply, item.path, close=True)
+                else:
+                    self._on_request(item)
 
-    def answered(self) -> tuple[list[Event], bytes | None]:
-        """Go on with what was kept while the call ran. See `InOrderReader.answered`."""
-        if self._upgraded is not None:
-            if isinstance(self._upgraded, InOrderReader):
-                return self._upgraded.answered()[0], None
-            return [], None
-        self._is_call_running = False
-        held, self._held = b"".join(self._held), []
-        rest = self._rest()
-        return [], None if rest is None else rest + held
+    def _switch(self, data: bytes, engine: ServerEngine | None = None) -> None:
+        """Pass `data` to another engine; without one, have its protocol detected."""
+        self._target = None
+        self._events.append(Switch(data, engine))
 
-    def _rest(self) -> bytes | None:
-        """Return what arrived behind the answered request; None: the connection closes."""
-        return None if self._connection.closing else self._connection.rest()
+    def go_away(self, reason: str) -> bool:
+        """See `ServerEngine`. HTTP's own notice is `Connection: close` in the next answer."""
+        self._going_away = True
+        return False
 
-    def goaway_message(self) -> bytes:
-        """Return the GOAWAY of the protocol behind CONNECT. See `RequestReader`."""
-        self._going_away = True  # HTTP's own notice is `Connection: close` in the next answer
-        message: bytes = getattr(self._upgraded, "goaway_message", bytes)()
-        return message
-
-    def timeout_reply(self) -> bytes:
-        """Return a 408 for a request that took too long to arrive. See `RequestReader`."""
-        if self._upgraded is not None or self._connection.whole:
-            return b""
+    def time_out(self) -> bool:
+        """See `ServerEngine`."""
+        if not self.partial:
+            return False
         reply = refusal(Errno.TIMED_OUT, "the request took too long to arrive", status=408)
-        return self._connection.respond(reply, close=True)
+        self._answer(reply, close=True)
+        return True
 
-    def _refuse_before_body(self, head: HttpHead, events: list[Event]) -> bool:
-        """Refuse a request at once if its body would be read in vain; True: it was refused."""
-        target = self._target
+    def _on_head(self, head: HttpHead) -> None:
+        """Find what a request asks for; refuse it at once if its body would be read in vain."""
+        target = self._target = self._routes.find(head)
         refused = target if isinstance(target, HttpReply) else None
         if isinstance(target, HttpCall):
             refused = self._routes.token_error(head)
         is_long = int(head.headers.get("content-length", "0")) > REFUSED_BODY_BYTES_MAX
         if refused is not None and (head.waits or is_long or "transfer-encoding" in head.headers):
-            events.append(self._answer(refused))
-            return True
-        if head.waits:
-            events.append(SendNow(self._connection.continue_response()))
-        return False
+            self._refuse(refused, head.path if head.method == "POST" else None)
+        elif head.waits:
+            self._output.append(self._connection.continue_response())
+            self._events.append(Handshake())
 
-    def _answer_request(self, request: HttpRequest, events: list[Event]) -> bool:
-        """Answer a whole request; False: its answer comes later, or from another protocol."""
-        target = self._target
+    def _on_request(self, request: HttpRequest) -> None:
+        target, head = self._target, request.head
         assert target is not None
         if isinstance(target, HttpCall):
-            self._is_call_running = True
-            events.append(self._adapter_request(request, target))
-            return False
-        if isinstance(target, MonitorPage):
-            self._is_call_running = True
+            self._held = bytearray(self._connection.behind)
+            self._events.append(self._request_of(request, target))
+        elif isinstance(target, MonitorPage):
+            self._held = bytearray(self._connection.behind)
             start = partial(self._routes.maker.start, partial(_reply_of_page, target.make), request)
-            events.append(PageRequest(start, partial(self._answer_page, request.head)))
-            return False
-        if isinstance(target, Upgrade):
-            self._upgraded = target.open(bearer_of(request.head.headers) or b"")
-            events.append(SendNow(target.greeting))
-            rest = self._connection.rest()
+            self._events.append(PageRequest(start, partial(self._answer_page, head)))
+        elif isinstance(target, Upgrade):
+            self._output.append(target.greeting)
+            self._events.append(Handshake())
+            self._switch(self._connection.rest(), target.open(bearer_of(head.headers) or b""))
+        elif isinstance(target, HttpReply):
+            self._refuse(target, head.path if head.method == "POST" else None)
+        else:
+            self._events.append(Handshake())
+            self._answer(_reply_of_page(target, request))
+
+    def _request_of(self, http: HttpRequest, call: HttpCall) -> Request:
+        headers, head = http.head.headers, Head(call.service, call.method, call.content_type)
+        request = Request(self, head, 0, call.timeout_ms, http.body, metadata_of(headers))
+        request.token, request.state = bearer_of(headers) or None, (call, http)
+        request.compress_type, request.log_id = call.compression, log_id_of(headers)
+        return request
+
+    def _refuse(self, reply: HttpReply, path: str | None, *, close: bool = False) -> None:
+        """Answer a request that is not executed; it is counted if it has the `path` of a call."""
+        self._events.append(Handshake())
+        pages = self._context.pages.routes
+        if isinstance(reply, _ErrorReply) and path is not None and path not in pages:
+            service, _, method = path[1:].rpartition("/")
+            self._events.append(Rejected(Request(self, Head(service, method)), reply.error, True))
+        self._answer(reply, close=close)
+
+    def _answer_page(self, head: HttpHead, reply: HttpReply) -> None:
+        self._events.append(Handshake(bearer_of(head.headers) or password_of(head.headers)))
+        self._answer(reply)
+
+    def _answer(self, reply: HttpReply, *, close: bool = False) -> None:
+        """Send the one answer to the request, and go on with what came behind it."""
+        connection = self._connection
+        close = close or self._is_last(connection.head)
+        self._output.append(connection.respond(reply, close=close))
+        if connection.closing:
+            self._held = None
+            self._events.append(Close())
+            return
+        rest = connection.rest()
+        if self._held is None:
             if rest:
-                events += self._upgraded.receive(rest)[0]
-            return False
-        reply = target if isinstance(target, HttpReply) else _reply_of_page(target, request)
-        events.append(self._answer(reply))
-        return True
+                self._switch(rest)
+        elif self._held:  # this thread may be a worker, and a page that follows needs the loop
+            self._events.append(Later(0.0, self._resume))
+        else:
+            self._held = None
 
-    def _adapter_request(self, request: HttpRequest, call: HttpCall) -> AdapterRequest:
-        headers = request.head.headers
-        made = AdapterRequest(
-            self,
-            call.service,
-            call.method,
-            request.body,
-            content_type=call.content_type,
-            timeout_ms=call.timeout_ms,
-            user_fields=metadata_of(headers),
-            token=bearer_of(headers) or b"",
-            extra=(call, request),
-        )
-        made.compress_type = call.compression
-        made.log_id = log_id_of(headers)
-        return made
-
-    def _answer(self, reply: HttpReply, *, close: bool = False) -> SendNow:
-        close = close or self._is_last(self._connection.head)
-        data = self._connection.respond(reply, close=close)
-        return SendNow(data, self._connection.closing)
-
-    def _answer_page(self, head: HttpHead, reply: HttpReply) -> SendNow:
-        token = bearer_of(head.headers) or password_of(head.headers) or b""
-        return replace(self._answer(reply), token=token)
+    def _resume(self) -> None:
+        held, self._held = bytes(self._held or b""), None
+        self._switch(held)
 
     def _is_last(self, head: HttpHead | None) -> bool:
         """Return True if the connection ends with the answer to this request.
@@ -430,69 +419,51 @@ class HttpSession:
         """
         if self._context.stopping() or self._going_away:
             return True
-        has_token = head is not None and "authorization" in head.headers
-        if not has_token or head is None or not is_from_brpc(head.headers):
+        if head is None or "authorization" not in head.headers or not is_from_brpc(head.headers):
             return False
         return not self._context.token_fits(b"")
 
-    # -- replies; see `ReplyWriter`, also for the threads -------------------------------------
+    # -- replies ----------------------------------------------------------------------------
 
-    def decode(self, entry: Callee, request: AdapterRequest) -> Any:
-        """Return the handler's arguments."""
+    def decode(self, entry: Callee, request: Request) -> Any:
+        """See `ServerEngine`."""
         call: HttpCall
-        call, http = request.extra
+        call, http = request.state
         if call.page is not None:
             return call.page.arguments(http), {}
-        inflated_bytes_max = self._context.limits.inflated_bytes_max
-        payload = decompress(call.compression, request.payload, inflated_bytes_max)
+        payload = decompress(call.compression, request.payload, self.limits.inflated_bytes_max)
         if call.content_type == ContentType.JSON:
             payload = utf8_json(payload)
         return entry.decode(payload, call.content_type)
 
     def encode(
-        self, entry: Callee, request: AdapterRequest, result: Any, controller: Any
-    ) -> HttpReply:
-        """Return the reply of a result.
-
-        Raises:
-            RpcError: 2002, the reply is too long, or has an attachment.
-        """
-        call: HttpCall = request.extra[0]
-        http: HttpRequest = request.extra[1]
-        if call.page is not None:
-            return call.page.reply(http, result)
-        if controller is not None and controller.response_attachment:
-            raise attachment_error()
+        self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
+    ) -> Response:
+        """See `ServerEngine`."""
+        call: HttpCall = request.state[0]
+        http: HttpRequest = request.state[1]
+        if call.page is not None:  # `body_bytes_max` does not limit a page
+            return Response(0, call.page.reply(http, result))
         content_type = call.content_type
         if entry.shape is None and content_type == ContentType.JSON:  # a protobuf service
             content_type = json_type_of(http.head.headers, self._context.json_names)
         body = entry.encode(result, content_type)
         headers = [("Content-Type", media_type_of(call.content_type))]
-        if controller is not None:
+        if extras is not None:
             headers += [
                 (META_PREFIX.title() + key, str(value))
-                for key, value in controller.response_fields.items()
+                for key, value in extras.response_fields.items()
             ]
             accepted = http.head.headers.get("accept-encoding", "")
-            if controller.compress_type == CompressType.GZIP and "gzip" in accepted:
+            if extras.compress_type == CompressType.GZIP and "gzip" in accepted:
                 headers.append(("Content-Encoding", "gzip"))
                 body = compress(CompressType.GZIP, body)
-        limit = self._context.limits.body_bytes_max
-        if len(body) > limit:
-            text = f"reply of {len(body)} bytes, limit {limit}"
-            raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
-        return HttpReply(200, body, tuple(headers))
+        return Response(len(body), HttpReply(200, body, tuple(headers)))
 
-    def reply(self, request: AdapterRequest, encoded: object) -> Out:
-        """Return the bytes of a reply."""
-        assert isinstance(encoded, HttpReply)
-        _, http = request.extra
-        data = self._connection.respond(encoded, close=self._is_last(http.head))
-        return Out(data, self._connection.closing)
-
-    def error(self, request: AdapterRequest, error: RpcError) -> Out:
-        """Return the bytes of an error."""
-        return self.reply(request, error_reply(error))
+    def respond(self, request: Request, outcome: Outcome) -> None:
+        """See `ServerEngine`."""
+        assert not isinstance(outcome, bytes)
+        self._answer(error_reply(outcome) if isinstance(outcome, RpcError) else outcome.data)
 
 
 def _reply_of_page(page: Page, request: HttpRequest) -> HttpReply:

@@ -40,6 +40,7 @@ Route = tuple[int, ...]
 """The hosts of a module. A host is one number, ``ip << 16 | port``, which takes little memory."""
 
 _HEADER = struct.Struct("<ii")
+_pack_header, _unpack_header = _HEADER.pack, _HEADER.unpack_from
 _MASK = 0xFFFFFFFF
 
 
@@ -66,7 +67,7 @@ def encode_frame(message_id: int, body: bytes) -> bytes:
     """
     if len(body) > BODY_BYTES_MAX:
         raise UsageError(f"a message of {len(body)} bytes; at most {BODY_BYTES_MAX} are possible")
-    return _HEADER.pack(message_id, len(body)) + body
+    return _pack_header(message_id, len(body)) + body
 
 
 def encode_body(message: Message) -> bytes:
@@ -85,7 +86,7 @@ def decode_datagram(data: bytes) -> tuple[int, bytes]:
         ProtocolError: the datagram is not exactly one frame.
     """
     if len(data) >= HEADER_BYTES:
-        message_id, length = _HEADER.unpack_from(data)
+        message_id, length = _unpack_header(data)
         if length == len(data) - HEADER_BYTES:
             return message_id, data[HEADER_BYTES:]
     raise ProtocolError(f"a datagram of {len(data)} bytes is not one whole message")
@@ -96,15 +97,22 @@ class StreamDecoder:
 
     _rest = b""
 
-    def receive_data(self, data: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yield id and body of each message that is complete now.
+    def receive_data(self, data: bytes) -> Iterable[tuple[int, bytes]]:
+        """Return id and body of each message that is complete now.
 
         Raises:
-            ProtocolError: a header has an impossible length.
+            ProtocolError: during the iteration, at a header with an impossible length.
         """
+        if not self._rest and HEADER_BYTES <= len(data) <= FRAME_BYTES_MAX:
+            message_id, length = _unpack_header(data)
+            if length == len(data) - HEADER_BYTES:  # most reads are one message
+                return ((message_id, data[HEADER_BYTES:]),)
+        return self._cut(data)
+
+    def _cut(self, data: bytes) -> Iterator[tuple[int, bytes]]:
         data, start = self._rest + data, 0
         while len(data) - start >= HEADER_BYTES:
-            message_id, length = _HEADER.unpack_from(data, start)
+            message_id, length = _unpack_header(data, start)
             if not 0 <= length <= BODY_BYTES_MAX:
                 raise ProtocolError(f"a header announces {length} bytes, limit {BODY_BYTES_MAX}")
             end = start + HEADER_BYTES + length

@@ -12,8 +12,8 @@ The reply is the bare message: no length, no number, no form for an error. So th
 the connection behind it, and each connection carries one call. What follows the request is ignored.
 
 A message whose fields all have their defaults has no byte at all, and the original's clients take
-an end without a byte for such a success. An error is therefore a reset of the connection
-(`EndByReset`): their `recv` fails, and their controller reports it.
+an end without a byte for such a success. An error is therefore a reset of the connection:
+their `recv` fails, and their controller reports it.
 
 A variant has both sizes big-endian, and a length before the reply; its connections stay open.
 """
@@ -26,8 +26,10 @@ from google.protobuf.message import DecodeError
 
 from libevrpc.errors import Errno, ProtocolError, RpcError
 from libevrpc.gen.mprpc_pb2 import MprpcHeader
+from libevrpc.protocols.engine import Features
 
 __all__ = [
+    "FEATURES",
     "HEADER_BYTES_MAX",
     "HEADER_BYTES_MIN",
     "SIZE_BYTES",
@@ -36,6 +38,7 @@ __all__ = [
     "encode_request",
 ]
 
+FEATURES: Final = Features(ordered=True, resets=True)
 SIZE_BYTES: Final = 4
 HEADER_BYTES_MIN: Final = 4
 HEADER_BYTES_MAX: Final = 1024

@@ -8,11 +8,22 @@ from typing import Final, Literal
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ProtocolError, RpcError
 from libevrpc.gen.mprpc_pb2 import MprpcHeader
+from libevrpc.observe.failures import Throttle
 from libevrpc.observe.oneline import one_line
-from libevrpc.protocols.adapter import AdapterRequest, BodyWriter, Out, Probe, ProtocolAdapter
-from libevrpc.protocols.adapter_context import AdapterContext
-from libevrpc.protocols.events import Broken, Dropped, EndByReset, Event
+from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
+from libevrpc.protocols.engine import Outcome, ServerEngine
+from libevrpc.protocols.events import (
+    Broken,
+    Close,
+    Dropped,
+    Head,
+    Later,
+    MessageLimits,
+    Request,
+    Switch,
+)
 from libevrpc.protocols.mprpc.codec import (
+    FEATURES,
     HEADER_BYTES_MAX,
     HEADER_BYTES_MIN,
     SIZE_BYTES,
@@ -33,7 +44,7 @@ _WARN_EVERY_S: Final = 1.0
 def mprpc_adapter(name: Literal["mprpc", "mprpc-be"], context: AdapterContext) -> ProtocolAdapter:
     """Return the adapter of one server; "mprpc-be" is the variant, see `codec`."""
     order: Order = "little" if name == "mprpc" else "big"
-    writer = MprpcWriter(order)
+    warnings = Throttle(_WARN_EVERY_S)
 
     def probe(head: bytes) -> Probe:
         header_bytes = int.from_bytes(head[:SIZE_BYTES], order)
@@ -43,120 +54,103 @@ def mprpc_adapter(name: Literal["mprpc", "mprpc-be"], context: AdapterContext) -
             return Probe.MORE
         return Probe.YES if head[SIZE_BYTES] == _SERVICE_TAG else Probe.NO
 
-    def open_reader() -> MprpcReader:
-        return MprpcReader(order, context.limits.body_bytes_max, writer)
+    def open_engine() -> MprpcServer:
+        return MprpcServer(context.limits, order, warnings)
 
-    return ProtocolAdapter(name, True, probe, open_reader, resets=True)
-
-
-class MprpcWriter(BodyWriter):
-    """Writes the replies of all connections of a server. See `ReplyWriter`."""
-
-    def __init__(self, order: Order) -> None:
-        self._order: Order = order
-        self._errors = 0  # since the last line in the log; loops may lose a count, which is no harm
-        self._log_again_s = 0.0
-
-    def reply(self, request: AdapterRequest, encoded: object) -> Out:
-        """Return the bare message and close; in the variant, the message behind its length."""
-        assert isinstance(encoded, bytes)
-        if self._order == "little":
-            return Out(encoded, close=True)
-        return Out(len(encoded).to_bytes(SIZE_BYTES, self._order) + encoded)
-
-    def error(self, request: AdapterRequest, error: RpcError) -> Out:
-        """Reset the connection, and log the error: the caller gets no text."""
-        self._errors += 1
-        now_s = monotonic_s()
-        if now_s >= self._log_again_s:
-            self._log_again_s = now_s + _WARN_EVERY_S
-            count, self._errors = self._errors, 0
-            log.warning(
-                "mprpc call failed, its connection is reset method=%s.%s count=%d: %s",
-                one_line(request.service),
-                one_line(request.method),
-                count,
-                one_line(str(error)),
-            )
-        return Out(b"", reset=True)
+    return ProtocolAdapter(name, True, probe, open_engine, resets=True)
 
 
-class MprpcReader:
-    """Reads the requests of one connection; an `InOrderReader`.
+class MprpcServer(ServerEngine):
+    """See `ServerEngine`.
 
     Args:
         order: of the bytes of sizes. "big" is the variant, whose connections carry many requests.
-        args_bytes_max: longest arguments.
-        writer: of the replies.
+        warnings: of all connections of the server.
     """
 
-    def __init__(self, order: Order, args_bytes_max: int, writer: MprpcWriter) -> None:
+    features = FEATURES
+
+    def __init__(self, limits: MessageLimits, order: Order, warnings: Throttle) -> None:
+        super().__init__(limits)
         self._order: Order = order
-        self._args_bytes_max = args_bytes_max
-        self._writer = writer
+        self._warnings = warnings
         self._data = bytearray()
-        self._is_first = True
         self._is_call_running = False
         self._ended = False  # what still arrives is ignored
         self._header: MprpcHeader | None = None
 
     @property
     def partial(self) -> bool:
-        """True in the middle of a request."""
+        """See `Engine`."""
         return not self._is_call_running and (bool(self._data) or self._header is not None)
 
     @property
-    def buffered_bytes(self) -> int:
-        """Bytes kept."""
-        return len(self._data)
-
-    @property
     def held_bytes(self) -> int:
-        """Bytes of the variant's next requests, which wait until the running call is answered."""
+        """See `ServerEngine`."""
         return len(self._data) if self._is_call_running else 0
 
-    def receive(self, data: bytes) -> tuple[list[Event], None]:
-        """Read on. See `RequestReader.receive`."""
-        if self._ended:
-            return [], None
-        self._data += data
-        return ([], None) if self._is_call_running else self._next()
+    def receive(self, data: bytes) -> None:
+        """See `Engine`."""
+        if not self._ended:
+            self._data += data
+            if not self._is_call_running:
+                self._read_next()
 
-    def answered(self) -> tuple[list[Event], None]:
-        """Go on with the variant's next request. See `InOrderReader.answered`."""
+    def respond(self, request: Request, outcome: Outcome) -> None:
+        """Send the bare message and close; in the variant, the message behind its length.
+
+        An error resets the connection, and is logged: the caller gets no text.
+        """
+        if isinstance(outcome, RpcError):
+            if count := self._warnings.due(monotonic_s()):
+                names = one_line(request.service), one_line(request.method)
+                text = "mprpc call failed, its connection is reset method=%s.%s count=%d: %s"
+                log.warning(text, *names, count, one_line(str(outcome)))
+            self._events.append(Close(reset=True))
+            return
+        assert isinstance(outcome, bytes)
+        if self._order == "little":
+            self._output += [outcome] if outcome else []
+            self._events.append(Close())
+            return
+        self._output.append(len(outcome).to_bytes(SIZE_BYTES, self._order) + outcome)
+        if self._data:
+            self._events.append(Later(0.0, self._resume))
+        else:
+            self._is_call_running = False
+
+    def _resume(self) -> None:
         self._is_call_running = False
-        return ([], None) if self._ended else self._next()
+        self._read_next()
+        if self.partial:  # only an event lets the session resume reading, and time the request
+            self._events.append(Switch(b"", self))
 
-    def _next(self) -> tuple[list[Event], None]:
-        events: list[Event] = []
-        if self._is_first:
-            self._is_first = False
-            events.append(EndByReset())
+    def _read_next(self) -> None:
         try:
             request = self._cut()
         except ProtocolError as exc:
+            self._events.append(Broken(exc))
             self._end()
-            return [*events, Broken(exc)], None
+            return
         if request is None:
-            return events, None
-        events.append(request)
+            return
+        self._events.append(request)
         self._is_call_running = True
         if self._order == "little":
             if self._data:
                 text = f"{len(self._data)} bytes behind the request of an mprpc connection"
-                events.append(Dropped(text))
+                self._events.append(Dropped(text))
             self._end()
-        return events, None
 
     def _end(self) -> None:
         self._ended = True
         self._data.clear()
 
-    def _cut(self) -> AdapterRequest | None:
+    def _cut(self) -> Request | None:
         """Take a whole request off what has arrived; None: there is none yet."""
         data = self._data
         if self._header is None:
-            found = decode_header(data, self._order, self._args_bytes_max)
+            found = decode_header(data, self._order, self.limits.body_bytes_max)
             if found is None:
                 return None
             self._header, size = found
@@ -171,4 +165,4 @@ class MprpcReader:
             service, method = header.service_name.decode(), header.method_name.decode()
         except UnicodeDecodeError:
             raise ProtocolError("mprpc: name of service or method is not UTF-8") from None
-        return AdapterRequest(self._writer, service, method, args)
+        return Request(self, Head(service, method), payload=args)

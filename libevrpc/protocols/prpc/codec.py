@@ -17,14 +17,16 @@ Frames of streams have the same shape, with ``STRM`` and a StreamFrameMeta.
 one `Broken`, after the events of all complete frames before it. Memory is allocated for what has
 arrived of a frame, never for what its header announces.
 
-Most frames of a connection have the meta of the one before, except for the correlation id. The
-decoder remembers where that id stands, and compares the bytes around it instead of decoding them.
+A *plain* frame is a request or a successful reply without compression, checksum, token, stream or a
+field of our extensions. `FrameCutter` reads those without the general decoder.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence, Sized
+from dataclasses import dataclass
+from functools import lru_cache
 from struct import Struct
 from typing import Any, Final, Literal
 
@@ -32,37 +34,46 @@ from google.protobuf.message import DecodeError
 
 from libevrpc.encoding.checksum import CRC32C, checksum_fault, masked_crc32c
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, ProtocolError, RpcError
-from libevrpc.gen.rpc_meta_pb2 import RpcMeta, RpcRequestMeta, StreamFrameMeta, StreamSettings
+from libevrpc.gen.rpc_meta_pb2 import (
+    RpcMeta,
+    RpcRequestMeta,
+    StreamFrameMeta,
+    StreamSettings,
+    UserField,
+)
+from libevrpc.native import replaceable
 from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
+from libevrpc.protocols.engine import RequestExtras
 from libevrpc.protocols.events import (
-    BadRequest,
     Broken,
     Dropped,
     Event,
+    Head,
     MessageLimits,
+    Rejected,
     Reply,
     Request,
-    RequestHead,
-    SignedRequest,
-    StreamFrame,
-    UsualRequest,
+    Streams,
+    Switch,
 )
 
 __all__ = [
     "META_ROOM_BYTES",
+    "ONEWAY_FIELD",
+    "Offer",
     "PrpcDecoder",
-    "RequestEncoder",
-    "decode_request",
+    "PrpcEncoder",
+    "StreamFrame",
     "decode_wrapped",
     "encode_error",
-    "encode_names",
     "encode_reply",
     "encode_request",
     "encode_signed",
     "encode_stream_frame",
-    "encode_usual_reply",
-    "request_of",
-    "with_stream",
+    "read_fields",
+    "stream_settings",
+    "with_fields",
+    "write_fields",
 ]
 
 MAGIC: Final = b"PRPC"
@@ -73,82 +84,147 @@ HEADER: Final = Struct(">4sII")
 HEADER_BYTES: Final = HEADER.size
 META_ROOM_BYTES: Final = 4096
 """Part of a body limit that senders leave to the meta."""
-HEADS_MAX: Final = 4096
-"""Request heads that the process keeps decoded; one more clears them."""
+ONEWAY_FIELD: Final = "evrpc-oneway"
 LOOSE_PARTS_MAX: Final = 1024
 """Pieces of an incomplete frame kept apart; more are joined, which bounds the cost of tiny ones."""
 _REPLY_BEGINS: Final = b"\x12\x00\x20"
 """An empty field 2, which means success, and the tag of field 4, the correlation id."""
-_CONTINUED: Final = bytes(range(0x80, 0x100))
-"""The bytes of a varint other than its last."""
 
 _unpack_header, _pack_header = HEADER.unpack_from, HEADER.pack
-_pack_start = Struct(">4sI").pack
 
-# What follows field 1 or 2 in a usual meta: the id, of up to nine bytes since a longer one is
-# negative, and perhaps a content type. brpc also writes the zeros of compression and checksum.
+# What follows field 1 or 2 in a meta without metadata: the id, of up to nine bytes since a longer
+# one is negative, and perhaps a content type. brpc also writes zeros for compression and checksum.
 _match_tail = re.compile(
     rb"(?:\x18\x00)?\x20([\x80-\xff]{0,8}[\x00-\x7f])"
     rb"(?:\x50[\x80-\xff]?[\x00-\x7f])?(?:\x58\x00)?(?:\x62\x00)?"
 ).fullmatch
 
-_Layout = tuple[Callable[[bytes, int], tuple[Any, ...]], int, bytes, bytes, Any]
-"""The constant parts of usual frames:
 
-0. a function that splits header and meta into magic, body size, bytes before the id, id, the rest;
-1. the length of header and meta;
-2. the expected bytes before the id;
-3. the expected rest;
-4. of requests their `RequestHead`; of replies the id without its first byte, and the content type.
-"""
-_heads: dict[tuple[bytes, int, bytes], _Layout | None] = {}
+@dataclass(slots=True)
+class StreamFrame:
+    """A STRM frame."""
+
+    meta: StreamFrameMeta
+    data: bytes
 
 
-class PrpcDecoder:
+@replaceable
+class FrameCutter:
+    """Reads and writes plain frames; see `PlainFrames`. `cut` may leave any frame to the decoder.
+
+    Most frames of a connection have the meta of the one before, except for the first byte of the
+    correlation id. So this class compares the bytes around that one instead of decoding them.
+
+    Args:
+        body_bytes_max, meta_bytes_max: longest frame without its header, and longest meta.
+
+    Attributes:
+        serves: it reads requests, not replies.
+        engine: of those requests.
+    """
+
+    __slots__ = ("_body_bytes_max", "_layout", "_meta_bytes_max", "engine", "serves")
+
+    def __init__(self, serves: bool, engine: Any, body_bytes_max: int, meta_bytes_max: int) -> None:
+        self.serves, self.engine = serves, engine
+        self._body_bytes_max, self._meta_bytes_max = body_bytes_max, meta_bytes_max
+        # The bytes from the meta's size to the id, its first byte, the rest; the id
+        # without that byte; head, time-out and log id of a request, or content type of a reply.
+        self._layout: tuple[Any, ...] | None = None
+
+    def cut(self, data: bytes, position: int, events: list[Any], /) -> int:
+        """See `PlainFrames`."""
+        end = len(data)
+        while end - position >= HEADER_BYTES:
+            magic, body_bytes, meta_bytes = _unpack_header(data, position)
+            payload_at = position + HEADER_BYTES + meta_bytes
+            stop = position + HEADER_BYTES + body_bytes
+            if magic != MAGIC or not payload_at <= stop <= end or body_bytes > self._body_bytes_max:
+                break
+            layout = self._layout
+            if layout is None or not (
+                data.startswith(layout[0], position + 8)
+                and data[id_at := position + 8 + len(layout[0])] ^ layout[1] < 0x80
+                and data.startswith(layout[2], id_at + 1)
+            ):
+                if meta_bytes > self._meta_bytes_max:
+                    break
+                if (layout := self._learn(data[position + HEADER_BYTES : payload_at])) is None:
+                    break
+                id_at = position + 8 + len(layout[0])
+            call_id, payload = layout[3] + data[id_at], data[payload_at:stop]
+            if self.serves:
+                made = Request(self.engine, layout[4], call_id, layout[5], payload, None, True)
+                made.log_id = layout[6]
+                events.append(made)
+            else:
+                events.append(Reply(call_id, 0, "", payload, b"", 0, layout[4]))
+            position = stop
+        return position
+
+    def _learn(self, meta: bytes) -> tuple[Any, ...] | None:
+        """Remember and return the layout of a meta; None if its frame is not plain."""
+        if self.serves:
+            begins = len(meta) > 1 and meta[0] == 0x0A and meta[1] < 0x80
+        else:
+            begins = meta.startswith(b"\x12\x00")
+        tail = _match_tail(meta, 2 + meta[1]) if begins else None
+        if tail is None:
+            return None
+        try:
+            known = _request(self.engine, meta, b"") if self.serves else _reply(meta, b"")
+        except ProtocolError:
+            return None
+        if not isinstance(known, Request | Reply):
+            return None
+        id_at = tail.start(1)
+        around = len(meta).to_bytes(4) + meta[:id_at], meta[id_at], meta[id_at + 1 :]
+        values: tuple[Any, ...] = (known.content_type,)
+        if isinstance(known, Request):
+            values = _shared_head(*known.head.name, *values), known.timeout_ms, known.log_id
+        self._layout = *around, known.correlation_id - meta[id_at], *values
+        return self._layout
+
+    def reply_frame(self, request: Request, body: bytes, /) -> Frame:
+        """See `PlainFrames`; `body` is shorter than `LONG_BYTES`."""
+        return encode_reply(request.correlation_id, body, content_type=request.head.content_type)
+
+
+_NO_HEAD = Head("", "")
+_shared_head = lru_cache(256)(Head)  # an idle connection then has none of its own
+PLAIN_REQUEST, PLAIN_REPLY = Request(None, _NO_HEAD, plain=True), Reply(0, 0, "", b"")
+"""The data plane copies these."""
+_NO_PARTS: list[bytes] = []
+"""Shared by all decoders that are between two frames; it is never changed."""
+
+
+class PrpcDecoder(FrameCutter):
     """Decodes the byte stream of one connection in one direction.
 
     Args:
         side: "server" reads requests, "client" reads replies.
         limits: longest frames.
+        engine: for the requests. With one, a message of another protocol is a `Switch`.
 
     Attributes:
-        usual: return a `UsualRequest` where one can stand for a `Request`; see `request_of`.
         mid_message: False if the next bytes certainly begin a frame; see `_resume`.
     """
 
     __slots__ = (
-        "_body_bytes_max",
-        "_broken",
-        "_buffered",
-        "_layout",
-        "_meta_bytes_max",
-        "_needed",
-        "_packed",
-        "_parts",
-        "_serves",
-        "_skip",
-        "mid_message",
-        "usual",
-    )
+        "_broken", "_buffered", "_limits", "_needed", "_packed", "_parts", "_skip", "mid_message",
+    )  # fmt: skip
 
-    def __init__(self, side: Literal["server", "client"], limits: MessageLimits) -> None:
-        self._serves = side == "server"
-        self._body_bytes_max = limits.body_bytes_max
-        self._meta_bytes_max = limits.header_bytes_max
-        self.mid_message = False
-        self._broken = False
+    def __init__(
+        self, side: Literal["server", "client"], limits: MessageLimits, engine: object = None
+    ) -> None:
+        super().__init__(side == "server", engine, limits.body_bytes_max, limits.header_bytes_max)
+        self._limits = limits
+        self.mid_message = self._broken = False
         self._skip = 0  # bytes left of a dropped frame
-        self._parts: list[bytes] = []  # of the incomplete frame
+        self._parts = _NO_PARTS  # of the incomplete frame
         self._packed = 0  # parts at the front that were joined from many
         self._buffered = 0  # bytes in `_parts`
         self._needed = 0  # bytes that complete the frame, or its header
-        self.usual = False
-        self._layout: _Layout | None = None  # of the last usual frame
-
-    @property
-    def partial(self) -> bool:
-        """True in the middle of a frame."""
-        return self._buffered > 0 or self._skip > 0
 
     @property
     def buffered_bytes(self) -> int:
@@ -160,54 +236,19 @@ class PrpcDecoder:
         """Bytes that the incomplete frame still lacks, as far as that is known."""
         return self._needed - self._buffered if self._buffered else 0
 
-    def receive_data(self, data: bytes) -> list[Event]:
+    def receive_data(self, data: bytes) -> list[Event | StreamFrame]:
         """Take what arrived and return the events that are complete now; none after `Broken`."""
-        events: list[Event] = []
+        events: list[Event | StreamFrame] = []
         try:
-            if self.mid_message:
-                data = self._resume(data, events)
-            elif self._layout is not None:
-                data = data[self._cut_usual(self._layout, data, 0, events) :]
-            while data:
-                data = self._cut(data, events)
+            self._read_frames(self._resume(data, events) if self.mid_message else data, events)
         except ProtocolError as exc:
             self._broken = self.mid_message = True
             events.append(Broken(exc))
         return events
 
-    def _cut_usual(self, layout: _Layout, data: bytes, position: int, events: list[Event]) -> int:
-        """Take the frames from `position` on that have this layout; return where they end."""
-        split, fixed_bytes, before, after, meaning = layout
-        end = len(data)
-        while (payload_at := position + fixed_bytes) <= end:
-            magic, body_bytes, found_before, found_id, found_after = split(data, position)
-            stop = position + (HEADER_BYTES + body_bytes)
-            if (
-                found_before != before
-                or found_after != after
-                or magic != MAGIC
-                or not payload_at <= stop <= end
-                or body_bytes > self._body_bytes_max
-            ):
-                break
-            if self._serves:
-                if len(found_id.lstrip(_CONTINUED)) != 1:  # not exactly one varint
-                    break
-                events.append((meaning, found_id, data[payload_at:stop]))
-            elif found_id >= 0x80:
-                id_base, content_type = meaning
-                payload = data[payload_at:stop]
-                events.append(Reply(id_base + found_id, 0, "", payload, b"", 0, content_type))
-            else:
-                break
-            position = stop
-        return position
-
-    def _cut(self, data: bytes, events: list[Event]) -> bytes:
-        """Decode the frames in `data`; return what follows a message of another protocol."""
-        position = 0
-        end = len(data)
-        while end - position >= HEADER_BYTES:
+    def _read_frames(self, data: bytes, events: list[Event | StreamFrame]) -> None:
+        position, end, limits = 0, len(data), self._limits
+        while end - (position := self.cut(data, position, events)) >= HEADER_BYTES:
             magic, body_bytes, meta_bytes = _unpack_header(data, position)
             if magic not in MAGICS:
                 break
@@ -215,60 +256,31 @@ class PrpcDecoder:
             payload_at, stop = start + meta_bytes, start + body_bytes
             if (
                 meta_bytes > body_bytes
-                or body_bytes > self._body_bytes_max
-                or meta_bytes > self._meta_bytes_max
+                or body_bytes > limits.body_bytes_max
+                or meta_bytes > limits.header_bytes_max
             ):
                 events.append(self._drop(body_bytes, meta_bytes))
                 if stop > end:
                     self._skip = stop - end
                     self.mid_message = True
-                    return b""
+                    return
             elif stop > end:
                 self._keep(data[position:], HEADER_BYTES + body_bytes)
-                return b""
-            elif magic == STREAM_MAGIC:
-                events.append(_stream_frame(data[start:payload_at], data[payload_at:stop]))
+                return
             else:
-                events.append(self._decode(data[start:payload_at], data[payload_at:stop]))
-                if self._layout is not None and stop < end:
-                    stop = self._cut_usual(self._layout, data, stop, events)
+                events.append(self._decode(magic, data[start:payload_at], data[payload_at:stop]))
             position = stop
-        return self._begin(data[position:], events) if position < end else b""
+        if position < end:
+            self._begin(data[position:], events)
 
-    def _decode(self, encoded: bytes, body: bytes) -> Event:
-        """Decode a frame from its meta and what follows that; remember a usual one's layout."""
-        if not self._serves:
-            reply = _reply(encoded, body)
-            tail = _match_tail(encoded, 2) if encoded.startswith(b"\x12\x00") else None
-            if tail is not None and isinstance(reply, Reply) and len(tail[1]) > 1:
-                # The ids of 128 calls in a row differ in their first byte only.
-                id_at = tail.start(1)
-                meaning = reply.correlation_id - encoded[id_at], reply.content_type
-                self._layout = _layout_of(encoded, id_at, id_at + 1, "B", meaning)
-            return reply
-        has_head = self.usual and len(encoded) > 1 and encoded[0] == 0x0A and encoded[1] < 0x80
-        tail = _match_tail(encoded, 2 + encoded[1]) if has_head else None
-        if tail is None:
-            return decode_request(encoded, body)
-        id_at, id_end = tail.span(1)
-        key = encoded[:id_at], id_end, encoded[id_end:]
-        layout = _heads.get(key)
-        if layout is None:
-            if len(_heads) >= HEADS_MAX:
-                _heads.clear()
-            request = decode_request(encoded, body)
-            # A layout is made when a head comes again: many are unique by log id or time-out.
-            if key not in _heads or not isinstance(request, Request):
-                _heads[key] = None
-                return request
-            head = _head_of(request, id_end - id_at)
-            layout = _heads[key] = _layout_of(encoded, id_at, id_end, f"{id_end - id_at}s", head)
-        self._layout = layout
-        return layout[4], tail[1], body
+    def _decode(self, magic: bytes, meta: bytes, body: bytes) -> Event | StreamFrame:
+        if magic == STREAM_MAGIC:
+            return _stream_frame(meta, body)
+        return _request(self.engine, meta, body) if self.serves else _reply(meta, body)
 
     # -- incomplete frames --------------------------------------------------------------
 
-    def _resume(self, data: bytes, events: list[Event]) -> bytes:
+    def _resume(self, data: bytes, events: list[Event | StreamFrame]) -> bytes:
         """Add `data` to the incomplete frame; once that is complete, return what is to be cut."""
         if self._broken:
             return b""
@@ -286,7 +298,7 @@ class PrpcDecoder:
                 self._packed += 1
             return b""
         is_one_long_frame = self._buffered == self._needed >= LONG_BYTES
-        self._parts = []
+        self._parts = _NO_PARTS
         self._packed = 0
         self._buffered = 0
         self.mid_message = False
@@ -295,104 +307,59 @@ class PrpcDecoder:
             payload_at = HEADER_BYTES + _unpack_header(first)[2]
             if payload_at <= len(first):
                 parts[0] = first[payload_at:]
-                decode = self._decode if first.startswith(MAGIC) else _stream_frame
-                events.append(decode(first[HEADER_BYTES:payload_at], b"".join(parts)))
+                meta = first[HEADER_BYTES:payload_at]
+                events.append(self._decode(first[:MAGIC_BYTES], meta, b"".join(parts)))
                 return b""
         return b"".join(parts)
 
     def _keep(self, rest: bytes, needed_bytes: int) -> None:
-        self._parts.append(rest)
+        self._parts = [rest]
         self._buffered = len(rest)
         self._needed = needed_bytes
         self.mid_message = True
 
-    def _begin(self, rest: bytes, events: list[Event]) -> bytes:
-        """Take an incomplete header, or a message that is not PRPC; return what is left of it."""
-        if len(rest) >= MAGIC_BYTES and not rest.startswith(MAGICS):
-            return self._read_other(rest, events)
-        self._keep(rest, MAGIC_BYTES if len(rest) < MAGIC_BYTES else HEADER_BYTES)
-        return b""
-
-    def _read_other(self, rest: bytes, events: list[Event]) -> bytes:
-        """Read a message that does not begin with the magic; return what follows it.
-
-        Raises:
-            ProtocolError: always; a server with other protocols overrides this.
-        """
-        settings_frame = rest[:2] == b"\0\0" and rest[3:4] == b"\4"  # RFC 9113, 3.4
-        hint = "; for gRPC's servers, set wire = grpc" * settings_frame
-        raise ProtocolError(f"message begins with {rest[:MAGIC_BYTES]!r}, not {MAGIC!r}{hint}")
+    def _begin(self, rest: bytes, events: list[Event | StreamFrame]) -> None:
+        """Take an incomplete header, or a message that is not PRPC."""
+        if len(rest) < MAGIC_BYTES or rest.startswith(MAGICS):
+            self._keep(rest, MAGIC_BYTES if len(rest) < MAGIC_BYTES else HEADER_BYTES)
+        elif self.engine is not None:
+            events.append(Switch(rest))
+        else:
+            settings_frame = rest[:2] == b"\0\0" and rest[3:4] == b"\4"  # RFC 9113, 3.4
+            hint = "; for gRPC's servers, set wire = grpc" if settings_frame else ""
+            raise ProtocolError(f"message begins with {rest[:MAGIC_BYTES]!r}, not {MAGIC!r}{hint}")
 
     def _drop(self, body_bytes: int, meta_bytes: int) -> Dropped:
-        if body_bytes > self._body_bytes_max:
-            raise ProtocolError(f"body of {body_bytes} bytes, limit {self._body_bytes_max}")
+        if body_bytes > self._limits.body_bytes_max:
+            raise ProtocolError(f"body of {body_bytes} bytes, limit {self._limits.body_bytes_max}")
         if meta_bytes > body_bytes:
             return Dropped(f"meta of {meta_bytes} bytes in a body of {body_bytes}")
-        raise ProtocolError(f"meta of {meta_bytes} bytes, limit {self._meta_bytes_max}")
+        raise ProtocolError(f"meta of {meta_bytes} bytes, limit {self._limits.header_bytes_max}")
 
 
-def request_of(usual: UsualRequest) -> Request:
-    """Return the `Request` that a usual one stands for."""
-    head, encoded_id, payload = usual
-    call_id = RpcMeta.FromString(b"\x20" + encoded_id).correlation_id
-    return Request(
-        call_id, *head.name, head.timeout_ms, head.log_id, payload, b"", 0, head.content_type
-    )
-
-
-def _layout_of(meta: bytes, id_at: int, id_end: int, id_format: str, meaning: object) -> _Layout:
-    before, after = len(meta).to_bytes(4) + meta[:id_at], meta[id_end:]
-    parts = Struct(f">4sI{len(before)}s{id_format}{len(after)}s")
-    return parts.unpack_from, parts.size, before, after, meaning
-
-
-def _head_of(request: Request, id_bytes: int) -> RequestHead:
-    after = _content_type_field(request.content_type)
-    meta_bytes = len(_REPLY_BEGINS) + id_bytes + len(after)
-    return RequestHead(
-        (request.service, request.method),
-        request.timeout_ms,
-        request.log_id,
-        request.content_type,
-        meta_bytes,
-        meta_bytes.to_bytes(4) + _REPLY_BEGINS,
-        after,
-    )
-
-
-def decode_request(encoded: bytes, body: bytes) -> Event:
-    """Decode any request, from its meta and what follows that."""
+def _request(engine: object, encoded: bytes, body: bytes) -> Request | Rejected:
+    """Decode any request, from its meta and what follows that. An offer becomes its `state`."""
     meta = _parse(encoded)
     call = meta.request
+    request = Request(engine, _NO_HEAD, meta.correlation_id, call.timeout_ms)
     if not call.service_name or not call.method_name:
-        return _nameless(meta)
-    fault = _body_fault(meta, body)
-    if fault is not None:
-        return BadRequest(meta.correlation_id, Errno.BAD_REQUEST, fault)
+        return Rejected(request, _nameless(meta))
     try:
         service, method = call.service_name.decode(), call.method_name.decode()
     except UnicodeDecodeError:
         text = "name of service or method is not UTF-8"
-        return BadRequest(meta.correlation_id, Errno.BAD_REQUEST, text)
+        return Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, text))
+    request.head = Head(service, method, meta.content_type)
+    if (fault := _body_fault(meta, body)) is not None:
+        return Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, fault))
     split = len(body) - meta.attachment_size
-    # present but empty where an authenticator of brpc has no credential yet
-    signed = meta.HasField("authentication_data")
-    request = (SignedRequest if signed else Request)(
-        meta.correlation_id,
-        service,
-        method,
-        call.timeout_ms,
-        call.log_id,
-        body[:split],
-        body[split:],
-        meta.compress_type,
-        meta.content_type,
-        _user_fields(meta),
-    )
-    if isinstance(request, SignedRequest):
-        request.authentication_data = meta.authentication_data
+    request.payload, request.attachment = body[:split], body[split:]
+    request.log_id, request.compress_type = call.log_id, meta.compress_type
+    request.user_fields = read_fields(meta.user_fields)
+    if meta.HasField("authentication_data"):  # empty while an authenticator of brpc has none
+        request.token = meta.authentication_data
     if meta.HasField("stream_settings"):
-        request.offer = meta.stream_settings
+        request.state = meta.stream_settings
     return request
 
 
@@ -401,29 +368,22 @@ def _reply(encoded: bytes, body: bytes) -> Event:
     meta = _parse(encoded)
     if meta.HasField("request") and not meta.HasField("response"):
         return Dropped("request sent to a client")
-    errno = meta.response.error_code
+    errno, fields = meta.response.error_code, read_fields(meta.user_fields)
     if errno:
         # brpc's SendRpcResponse sets checksum and compression as for a success, but sends no
         # body. Its client ignores both in an error, and so does this one.
         text = meta.response.error_text.decode("utf-8", "replace")
-        return Reply(meta.correlation_id, errno, text, b"", user_fields=_user_fields(meta))
+        return Reply(meta.correlation_id, errno, text, b"", user_fields=fields)
     fault = _body_fault(meta, body)
     if fault is not None:
         return Reply(meta.correlation_id, Errno.BAD_RESPONSE, fault, b"")
     split = len(body) - meta.attachment_size
-    return Reply(
-        meta.correlation_id,
-        0,
-        "",
-        body[:split],
-        body[split:],
-        meta.compress_type,
-        meta.content_type,
-        _user_fields(meta),
-    )
+    reply = Reply(meta.correlation_id, 0, "", body[:split], body[split:], user_fields=fields)
+    reply.compress_type, reply.content_type = meta.compress_type, meta.content_type
+    return reply
 
 
-def _stream_frame(encoded: bytes, body: bytes) -> Event:
+def _stream_frame(encoded: bytes, body: bytes) -> StreamFrame:
     try:
         return StreamFrame(StreamFrameMeta.FromString(encoded), body)
     except DecodeError as exc:
@@ -452,7 +412,7 @@ def _parse(encoded: bytes) -> RpcMeta:
         raise ProtocolError(f"meta cannot be decoded: {exc}") from None
 
 
-def _nameless(meta: RpcMeta) -> BadRequest:
+def _nameless(meta: RpcMeta) -> RpcError:
     """Return the error for a meta without the name of a service or method.
 
     Raises:
@@ -460,13 +420,13 @@ def _nameless(meta: RpcMeta) -> BadRequest:
     """
     if not meta.HasField("request"):
         what = "reply" if meta.HasField("response") else "meta without a request"
-        return BadRequest(meta.correlation_id, Errno.NO_SERVICE, f"{what} sent to a server")
+        return RpcError.from_errno(Errno.NO_SERVICE, f"{what} sent to a server")
     for name in ("service_name", "method_name"):
         if not meta.request.HasField(name):
             raise ProtocolError(f"meta cannot be decoded: request lacks {name}")
     if not meta.request.service_name:
-        return BadRequest(meta.correlation_id, Errno.NO_SERVICE, "name of the service is empty")
-    return BadRequest(meta.correlation_id, Errno.NO_METHOD, "name of the method is empty")
+        return RpcError.from_errno(Errno.NO_SERVICE, "name of the service is empty")
+    return RpcError.from_errno(Errno.NO_METHOD, "name of the method is empty")
 
 
 def _body_fault(meta: RpcMeta, body: bytes) -> str | None:
@@ -483,13 +443,13 @@ def _body_fault(meta: RpcMeta, body: bytes) -> str | None:
     return checksum_fault(covered, meta.checksum_value)
 
 
-def _user_fields(meta: RpcMeta) -> dict[str, str] | None:
-    """Return the metadata as text; invalid UTF-8 is replaced, the last value of a key counts."""
-    if not meta.user_fields:
+def read_fields(fields: Sequence[UserField]) -> dict[str, str] | None:
+    """Return metadata as text; invalid UTF-8 is replaced, the last value of a key counts."""
+    if not fields:
         return None
     return {
         field.key.decode("utf-8", "replace"): field.value.decode("utf-8", "replace")
-        for field in meta.user_fields
+        for field in fields
     }
 
 
@@ -501,50 +461,107 @@ META_BYTES_MAX = 64 * 1024
 """Longest meta that is sent: a peer with default limits closes the connection of a longer one."""
 STATUS_FIELD = "grpc-status"
 STATUS_DIGITS_MAX = 2
-_METAS_MAX = 64
-"""Encoded metas that are kept for one method; one more clears them all."""
-_LAST_BYTES = [bytes((each,)) for each in range(0x80)]
-_CONTINUED_BYTES = [bytes((each,)) for each in _CONTINUED]
-_Meta = tuple[int, bytes, list[bytes], bytes]
-"""A meta's length; the bytes from that size to the id; each first byte of an id; the rest."""
+_NO_EXTRAS = RequestExtras()
+_TIMEOUTS_MAX = 64
+"""Time-outs for which one method keeps its encoded names; one more clears them all."""
 
 
-class RequestEncoder:
-    """Encodes the usual requests of one method; what they share is encoded once. Thread-safe."""
+@dataclass(slots=True)
+class Offer:
+    """A request that offers a stream."""
 
-    __slots__ = ("_metas", "_method", "_service", "_suffix")
+    frame: Frame
+    streams: Streams
+
+    def __len__(self) -> int:
+        return len(self.frame)
+
+
+@replaceable
+class EncoderCore:
+    """Encodes the short, plain requests of one method; it may leave any to `encode_in_full`.
+
+    Args:
+        names: the fields of `RpcRequestMeta` with service and method.
+        content_type: of the requests.
+    """
+
+    __slots__ = ("_begins", "_ends", "_names")
+
+    # What the subclass does for the other cases:
+    encode_in_full: Callable[
+        [int, bytes, int, Mapping[str, str] | None, RequestExtras | None], Sized
+    ]
+
+    def __init__(self, names: bytes, content_type: int) -> None:
+        self._names, self._ends = names, _content_type_field(content_type)
+        self._begins: dict[int, bytes] = {}  # the meta up to the id, by time-out
+
+    def encode(
+        self,
+        correlation_id: int,
+        payload: bytes,
+        timeout_ms: int,
+        fields: Mapping[str, str] | None,
+        extras: RequestExtras | None,
+        /,
+    ) -> Sized:
+        """See `RequestEncoder`."""
+        long = len(payload) >= LONG_BYTES or len(self._names) > META_ROOM_BYTES
+        if fields or extras is not None or long:
+            return self.encode_in_full(correlation_id, payload, timeout_ms, fields, extras)
+        if (begins := self._begins.get(timeout_ms)) is None:
+            if len(self._begins) >= _TIMEOUTS_MAX:
+                self._begins.clear()
+            call = self._names + b"\x40" + _encode_varint(min(timeout_ms, TIMEOUT_MS_MAX))
+            begins = self._begins[timeout_ms] = b"\x0a" + _encode_varint(len(call)) + call + b"\x20"
+        meta = begins + _encode_varint(correlation_id) + self._ends
+        return _pack_header(MAGIC, len(meta) + len(payload), len(meta)) + meta + payload
+
+
+class PrpcEncoder(EncoderCore):
+    """The `RequestEncoder` of PRPC."""
+
+    __slots__ = ("_head",)
 
     def __init__(self, service: str, method: str, content_type: int = 0) -> None:
-        self._service = service
-        self._method = method
-        self._metas: dict[tuple[int, int], _Meta] = {}
-        self._suffix = _content_type_field(content_type)
+        names = RpcRequestMeta(service_name=service.encode(), method_name=method.encode())
+        super().__init__(names.SerializeToString(), content_type)
+        self._head = Head(service, method, content_type)
 
-    def encode(self, correlation_id: int, payload: bytes, timeout_ms: int) -> Frame:
-        """Return the frame of a request that has only a method, a time-out and a body."""
-        # The ids of 128 calls in a row differ in their first byte only.
-        block = correlation_id >> 7
-        found = self._metas.get((block, timeout_ms))
-        meta_bytes, before, first_bytes, after = found or self._meta(block, timeout_ms)
-        start = _pack_start(MAGIC, meta_bytes + len(payload))
-        first = first_bytes[correlation_id & 0x7F]
-        if len(payload) < LONG_BYTES:
-            return b"".join((start, before, first, after, payload))
-        return Pieces(start + before + first + after, payload)
+    def encode_in_full(
+        self,
+        correlation_id: int,
+        payload: bytes,
+        timeout_ms: int,
+        fields: Mapping[str, str] | None,
+        extras: RequestExtras | None,
+    ) -> Frame | Offer:
+        """Encode any request."""
+        extras = extras or _NO_EXTRAS
+        if extras.oneway:
+            fields = {**(fields or {}), ONEWAY_FIELD: "1"}
+        meta = _request_meta(*self._head.name, timeout_ms, extras.log_id)
+        if extras.streams is not None:
+            meta.stream_settings.CopyFrom(stream_settings(correlation_id, extras.streams))
+        frame = _frame(meta, correlation_id, payload, self._head.content_type, fields, extras)
+        return frame if extras.streams is None else Offer(frame, extras.streams)
 
-    def _meta(self, block: int, timeout_ms: int) -> _Meta:
-        """Encode and remember the meta for the ids from 128 * `block` on."""
-        before = (
-            _request_meta(self._service, self._method, timeout_ms, 0).SerializeToString() + b"\x20"
-        )
-        after = _encode_varint(block << 7)[1:] + self._suffix
-        meta_bytes = len(before) + 1 + len(after)
-        if len(self._metas) >= _METAS_MAX:
-            self._metas.clear()
-        first_bytes = _CONTINUED_BYTES if block else _LAST_BYTES
-        made = meta_bytes, meta_bytes.to_bytes(4) + before, first_bytes, after
-        self._metas[block, timeout_ms] = made
-        return made
+
+def stream_settings(stream_id: int, streams: Streams) -> StreamSettings:
+    """Return the settings with which either end offers or accepts a stream."""
+    settings = StreamSettings(stream_id=stream_id, need_feedback=True, writable=True)
+    if any(streams):
+        settings.streams_requests, settings.streams_responses = streams
+    return settings
+
+
+def write_fields(fields: Mapping[str, str]) -> list[UserField]:
+    """Return metadata as it is sent."""
+    return [
+        UserField(key=key.encode("utf-8", "replace"), value=value.encode("utf-8", "replace"))
+        for key, value in fields.items()
+    ]
 
 
 def encode_request(
@@ -567,10 +584,8 @@ def encode_request(
         RpcError: 1003, names and metadata are too long for any peer.
     """
     meta = _request_meta(service, method, timeout_ms, log_id)
-    return _frame(
-        meta, correlation_id, payload, attachment, compress_type, content_type, user_fields,
-        checksum,
-    )  # fmt: skip
+    extras = RequestExtras(attachment, compress_type, checksum=checksum)
+    return _frame(meta, correlation_id, payload, content_type, user_fields, extras)
 
 
 def encode_signed(
@@ -579,7 +594,7 @@ def encode_signed(
     """Return the frame of an empty request that authenticates its sender. Any thread."""
     meta = _request_meta(service, method, timeout_ms, 0)
     meta.authentication_data = authentication_data
-    return bytes(_frame(meta, correlation_id, b"", b"", 0, 0, None, False))
+    return bytes(_frame(meta, correlation_id))
 
 
 def encode_reply(
@@ -602,24 +617,8 @@ def encode_reply(
         return _pack_header(MAGIC, len(encoded) + len(payload), len(encoded)) + encoded + payload
     meta = RpcMeta()
     meta.response.SetInParent()
-    return _frame(
-        meta,
-        correlation_id,
-        payload,
-        attachment,
-        compress_type,
-        content_type,
-        user_fields,
-        checksum,
-    )
-
-
-def encode_usual_reply(head: RequestHead, encoded_id: bytes, payload: bytes) -> Frame:
-    """Return the frame of a successful reply to a `UsualRequest`. Any thread."""
-    start = _pack_start(MAGIC, head.reply_meta_bytes + len(payload))
-    if len(payload) < LONG_BYTES:
-        return b"".join((start, head.reply_before, encoded_id, head.reply_after, payload))
-    return Pieces(start + head.reply_before + encoded_id + head.reply_after, payload)
+    extras = RequestExtras(attachment, compress_type, 0, checksum)
+    return _frame(meta, correlation_id, payload, content_type, user_fields, extras)
 
 
 def encode_error(
@@ -635,11 +634,11 @@ def encode_error(
     meta.response.error_code = errno
     meta.response.error_text = _cut_text(text.encode("utf-8", "replace"), ERROR_TEXT_BYTES_MAX)
     try:
-        return bytes(_frame(meta, correlation_id, b"", b"", 0, 0, user_fields, False))
+        return bytes(_frame(meta, correlation_id, user_fields=user_fields))
     except RpcError:
         status = (user_fields or {}).get(STATUS_FIELD, "")[:STATUS_DIGITS_MAX]
         del meta.user_fields[:]
-        return bytes(_frame(meta, correlation_id, b"", b"", 0, 0, {STATUS_FIELD: status}, False))
+        return bytes(_frame(meta, correlation_id, user_fields={STATUS_FIELD: status}))
 
 
 def encode_stream_frame(meta: StreamFrameMeta, data: bytes) -> Frame:
@@ -649,20 +648,15 @@ def encode_stream_frame(meta: StreamFrameMeta, data: bytes) -> Frame:
     return start + data if len(data) < LONG_BYTES else Pieces(start, data)
 
 
-def with_stream(frame: Frame, settings: StreamSettings) -> bytes:
-    """Return a request that offers a stream, or a reply that accepts one. Any thread."""
-    data, field = bytes(frame), RpcMeta(stream_settings=settings).SerializeToString()
+def with_fields(frame: Frame, more: RpcMeta) -> bytes:
+    """Return a frame whose meta has further fields; the same bytes if that would be too long."""
+    data, field = bytes(frame), more.SerializeToString()
     _, body_bytes, meta_bytes = _unpack_header(data)
+    if more.user_fields and meta_bytes + len(field) > META_BYTES_MAX:
+        return data
     header = _pack_header(MAGIC, body_bytes + len(field), meta_bytes + len(field))
     meta_end = HEADER_BYTES + meta_bytes
     return b"".join((header, data[HEADER_BYTES:meta_end], field, data[meta_end:]))
-
-
-def encode_names(service: str, method: str) -> bytes:
-    """Return how the first field of the meta begins in each request of a method."""
-    return RpcRequestMeta(
-        service_name=service.encode(errors="replace"), method_name=method.encode()
-    ).SerializeToString()
 
 
 def _request_meta(service: str, method: str, timeout_ms: int, log_id: int) -> RpcMeta:
@@ -687,26 +681,25 @@ def _cut_text(text: bytes, bytes_max: int) -> bytes:
 def _frame(
     meta: RpcMeta,
     correlation_id: int,
-    payload: bytes,
-    attachment: bytes,
-    compress_type: int,
-    content_type: int,
-    user_fields: Mapping[str, str] | None,
-    checksum: bool,
+    payload: bytes = b"",
+    content_type: int = 0,
+    user_fields: Mapping[str, str] | None = None,
+    extras: RequestExtras = _NO_EXTRAS,
 ) -> Frame:
+    """Complete `meta` and return its frame. Of `extras`, it takes what a reply can have too."""
     meta.correlation_id = correlation_id
-    if attachment:
+    if attachment := extras.attachment:
         meta.attachment_size = len(attachment)
-    if compress_type:
-        meta.compress_type = compress_type
+    if extras.compress_type:
+        meta.compress_type = extras.compress_type
     if content_type:
         meta.content_type = content_type
     if user_fields:
-        for key, value in user_fields.items():
+        for key, value in user_fields.items():  # faster than `write_fields`
             meta.user_fields.add(
                 key=key.encode("utf-8", "replace"), value=value.encode("utf-8", "replace")
             )
-    if checksum:
+    if extras.checksum:
         meta.checksum_type = CRC32C
         meta.checksum_value = masked_crc32c(payload)
     encoded = meta.SerializeToString()

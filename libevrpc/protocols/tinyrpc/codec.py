@@ -1,4 +1,4 @@
-"""The streams of TinyRPC and gee-rpc, of client and server. Pure.
+"""The wire format of TinyRPC and gee-rpc, for client and server. Pure.
 
     client                                    server
     option, LF               ->
@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from libevrpc.errors import ProtocolError
+from libevrpc.protocols.engine import Features, TokenPlace
 from libevrpc.protocols.tinyrpc.bodies import (
     CODECS,
     GOB,
@@ -34,24 +35,26 @@ from libevrpc.protocols.tinyrpc.bodies import (
 
 __all__ = [
     "DIALECTS",
+    "FEATURES",
     "FILLED_OPTION_BYTES",
     "HEADER_BYTES_MAX",
     "MAGIC_NUMBER",
     "OPTION_BYTES_MAX",
     "STOPPING",
-    "ClientStream",
+    "ClientCodec",
     "Dialect",
     "Message",
     "Option",
-    "ServerStream",
+    "ServerCodec",
     "TooLongMessageError",
     "go_duration",
 ]
 
 MAGIC_NUMBER: Final = 3927900
 OPTION_BYTES_MAX: Final = 4096
-"""Longest option; a usual one has about a hundred bytes."""
+"""Longest option; a typical one has about a hundred bytes."""
 HEADER_BYTES_MAX: Final = 64 * 1024
+FEATURES = Features(token=TokenPlace.HANDSHAKE)
 STOPPING: Final = "server is stopping"
 """Error text of our servers for calls that they refuse because they stop; for call 0, it is the
 notice of the stop. The protocol has error texts alone, no numbers."""
@@ -71,18 +74,16 @@ class _Dialect:
         echoes: the server answers the option with itself.
         connect_path: where HTTP CONNECT leads to it.
         connected: the status that answers CONNECT.
-        shut_down: error text of a client whose connection has been closed.
     """
 
     echoes: bool
     connect_path: str
     connected: str
-    shut_down: str
 
 
 DIALECTS: Final[dict[Dialect, _Dialect]] = {
-    "tinyrpc": _Dialect(True, "/_tinyrpc_", "200 Connected to RPC", "connection is shutdwon"),
-    "geerpc": _Dialect(False, "/_geeprc_", "200 Connected to Gee RPC", "connection is shut down"),
+    "tinyrpc": _Dialect(True, "/_tinyrpc_", "200 Connected to RPC"),
+    "geerpc": _Dialect(False, "/_geeprc_", "200 Connected to Gee RPC"),
 }
 
 
@@ -182,7 +183,7 @@ class TooLongMessageError(ProtocolError):
         self.header = header
 
 
-class _Stream:
+class _Codec:
     """What client and server share: an option is read, then headers and bodies."""
 
     __slots__ = ("_body_bytes_max", "_fresh", "_header", "_prelude", "_units", "_writer", "option")
@@ -275,8 +276,8 @@ class _Stream:
         return self._writer.body(value, hint)
 
 
-class ServerStream(_Stream):
-    """The server's end of one connection. One thread, but `encode_body`.
+class ServerCodec(_Codec):
+    """The server's end of one connection. Only `encode_body` is thread-safe.
 
     Args:
         dialect: whether the option is answered.
@@ -310,8 +311,8 @@ class ServerStream(_Stream):
         return self._writer.frame(header, self._writer.empty())
 
 
-class ClientStream(_Stream):
-    """The client's end of one connection. One thread, but `encode_body`.
+class ClientCodec(_Codec):
+    """The client's end of one connection. Only `encode_body` is thread-safe.
 
     Args:
         dialect: whether the server answers the option.

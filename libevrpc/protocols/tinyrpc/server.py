@@ -7,39 +7,34 @@ of a struct as keywords.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sized
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, ProtocolError, RpcError
-from libevrpc.protocols.adapter import (
+from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
+from libevrpc.protocols.engine import (
     EXPIRED,
-    AdapterRequest,
+    IDLE,
     Callee,
     MissingMethod,
-    Out,
-    Probe,
-    ProtocolAdapter,
-    SendNow,
-    attachment_error,
+    Outcome,
+    ReplyExtras,
+    Response,
+    ServerEngine,
 )
-from libevrpc.protocols.adapter_context import AdapterContext
-from libevrpc.protocols.events import Broken, Event
+from libevrpc.protocols.events import Broken, Close, Handshake, Head, Rejected, Request
 from libevrpc.protocols.http.pages import Upgrade
-from libevrpc.protocols.prpc.extensions import IDLE
-from libevrpc.protocols.tinyrpc.bodies import PlainBody
+from libevrpc.protocols.tinyrpc.bodies import Body, PlainBody
 from libevrpc.protocols.tinyrpc.codec import (
     DIALECTS,
+    FEATURES,
     STOPPING,
     Dialect,
-    Message,
-    ServerStream,
+    ServerCodec,
     TooLongMessageError,
     go_duration,
 )
-
-if TYPE_CHECKING:
-    from libevrpc.protocols.tinyrpc.bodies import Body
 
 __all__ = ["tinyrpc_adapter"]
 
@@ -52,13 +47,9 @@ def tinyrpc_adapter(dialect: Dialect, context: AdapterContext) -> ProtocolAdapte
     for each, spelling in DIALECTS.items():
         if spelling.connect_path not in pages.upgrades:
             greeting = f"HTTP/1.0 {spelling.connected}\n\n".encode()
-            pages.add_upgrade(spelling.connect_path, Upgrade(greeting, _opener(each, context)))
-    opened = _opener(dialect, context)
-    return ProtocolAdapter(dialect, sticky=True, probe=_probe, open=lambda: opened(b""))
-
-
-def _opener(dialect: Dialect, context: AdapterContext) -> Callable[[bytes], TinySession]:
-    return lambda token: TinySession(dialect, context, token)
+            opener = partial(TinyServer, each, context)
+            pages.add_upgrade(spelling.connect_path, Upgrade(greeting, opener))
+    return ProtocolAdapter(dialect, True, _probe, partial(TinyServer, dialect, context, b""))
 
 
 def _probe(data: bytes) -> Probe:
@@ -72,18 +63,16 @@ class _Call:
 
     Attributes:
         name: service and method as they were sent.
-        body: the argument; None if it was too long.
-        error: why there is no body; the connection closes behind the answer.
+        body: the argument; None if it was too long: the connection closes behind the answer.
     """
 
     name: str
     seq: int
     body: Body | None
-    error: str = ""
 
 
-class TinySession:
-    """TinyRPC on one connection: the `RequestReader` of its requests and their `ReplyWriter`.
+class TinyServer(ServerEngine):
+    """TinyRPC on one connection; see `ServerEngine`.
 
     Args:
         dialect: which of the two protocols.
@@ -91,92 +80,76 @@ class TinySession:
         token: the client's, from the request with CONNECT; empty: none.
     """
 
-    __slots__ = ("_context", "_ended", "_stream", "_timeout_ms", "_token")
+    __slots__ = ("_codec", "_context", "_ended", "_goaway_sent", "_timeout_ms", "_token")
+
+    features = FEATURES
 
     def __init__(self, dialect: Dialect, context: AdapterContext, token: bytes) -> None:
-        self._stream = ServerStream(dialect, context.limits.body_bytes_max)
+        super().__init__(context.limits)
+        self._codec = ServerCodec(dialect, context.limits.body_bytes_max)
         self._context = context
-        self._token = token
+        self._token = token or None
         self._timeout_ms = 0
-        self._ended = False
+        self._ended = self._goaway_sent = False
 
     # -- requests -----------------------------------------------------------------------
 
     @property
     def partial(self) -> bool:
-        """True in the middle of a message."""
-        return not self._ended and self._stream.partial
+        """See `Engine`."""
+        return not self._ended and self._codec.partial
 
-    @property
-    def buffered_bytes(self) -> int:
-        """Bytes kept of the message that is not whole yet."""
-        return self._stream.buffered_bytes
-
-    def receive(self, data: bytes) -> tuple[list[Event], None]:
-        """Read on. See `RequestReader.receive`."""
-        events: list[Event] = []
+    def receive(self, data: bytes) -> None:
+        """See `Engine`."""
         if self._ended:
-            return events, None
-        stream = self._stream
+            return
         try:
-            if stream.feed(data):
-                events.append(self._handshake())
-            while (message := stream.next_message()) is not None:
-                events.append(self._request(message))
+            if self._codec.feed(data):
+                self._shake_hands()
+            while (message := self._codec.next_message()) is not None:
+                header, body = message.header, message.body
+                self._events.append(self._request(_Call(header.ServiceMethod, header.Seq, body)))
         except TooLongMessageError as exc:
             self._ended = True
-            header = exc.header
-            call = _Call(header.ServiceMethod, header.Seq, None, str(exc))
-            events.append(self._adapter_request(call, b""))
+            request = self._request(_Call(exc.header.ServiceMethod, exc.header.Seq, None))
+            self._events.append(Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, str(exc))))
         except ProtocolError as exc:
             self._ended = True
-            events.append(Broken(exc))
-        return events, None
+            self._events.append(Broken(exc))
 
-    def goaway_message(self) -> bytes:
-        """Return an error for call 0, which no client makes. See `RequestReader`.
+    def go_away(self, reason: str) -> bool:
+        """Send an error for call 0, which no client makes. See `ServerEngine`.
 
         Our clients read it as the stop of the server, or with the method `IDLE` as the end of this
         connection only. Go's clients ignore it.
         """
-        if self._ended or self._stream.option is None:
-            return b""
-        return self._stream.error("" if self._context.stopping() else IDLE, 0, STOPPING)
+        if not (self._goaway_sent or self._ended or self._codec.option is None):
+            self._goaway_sent = True
+            method = "" if self._context.stopping() else IDLE
+            self._output.append(self._codec.error(method, 0, STOPPING))
+        return self._goaway_sent
 
-    def _handshake(self) -> SendNow:
-        option = self._stream.option
+    def _shake_hands(self) -> None:
+        option = self._codec.option
         assert option is not None
         self._timeout_ms = -(-option.handle_timeout_ns // _NS_PER_MS)
-        # gee-rpc has no answer, but a valid option is the peer's first message all the same
-        return SendNow(self._stream.option_answer(), token=self._token)
+        if answer := self._codec.option_answer():  # gee-rpc has none
+            self._output.append(answer)
+        self._events.append(Handshake(self._token))
 
-    def _request(self, message: Message) -> AdapterRequest:
-        header, body = message.header, message.body
-        return self._adapter_request(_Call(header.ServiceMethod, header.Seq, body), body.data)
-
-    def _adapter_request(self, call: _Call, payload: bytes) -> AdapterRequest:
+    def _request(self, call: _Call) -> Request:
         service, _, method = call.name.rpartition(".")
-        return AdapterRequest(
-            self,
-            service,
-            method,
-            payload,
-            timeout_ms=self._timeout_ms,
-            token=self._token,
-            extra=call,
-        )
+        payload = b"" if call.body is None else call.body.data
+        request = Request(self, Head(service, method), call.seq, self._timeout_ms, payload)
+        request.token, request.state = self._token, call
+        return request
 
-    # -- replies; see `ReplyWriter`, also for the threads ---------------------------------
+    # -- replies ------------------------------------------------------------------------
 
-    def decode(self, entry: Callee, request: AdapterRequest) -> tuple[list[Any], dict[str, Any]]:
-        """Return the handler's arguments.
-
-        Raises:
-            RpcError: 1003, the body is not what the method takes.
-        """
-        call: _Call = request.extra
-        if call.body is None:
-            raise RpcError.from_errno(Errno.BAD_REQUEST, call.error)
+    def decode(self, entry: Callee, request: Request) -> tuple[list[Any], dict[str, Any]]:
+        """See `ServerEngine`."""
+        call: _Call = request.state
+        assert call.body is not None
         shape = entry.shape
         if shape is None:
             text = f"{entry.service} is a protobuf service: TinyRPC calls plain objects"
@@ -196,51 +169,35 @@ class TinySession:
             return shape.byte_arguments.from_json(positional, keywords)
         return positional, keywords
 
-    def encode(self, entry: Callee, request: AdapterRequest, result: Any, controller: Any) -> Sized:
-        """Encode a result.
-
-        Raises:
-            RpcError: 2002, it is not what the method's type hint says, cannot be sent, is too
-                long, or has an attachment.
-        """
-        if controller is not None and controller.response_attachment:
-            raise attachment_error()
+    def encode(
+        self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
+    ) -> Response:
+        """See `ServerEngine`."""
         hint = None if entry.shape is None else entry.shape.result
         try:
-            body = self._stream.encode_body(result, hint)
+            body = self._codec.encode_body(result, hint)
         except ProtocolError as exc:
-            text = f"result of {request.extra.name}: {exc}"
+            text = f"result of {request.state.name}: {exc}"
             raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
-        limit = self._context.limits.body_bytes_max
-        if len(body) > limit:
-            text = f"reply of {len(body)} bytes, limit {limit}"
-            raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
-        return body
+        return Response(len(body), body)
 
-    def reply(self, request: AdapterRequest, encoded: object) -> Out:
-        """Return the bytes of an answer."""
-        assert isinstance(encoded, Sized)
-        call: _Call = request.extra
-        return Out(self._stream.reply(call.name, call.seq, encoded))
-
-    def error(self, request: AdapterRequest, error: RpcError) -> Out:
-        """Return the bytes of an error: its text, with an empty body."""
-        call: _Call = request.extra
-        text = self._error_text(request, error)[:ERROR_TEXT_BYTES_MAX]
-        try:
-            data = self._stream.error(call.name, call.seq, text)
-        except ProtocolError:  # the text has a surrogate, which UTF-8 cannot express
-            text = text.encode(errors="replace").decode()
-            data = self._stream.error(call.name, call.seq, text)
-        # The token comes once per connection, so only a new connection can bring the right one.
-        wrong_token = bool(request.auth_error and request.token)
-        return Out(data, close=call.body is None or wrong_token)
-
-    def _error_text(self, request: AdapterRequest, error: RpcError) -> str:
-        """Return the text that the original servers send for such an error."""
-        call: _Call = request.extra
+    def respond(self, request: Request, outcome: Outcome) -> None:
+        """See `ServerEngine`. An error is its text, with an empty body."""
+        call: _Call = request.state
+        if isinstance(outcome, Response):
+            self._output.append(self._codec.reply(call.name, call.seq, outcome.data))
+            return
+        assert isinstance(outcome, RpcError)
+        text = self._error_text(request, outcome)[:ERROR_TEXT_BYTES_MAX]
+        # The text may have a surrogate, which UTF-8 cannot express.
+        text = text.encode(errors="replace").decode()
+        self._output.append(self._codec.error(call.name, call.seq, text))
         if call.body is None:
-            return call.error
+            self._events.append(Close())
+
+    def _error_text(self, request: Request, error: RpcError) -> str:
+        """Return the text that the original servers send for such an error."""
+        call: _Call = request.state
         if error.errno in (Errno.NO_SERVICE, Errno.NO_METHOD):
             found = self._context.find_method(request.service, request.method)
             if isinstance(found, MissingMethod):
@@ -249,7 +206,7 @@ class TinySession:
                 if found.service_known:
                     return f"rpc server: can't find method {request.method}"
                 return f"rpc server: can't find service {request.service}"
-        option = self._stream.option
+        option = self._codec.option
         if error.text == EXPIRED and option is not None and option.handle_timeout_ns:
             span = go_duration(option.handle_timeout_ns)
             return f"rpc server: request handle timeout: expect within {span}"

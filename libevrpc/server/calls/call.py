@@ -1,64 +1,33 @@
-"""One call of a client: decode its request, run the handler, encode and send the reply.
-
-A call runs on a worker, or on its pool thread if its method is declared inline.
-"""
+"""`ServerCall`: decode a request, run its handler, encode the result, on any executor's thread."""
 
 from __future__ import annotations
 
 import contextlib
-import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextvars import Context
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from libevrpc.call.scope import SCOPE, CallScope, current_scope
-from libevrpc.encoding.compress import compress, decompress
-from libevrpc.errors import (
-    ERROR_TEXT_BYTES_MAX,
-    STATUS_ERRNO_BASE,
-    Errno,
-    RpcError,
-    StatusCode,
-    status_of,
-)
-from libevrpc.net.pieces import Frame
-from libevrpc.observe.failures import log_failure
-from libevrpc.observe.tracebacks import escape_traceback
-from libevrpc.protocols.adapter import EXPIRED, AdapterRequest
-from libevrpc.protocols.events import Request, UsualRequest
-from libevrpc.protocols.prpc.codec import (
-    META_ROOM_BYTES,
-    encode_error,
-    encode_reply,
-    encode_usual_reply,
-    request_of,
-)
-from libevrpc.protocols.prpc.extensions import is_oneway
-from libevrpc.server.calls.controller import ServerController
-from libevrpc.server.calls.methods import FAST_HANDLER_S, Handling, MethodEntry
+from libevrpc.config.settings import ServerSettings
+from libevrpc.errors import ERROR_TEXT_BYTES_MAX, STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
+from libevrpc.native import replaceable
+from libevrpc.observe.call_log import ServerCallLog
+from libevrpc.observe.failures import get_logger, log_failure
+from libevrpc.protocols.engine import EXPIRED, Outcome, ServerEngine
+from libevrpc.protocols.events import Request
+from libevrpc.server.calls.controller import EndHooks, ServerController
+from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.processes.forks import end_child
 
-if TYPE_CHECKING:
-    from libevrpc.server.session import Session
+__all__ = ["DEFERRED", "CallOwner", "ServerCall", "running_call"]
 
-__all__ = [
-    "ServerCall",
-    "dropped_frame",
-    "note_duration",
-    "observe_no_reply",
-    "observe_reply",
-    "run_direct",
-    "running_call",
-    "too_long",
-    "warn_slow",
-]
+log = get_logger(__name__)
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
-
-_REQUEST_ALONE = Handling.REQUEST
-_WARN_EVERY_S = 10.0
+DEFERRED = object()
+"""In place of a result: the handler has deferred its reply."""
 _EARLY_S = 0.005
 """A cancel this near the deadline is due to the client's own, which is a little earlier."""
 _ERRNO_MAX = 0x7FFFFFFF
@@ -83,279 +52,332 @@ With the system's numbers they include all after which brpc's clients repeat a c
 (RpcRetryPolicy::DoRetry)."""
 
 
-class ServerCall:
-    """A call in flight. The thread that takes it out of `Session.in_flight` answers it, once.
+class CallOwner(Protocol):
+    """What a call knows of the server: the `CallTable` of its connection. Thread-safe.
 
     Attributes:
-        session: the connection that the request came on.
-        decoded: its request; a usual one is replaced when `request` is first read.
-        entry: the method that it calls.
+        in_flight: the calls that have not ended, by their numbers.
+        context: the context variables at the server's start; each call runs in a copy.
+        abandoned: this is a forked child, and the call is its parent's.
+    """
+
+    in_flight: dict[int, Any]
+    context: Context
+    settings: ServerSettings
+    peer: str
+    abandoned: bool
+
+    @property
+    def end_hooks(self) -> EndHooks:
+        """What runs when the connection ends."""
+
+    def finish(self, call: Any, outcome: Outcome, /) -> bool:
+        """End a call with its outcome; return False if it has ended before."""
+
+    def fail_connection(self, error: BaseException) -> None:
+        """See `TableCore`."""
+
+    def identities(self, call: Any) -> tuple[str, ...]:
+        """Return the names of a call's caller."""
+
+    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+        """See `ServerEngine.send_headers`."""
+
+
+@replaceable
+class CallCore:
+    """What every call with a plain handler does. Its table sets the attributes.
+
+    Attributes:
+        number: its key in `owner.in_flight`.
         deadline_s: monotonic instant at which the caller stops waiting.
-        arrived_s, started_s, returned_s: when its stages began; 0: not yet, or not measured.
-        number: its position among its session's calls for the workers, from 1; 0: inline.
-        started: a thread has begun to run it.
-        cancelled: the caller no longer waits for the reply.
-        controller: of the handler; None while there is none, and once the call is answered.
+        arrived_s, started_s, returned_s: when its stages began; 0: not yet.
         scope: links the handler's own calls to this one.
-        replied_early: a deferred reply was sent, so the handler may outlive its call.
+        controller: of the handler; None while there is none, and once the call is released.
+        screened: it has a log or a place in a limiter, so its end needs `record`.
     """
 
     __slots__ = (
-        "arrived_s",
-        "cancelled",
-        "controller",
-        "deadline_s",
-        "decoded",
-        "entry",
-        "number",
-        "replied_early",
-        "returned_s",
-        "scope",
-        "session",
-        "started",
-        "started_s",
-    )
+        "arrived_s", "controller", "deadline_s", "entry", "number", "owner", "request",
+        "returned_s", "scope", "screened", "started_s",
+    )  # fmt: skip
 
-    def __init__(
-        self,
-        session: Session,
-        decoded: Request | UsualRequest,
-        entry: MethodEntry,
-        deadline_s: float,
-        arrived_s: float = 0.0,
-    ) -> None:
-        self.session = session
-        self.decoded = decoded
-        self.entry = entry
-        self.deadline_s = deadline_s
-        self.arrived_s = arrived_s
-        self.started_s = self.returned_s = 0.0
-        self.number = 0
-        self.started = self.cancelled = self.replied_early = False
-        self.scope = CallScope()
-        self.controller: ServerController | None = None
+    owner: CallOwner
+    request: Request
+    entry: MethodEntry
+    scope: CallScope
+    controller: ServerController | None
+    number: int
+    arrived_s: float
+    deadline_s: float
+    started_s: float
+    returned_s: float
+    screened: bool
+
+    # What the subclass does for the other cases:
+    decode: Callable[[], Any]
+    new_controller: Callable[[], ServerController]
+    note_duration: Callable[[float], None]
+    finish_run: Callable[[Any, BaseException | None], bool]
+    error_of: Callable[[BaseException, Any, bool], RpcError]
+    after_run: Callable[[Context | None], None]
+
+    def run(self) -> None:
+        """Run the call in a context of its own, and finish it. Never raises."""
+        try:
+            context = self.owner.context.copy()
+            if not context.run(self._run):
+                self.after_run(context)
+        except BaseException as exc:  # noqa: BLE001 - it is logged
+            self.owner.fail_connection(exc)
+            self.after_run(None)
+
+    def _run(self) -> bool:
+        owner, request, entry = self.owner, self.request, self.entry
+        # Set before `in_flight` is read. A thread that ends the call removes it, then reads this.
+        self.started_s = monotonic()
+        if self.number not in owner.in_flight:
+            return False
+        outcome: Outcome | None
+        try:
+            SCOPE.set(self.scope)
+            if request.plain:
+                arguments = entry.decode(request.payload, request.head.content_type)
+            else:
+                arguments = self.decode()
+            result = (
+                self.invoke(arguments) if entry.around is None else entry.around(self, arguments)
+            )
+        except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the thread
+            return self.finish_run(None, exc)
+        if not request.plain or (self.controller is not None and vars(self.controller)):
+            return self.finish_run(result, None)
+        self.note_return()
+        try:
+            outcome = entry.encode(result, request.head.content_type)
+        except BaseException as exc:  # noqa: BLE001 - it is logged
+            outcome = self.error_of(exc, None, True)
+        return owner.finish(self, outcome)
+
+    def invoke(self, arguments: Any, /) -> Any:
+        """Call the handler; for an async one, this only makes its coroutine or generator."""
+        entry = self.entry
+        handler = entry.handler if self.started_s < entry.times.due_s else entry.times.run
+        if not entry.takes_controller:
+            return handler(arguments)
+        return handler(arguments, self.controller or self.new_controller())
+
+    def note_return(self) -> None:
+        """Note that the handler is done, and measure it unless it stays fast by a wide margin."""
+        self.returned_s = monotonic()  # before `in_flight` is read: see `ServerCall.release`
+        if (took_s := self.returned_s - self.started_s) >= self.entry.unremarkable_s:
+            self.note_duration(took_s)
+
+
+class ServerCall(CallCore):
+    """A call in flight. The thread that takes it out of `owner.in_flight` ends it.
+
+    The defaults are attributes of the class, since most calls set none of them.
+
+    Attributes:
+        cancelled: the caller no longer waits for the reply.
+        failed: its outcome is an error of its own.
+        replied_early: a deferred reply was sent, so the handler may outlive its call.
+        failure_replaced: an interceptor has replaced the controller's failure by a response.
+        token_name: of the request's own token.
+        on_release: called once when the call has ended and its handler is done.
+        on_cancel: cancels its task.
+        rest: of its interceptors, which see a deferred reply after it was sent.
+    """
+
+    cancelled = failed = replied_early = failure_replaced = False
+    token_name = ""
+    stream: ServerStream | None = None
+    call_log: ServerCallLog | None = None
+    on_release: Callable[[ServerCall], object] | None = None
+    on_cancel: Callable[[ServerCall], object] | None = None
+    rest: Callable[[], object] | None = None
+    deferred_outcome: tuple[Any, RpcError | None] | None = None
 
     @property
-    def request(self) -> Request:
-        """The request with all its fields. Thread-safe."""
-        decoded = self.decoded
-        if isinstance(decoded, tuple):
-            decoded = self.decoded = request_of(decoded)
-        return decoded
-
-    @property
-    def oneway(self) -> bool:
-        """True if its caller reads no reply, although gRPC sends one. Thread-safe."""
-        request = self.request
-        return is_oneway(request) or (isinstance(request, AdapterRequest) and request.reply_unread)
+    def fast(self) -> bool:
+        """True if its method usually takes less time than waking another worker."""
+        return self.entry.fast
 
     @property
     def awaited(self) -> bool:
         """True while a caller waits for the reply, or is on the raw stream that followed it."""
-        return not (self.oneway or (self.replied_early and self.deadline_s < inf))
+        return not (self.request.oneway or (self.replied_early and self.deadline_s < inf))
 
-    def run(self) -> None:
-        """Call the handler in a context of its own, and answer. Worker or pool thread.
+    # -- running ------------------------------------------------------------------------
 
-        Never raises: an exception of the handler is logged and becomes an error reply.
+    async def run_async(self) -> None:
+        """Run the call as a task in a context of its own, and finish it. Never raises."""
+        self.started_s = monotonic()  # see `_run`
+        finished = False
+        if self.number in self.owner.in_flight:
+            try:
+                SCOPE.set(self.scope)
+                assert self.entry.around is not None
+                result = await self.entry.around(self, self.decode())
+            except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the loop
+                finished = self.finish_run(None, self.in_place_of(exc))
+            else:
+                finished = self.finish_run(result, None)
+        if not finished:
+            self.after_run(None)
+
+    def decode(self) -> Any:
+        """Return the handler's arguments, for any request."""
+        entry, request = self.entry, self.request
+        return None if entry.streams[0] else request.engine.decode(entry, request)
+
+    def new_controller(self) -> ServerController:
+        """Make the controller."""
+        self.controller = controller = ServerController(self)
+        return controller
+
+    def note_duration(self, took_s: float) -> None:
+        """Let a run count for the choice of the method's executor."""
+        entry = self.entry
+        if not entry.inline:
+            entry.measured(took_s)
+        elif took_s > self.owner.settings.inline_warn_s and entry.warnings.due(self.returned_s):
+            text = "inline handler blocked its pool thread method=%s ms=%.1f"
+            with contextlib.suppress(Exception):  # logging runs the program's filters
+                log.warning(text, entry.label, took_s * 1000.0)
+
+    def finish_run(self, result: Any, error: BaseException | None) -> bool:
+        """Finish a call whose handler is done; return False if it has ended before or goes on."""
+        controller = self.controller  # first: from the next line on, the call may be released
+        self.note_return()
+        if self.owner.abandoned:
+            end_child(error)
+        if error is None and controller is not None and not self.failure_replaced:
+            error = controller.failure
+            if error is None and controller.deferred is not None:
+                return False
+        if error is not None:
+            return self.owner.finish(self, self.error_of(error, controller, False))
+        return self.owner.finish(self, self.outcome_of(result, controller))
+
+    def after_run(self, context: Context | None) -> None:
+        """Release a call that its run has not finished, or wait for its deferred reply."""
+        if self.owner.abandoned:
+            end_child(None)
+        self.returned_s = self.returned_s or monotonic()
+        if self.number not in self.owner.in_flight:
+            self.release()
+        if context is not None and (rest := self.rest) is not None:
+            # Only now: a context is entered by one thread at a time.
+            self.rest = None
+            self.after_deferred(lambda: context.run(rest))
+
+    def release(self) -> None:
+        """Give back what a call holds that has ended, if its handler is done. Thread-safe.
+
+        The handler's thread sets `returned_s`, then looks whether the call has ended. A thread that
+        ends it does the reverse, so at least one of the two releases it.
         """
-        self.session.context.copy().run(self._run_plain)
+        if self.returned_s:
+            self.scope.call = self.controller = None  # these references are cycles
+            if (on_release := vars(self).pop("on_release", None)) is not None:  # atomic
+                on_release(self)
 
-    def _run_plain(self) -> None:
-        session, decoded, entry = self.session, self.decoded, self.entry
-        self.started = True  # before `in_flight` is read: `Session.abort` pops first, then reads
-        if self not in session.in_flight:  # its deadline passed before a worker took it
-            return
-        try:
-            self.scope.call = self
-            SCOPE.set(self.scope)
-            self.started_s = started_s = monotonic()
-            handler = entry.handler if started_s < entry.times.due_s else entry.times.run
-            controller: ServerController | None = None
-            if isinstance(decoded, tuple):
-                arguments = entry.decode(decoded[2], decoded[0].content_type)
-            else:
-                arguments = self._arguments(decoded)
-            if entry.handling is _REQUEST_ALONE:
-                result = handler(arguments)
-            elif entry.internal:
-                result = handler(arguments, self)
-            else:
-                controller = self.controller = ServerController(self)
-                result = handler(arguments, controller)
-            self.returned_s = monotonic()  # before `in_flight` is read: see `settled`
-            if controller is None or controller.deferred is None or self not in session.in_flight:
-                self.scope.call = None
-            if session.abandoned:
-                end_child(None)
-            if (took_s := self.returned_s - started_s) + 2.0 * entry.mean_s > FAST_HANDLER_S:
-                entry.measured(took_s)  # otherwise it stays fast by a wide margin
-            if controller is not None:
-                if controller.failure is not None:
-                    raise controller.failure
-                if controller.deferred is None:
-                    self.reply(result, controller)
-            else:
-                self.reply(result, None)
-        except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the worker
-            self.scope.call = None
-            if session.abandoned:
-                end_child(exc)
-            self.fail_with(exc)
+    # -- outcomes -----------------------------------------------------------------------
 
-    def fail_with(self, exc: BaseException, *, in_reply: bool = False) -> bool:
-        """Answer with an exception of the handler, or of encoding its reply; see `fail`."""
-        failure = None if self.controller is None else self.controller.failure
+    def outcome_of(self, result: Any, controller: ServerController | None) -> Outcome:
+        """Encode a result, with what the controller adds; one that cannot be sent is an error."""
+        request = self.request
+        engine: ServerEngine = request.engine
         try:
-            return self._fail_with(exc, in_reply)
+            attachment = controller is not None and controller.response_attachment
+            if attachment and not engine.features.attachments:
+                text = "the reply has an attachment, which only PRPC can carry"
+                raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
+            extras: Any = controller
+            if not (extras and (attachment or extras.response_fields or extras.compress_type)):
+                extras = None
+            return engine.encode(self.entry, request, result, extras)
+        except BaseException as exc:  # noqa: BLE001 - it is logged
+            return self.error_of(exc, controller, True)
+
+    def error_of(
+        self, exc: BaseException, controller: ServerController | None, in_reply: bool
+    ) -> RpcError:
+        """Return the error to send for an exception of the handler, or of encoding its reply.
+
+        An exception that is no `RpcError` is logged.
+        """
+        if self.owner.abandoned:
+            end_child(None if in_reply else exc)
+        failure = None if controller is None else controller.failure
+        try:
+            if self.stream is not None:
+                self.stream.on_handler_error()
+            if isinstance(exc, RpcError):
+                error = exc
+            elif failure is not None and controller and controller.code_is_set:
+                error = failure  # as with grpcio's base classes, which set a code and then raise
+            elif in_reply and isinstance(exc, Exception):
+                log.error("reply cannot be sent method=%s", self.entry.label, exc_info=exc)
+                text = f"reply or its metadata cannot be sent: {_described(exc)}"
+                error = RpcError(StatusCode.INTERNAL, text, errno=Errno.BAD_RESPONSE)
+            else:
+                log.error("handler failed method=%s", self.entry.label, exc_info=exc)
+                error = RpcError(StatusCode.UNKNOWN, _described(exc), errno=Errno.INTERNAL)
+            fields = dict(error.details)
+            if controller is not None and self.request.engine.features.streams:
+                with contextlib.suppress(TypeError, ValueError):  # the handler may set anything
+                    fields.update(controller.response_fields)
+            return _sendable(error, fields)
         except BaseException:  # noqa: BLE001 - it is logged
             log_failure(log, "error cannot be sent method=%s", self.entry.label)
-            self.controller = None  # its metadata may be the cause
             text = f"the handler has failed with {type(exc).__name__}, which cannot be sent"
-            return self.fail(Errno.INTERNAL, text)
+            return RpcError.from_errno(Errno.INTERNAL, text)
         finally:
             if failure is not None:  # its frames refer to the controller, which makes a cycle
                 failure.__traceback__ = None
 
-    def _fail_with(self, exc: BaseException, in_reply: bool) -> bool:
-        if self.request.offer is not None:
-            self.request.stream.on_handler_error()
-        if isinstance(exc, RpcError):
-            return self.fail(exc.errno, exc.text, exc.code, exc.details)
-        failure = self.controller.failure if self.controller is not None else None
-        if failure is not None and hasattr(self.controller, "code_is_set"):  # as grpcio's bases do
-            return self.fail_with(failure)
-        names = self.entry.service, self.entry.method
-        if in_reply and isinstance(exc, Exception):
-            log.error("reply cannot be sent method=%s.%s", *names, exc_info=exc)
-            text = f"reply or its metadata cannot be sent: {_described(exc)}"
-            return self.fail(Errno.BAD_RESPONSE, text, StatusCode.INTERNAL)
-        log.error("handler failed method=%s.%s", *names, exc_info=exc)
-        return self.fail(Errno.INTERNAL, _described(exc), StatusCode.UNKNOWN)
-
-    def _arguments(self, request: Request) -> Any:
-        """Decode the handler's arguments."""
-        if isinstance(request, AdapterRequest):
-            return request.writer.decode(self.entry, request)
-        payload = request.payload
-        if request.compress_type:
-            limit_bytes = self.session.settings.inflated_bytes_max
-            payload = decompress(request.compress_type, payload, limit_bytes)
-        return self.entry.decode(payload, request.content_type)
-
-    def reply(self, result: Any, controller: ServerController | None) -> bool:
-        """Encode and send a result, with the metadata and attachment of the controller.
-
-        Thread-safe. Return False if the call has ended. A result that cannot be sent becomes
-        an error reply.
-        """
-        session, decoded = self.session, self.decoded
-        try:
-            extras = controller is not None and (
-                controller.response_attachment
-                or controller.response_fields
-                or controller.compress_type
-            )
-            if isinstance(decoded, tuple) and not extras:
-                payload = self.entry.encode(result, decoded[0].content_type)
-                if len(payload) > session.reply_bytes_max:
-                    raise too_long(session, len(payload))
-                frame = encode_usual_reply(decoded[0], decoded[1], payload)
-                answered = session.reply(self, frame, None)
-            else:
-                answered = self._reply_in_full(self.request, result, controller)
-        except Exception as exc:  # noqa: BLE001 - it is logged
-            return self.fail_with(exc, in_reply=True)
-        if answered:
-            self.controller = None  # breaks a reference cycle, which only the collector would free
-            took_s = (self.returned_s if controller is None else monotonic()) - self.arrived_s
-            if took_s > session.settings.slow_call_s:
-                self.note_end(None)
-            else:
-                self.entry.latency.pending.append(took_s)
-        return answered
-
-    def note_end(self, error: RpcError | None) -> None:
-        """Count its duration, and keep it for /rpcz if it has failed or was slow. Once."""
-        entry, session, now_s = self.entry, self.session, monotonic()
-        entry.latency.pending.append(took_s := now_s - self.arrived_s)
-        entry.latency.fold()
-        if error is not None or (took_s > session.settings.slow_call_s and not any(entry.streams)):
-            started_s = self.started_s or (
-                self.arrived_s if self.started or entry.inline else now_s
-            )
-            returned_s = self.returned_s or now_s
-            stages_s = started_s - self.arrived_s, returned_s - started_s, now_s - returned_s
-            session.history.add(entry, session.peer, error, stages_s)
-
-    def _reply_in_full(
-        self, request: Request, result: Any, controller: ServerController | None
+    def finish_deferred(
+        self, result: Any, error: RpcError | None, controller: ServerController
     ) -> bool:
-        """Send a result by the protocol of its request, with all that the controller adds."""
-        session = self.session
-        if isinstance(request, AdapterRequest):
-            answer = request.writer.encode(self.entry, request, result, controller)
-            if isinstance(answer, bytes):
-                _check_length(session, len(answer))
-            return session.reply_adapter(self, answer)
-        payload = self.entry.encode(result, request.content_type)
-        attachment, compress_type, fields = b"", 0, None
-        if controller is not None:
-            attachment, compress_type = controller.response_attachment, controller.compress_type
-            fields = controller.response_fields
-        if compress_type:
-            payload = compress(compress_type, payload)
-        reply_bytes = len(payload) + len(attachment)
-        _check_length(session, reply_bytes)
-        frame = encode_reply(
-            request.correlation_id,
-            payload,
-            attachment=attachment,
-            compress_type=compress_type,
-            content_type=request.content_type,
-            user_fields=fields,
-        )
-        if fields:  # they may need more than the room that is kept for them
-            _check_length(session, len(frame) - META_ROOM_BYTES)
-        return session.reply(self, frame, reply_bytes)
-
-    def fail(
-        self,
-        errno: int,
-        text: str,
-        code: StatusCode | None = None,
-        details: Mapping[Any, Any] | None = None,
-    ) -> bool:
-        """Answer with an error. Thread-safe; return False if the call has ended."""
-        status = status_of(errno) if code is None else code
-        fields = dict(details or {})
-        controller, adapted = self.controller, isinstance(self.request, AdapterRequest)
-        if controller is not None and (self.request.stream or not adapted):  # gRPC or PRPC
-            with contextlib.suppress(TypeError, ValueError):  # the handler may have set anything
-                fields.update(controller.response_fields)
-        error = _sendable_error(errno, text, status, fields)
-        if adapted:
-            answered = self.session.reply_adapter(self, error)
+        """Send a deferred result or error; return False if the call has ended. Thread-safe."""
+        if self.number not in self.owner.in_flight and (error is None or self.replied_early):
+            return False
+        if error is None:
+            outcome = self.outcome_of(result, controller)
         else:
-            answered = self.session.reply(self, _error_frame(self.request, error), error)
-        if answered:
-            self.note_end(error)
-        return answered
+            outcome = self.error_of(error, controller, False)
+        if sent := self.owner.finish(self, outcome):
+            self.replied_early = True
+            self._settle(result, error)
+        return sent
 
-    def cancel(self) -> None:
-        """Mark the call as cancelled and run the handler's hooks for that.
+    def after_deferred(self, step: Callable[[], object]) -> None:
+        """Run `step` once `deferred_outcome` is set, on the thread that sets it."""
+        vars(self)["step"] = step
+        if self.deferred_outcome is not None:
+            self._settle(*self.deferred_outcome)
 
-        For the thread that took the call out of `Session.in_flight`.
-        """
+    def _settle(self, result: Any, error: RpcError | None) -> None:
+        self.deferred_outcome = result, error
+        if (step := vars(self).pop("step", None)) is not None:  # atomic: two threads may be here
+            step()
+
+    # -- cancellation -------------------------------------------------------------------
+
+    def cancel(self, error: RpcError) -> None:
+        """Let the handler know that its call has ended. For the thread that has ended it."""
         self.cancelled = True
-        self.note_end(error := self.cancel_error())
+        if self.on_cancel is not None:
+            self.on_cancel(self)
         self.scope.cancel(error)
-        controller = self.controller
-        if controller is not None:
+        if (controller := self.controller) is not None:
             controller.run_cancel_hooks()
-        if self.request.stream is not None:
-            self.request.stream.end(error, drop=True)
-        self.settled(None, None)
+        if self.stream is not None:
+            self.stream.end(error, drop=True)
+        self._settle(None, None)
 
     def cancel_error(self) -> RpcError:
         """Return why a cancelled call has ended."""
@@ -363,70 +385,16 @@ class ServerCall:
             return RpcError.from_errno(Errno.TIMED_OUT, EXPIRED)
         return RpcError(StatusCode.CANCELLED, "the call was cancelled, or its connection closed")
 
-    def release(self) -> None:
-        """Give back what the call holds beside its request; a plain one holds nothing."""
-
-    def settled(self, result: Any, error: RpcError | None) -> None:
-        """Note that a deferred reply was sent, or the call was cancelled. Thread-safe."""
-        if self.returned_s:  # otherwise the handler's thread closes the scope
-            self.scope.call = None
-
-
-def run_direct(
-    session: Session, entry: MethodEntry, request: UsualRequest, started_s: float
-) -> bytes | tuple[BaseException, bool]:
-    """Run an inline handler without a `ServerCall`: no other thread can answer or cancel its call.
-
-    Return the encoded result, or the exception and whether the handler had returned before it.
-    The caller gives it a context of its own.
-    """
-    head, _, payload = request
-    handler = entry.handler if started_s < entry.times.due_s else entry.times.run
-    timeout_s, limit_s = head.timeout_ms / 1000.0, session.settings.call_timeout_max_s
-    scope, returned = CallScope(), False
-    scope.call = started_s + (timeout_s if 0.0 < timeout_s < limit_s else limit_s)
-    SCOPE.set(scope)
-    try:
-        result = handler(entry.decode(payload, head.content_type))
-        if session.abandoned:
-            end_child(None)
-        returned = True
-        payload = entry.encode(result, head.content_type)
-        if len(payload) > session.reply_bytes_max:
-            raise too_long(session, len(payload))
-    except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the thread
-        if session.abandoned:
-            end_child(exc)
-        return exc, returned
-    finally:
-        scope.call = None
-    return payload
+    def in_place_of(self, exc: BaseException) -> BaseException:
+        """Return why the task was cancelled instead of asyncio's CancelledError."""
+        return self.cancel_error() if self.cancelled and not isinstance(exc, Exception) else exc
 
 
 def running_call() -> ServerCall | None:
-    """Return the call whose handler is the caller of this function; None outside of handlers.
-
-    Thread-safe.
-    """
+    """Return the call whose handler is the caller of this function; None outside of handlers."""
     scope = current_scope()
-    call = None if scope is None else scope.call
-    return call if isinstance(call, ServerCall) else None
-
-
-def _check_length(session: Session, payload_bytes: int) -> None:
-    """Refuse a reply that is longer than peers accept.
-
-    Raises:
-        RpcError: 2002, over the limit for bodies.
-    """
-    if payload_bytes > session.reply_bytes_max:
-        raise too_long(session, payload_bytes)
-
-
-def too_long(session: Session, payload_bytes: int) -> RpcError:
-    """Return the error for a reply that is longer than peers accept."""
-    text = f"reply of {payload_bytes} bytes, limit {session.reply_bytes_max} (body_bytes_max)"
-    return RpcError.from_errno(Errno.BAD_RESPONSE, text)
+    call: ServerCall | None = None if scope is None else scope.call
+    return call
 
 
 def _described(exc: BaseException) -> str:
@@ -439,28 +407,13 @@ def _described(exc: BaseException) -> str:
     return text[:ERROR_TEXT_BYTES_MAX]
 
 
-def _error_frame(request: Request, error: RpcError) -> Frame:
-    user_fields = {**error.details, "grpc-status": str(int(error.code))}
-    return encode_error(request.correlation_id, error.errno, error.text, user_fields)
-
-
-def dropped_frame(request: Request, reason: str) -> Frame:
-    """Return the error that replaces a reply for which there is no room.
-
-    Its number is not 1011: brpc's servers send that before they call a method, so its clients
-    repeat the call.
-    """
-    code = StatusCode.RESOURCE_EXHAUSTED
-    text = f"the method was executed, its reply dropped: {reason} (unsent_bytes_max)"
-    return _error_frame(request, RpcError(code, text, errno=STATUS_ERRNO_BASE + code))
-
-
-def _sendable_error(errno: int, text: str, code: StatusCode, fields: Mapping[Any, Any]) -> RpcError:
+def _sendable(error: RpcError, fields: Mapping[Any, Any]) -> RpcError:
     """Return the error without what cannot be sent: the caller waits for an answer.
 
     The handler was executed. If it failed with a number that means the contrary, as when it passes
     on the error of another server, the number is replaced: the client would repeat the call.
     """
+    errno, code = error.errno, error.code
     if code is StatusCode.OK or not 0 < errno <= _ERRNO_MAX:
         errno, code = Errno.INTERNAL, StatusCode.INTERNAL
     cancelled = errno == Errno.CANCELLED and code is StatusCode.CANCELLED
@@ -471,43 +424,4 @@ def _sendable_error(errno: int, text: str, code: StatusCode, fields: Mapping[Any
         for key, value in fields.items()
         if isinstance(key, str) and isinstance(value, str)
     }
-    return RpcError(code, str(text), errno=errno, details=details)
-
-
-def observe_reply(request: Request, outcome: RpcError | int | None) -> None:
-    """Report the end of a call to its observer, if it has one. The thread that answers it."""
-    observer, request.observer = request.observer, None
-    if observer is not None:
-        observer.on_reply(outcome)
-
-
-def observe_no_reply(calls: list[ServerCall], reason: str) -> None:
-    """Report the end of those calls to their observers that were not answered."""
-    for call in calls:
-        observer, call.request.observer = call.request.observer, None
-        if observer is not None:
-            observer.on_no_reply(reason)
-
-
-def note_duration(session: Session, entry: MethodEntry, started_s: float) -> None:
-    """Count a call over `QUICK_S` that has succeeded without a `ServerCall`."""
-    entry.latency.pending.append(took_s := monotonic() - started_s)
-    if took_s > session.settings.slow_call_s:
-        session.history.add(entry, session.peer, None, (0.0, took_s, 0.0))
-    if took_s > session.settings.inline_warn_s and entry.inline:
-        warn_slow(entry, started_s)
-
-
-def warn_slow(entry: MethodEntry, started_s: float) -> None:
-    """Log an inline handler that blocked its pool thread, not more often than every 10 s."""
-    now_s = monotonic()
-    # Internal methods, such as the heartbeat, are no handlers of the program: users cannot act on
-    # a warning about them. They seem slow whenever the pool thread waits for the interpreter.
-    if now_s >= entry.warn_again_s and not entry.internal:
-        entry.warn_again_s = now_s + _WARN_EVERY_S
-        log.warning(
-            "inline handler blocked its pool thread method=%s.%s ms=%.1f",
-            entry.service,
-            entry.method,
-            (now_s - started_s) * 1000.0,
-        )
+    return RpcError(code, str(error.text), errno=errno, details=details)

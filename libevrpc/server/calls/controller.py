@@ -2,33 +2,42 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 import time
 from collections.abc import Callable, Mapping
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
-from libevrpc.call.scope import detached
+from libevrpc.call.scope import CallScope, detached
 from libevrpc.call.stream import Stream
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
-from libevrpc.observe.failures import log_failure
-from libevrpc.observe.tracebacks import escape_traceback
-from libevrpc.protocols.prpc.extensions import OWN_PREFIX
+from libevrpc.observe.failures import get_logger, log_failure
+from libevrpc.protocols.events import Request
 from libevrpc.server.calls.grpcio_context import GrpcioContext, Pairs
-
-if TYPE_CHECKING:
-    from libevrpc.protocols.prpc.streams import ServerStream
-    from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.stream import ServerStream
 
 __all__ = ["Deferred", "EndHooks", "ServerController"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 _END_HOOKS_MAX = 64
+
+
+class Controlled(Protocol):
+    """What a controller uses of its `ServerCall`."""
+
+    request: Request
+    entry: Any
+    owner: Any
+    scope: CallScope
+    stream: ServerStream | None
+    deadline_s: float
+    cancelled: bool
+
+    def finish_deferred(self, result: Any, error: RpcError | None, controller: Any) -> bool:
+        """Send a deferred result or error; return False if the call has ended."""
 
 
 class ServerController(GrpcioContext):
@@ -37,44 +46,47 @@ class ServerController(GrpcioContext):
     For the thread of the handler; `cancelled` and a deferred reply are thread-safe.
     """
 
-    __slots__ = (
-        "_cancel_event",
-        "_cancel_hooks",
-        "compress_type",
-        "deferred",
-        "response_attachment",
-    )
+    # While its `__dict__` is empty, the handler has set nothing that could change the reply.
+    __slots__ = ("_call",)
 
-    def __init__(self, call: ServerCall) -> None:
+    _call: Controlled
+    _cancel_hooks: list[Callable[[], object]] | None = None
+    _cancel_event: threading.Event | None = None  # made when needed: it is expensive
+    deferred: Deferred | None = None
+    response_attachment = b""
+    """Raw bytes to send beside the reply."""
+    compress_type = 0
+    """How to compress the reply: 0 none, 2 gzip, 3 zlib."""
+
+    def __init__(self, call: Controlled) -> None:
         self._call = call
-        self._cancel_event: threading.Event | None = None  # made when needed: it is expensive
-        self._cancel_hooks: list[Callable[[], object]] = []
-        self._failure: RpcError | None = None
-        self.aborted = False
-        self.deferred: Deferred | None = None
-        self.response_attachment = b""
-        """Raw bytes to send beside the reply."""
-        self.response_fields: dict[str, str] = {}
+
+    @property
+    def response_fields(self) -> dict[str, str]:
         """String metadata to send with the reply or the error."""
-        self.compress_type = 0
-        """How to compress the reply: 0 none, 2 gzip, 3 zlib."""
+        fields: dict[str, str] = vars(self).setdefault("response_fields", {})
+        return fields
+
+    @response_fields.setter
+    def response_fields(self, fields: dict[str, str]) -> None:
+        vars(self)["response_fields"] = fields
 
     # -- the request --------------------------------------------------------------------
 
     @property
     def service(self) -> str:
         """Full name of the service called."""
-        return self._call.entry.service
+        return str(self._call.entry.service)
 
     @property
     def method(self) -> str:
         """Name of the method called."""
-        return self._call.entry.method
+        return str(self._call.entry.method)
 
     @property
     def peer(self) -> str:
         """Address of the caller."""
-        return self._call.session.peer
+        return str(self._call.owner.peer)
 
     @property
     def identity(self) -> str:
@@ -84,7 +96,7 @@ class ServerController(GrpcioContext):
     @property
     def identities(self) -> tuple[str, ...]:
         """All these names."""
-        return self._call.session.credentials.identities(self._call.request)
+        return tuple(self._call.owner.identities(self._call))
 
     @property
     def attachment(self) -> bytes:
@@ -94,8 +106,7 @@ class ServerController(GrpcioContext):
     @property
     def metadata(self) -> Mapping[str, str]:
         """String metadata that came with the request; it may be sent on with another call."""
-        fields = self._call.request.user_fields or {}
-        return {key: value for key, value in fields.items() if not key.startswith(OWN_PREFIX)}
+        return dict(self._call.request.user_fields or {})
 
     @property
     def log_id(self) -> int:
@@ -136,7 +147,7 @@ class ServerController(GrpcioContext):
         Hooks run in the order in which they were set, on a pool thread, and must not block.
         They see the handler's context variables, and their calls inherit no deadline.
         """
-        self._cancel_hooks.append(_isolated(hook))
+        vars(self).setdefault("_cancel_hooks", []).append(_isolated(hook))  # atomic
         if self._call.cancelled:
             self.run_cancel_hooks()
 
@@ -156,7 +167,7 @@ class ServerController(GrpcioContext):
         of that connection with an equal `key`. Return False, and run no hook, if the connection
         has ended already or has 64 hooks.
         """
-        return self._call.session.end_hooks.add(key, _isolated(hook))
+        return bool(self._call.owner.end_hooks.add(key, _isolated(hook)))
 
     # -- the outcome --------------------------------------------------------------------
 
@@ -206,8 +217,8 @@ class ServerController(GrpcioContext):
         Raises:
             RpcError: the caller has offered none.
         """
-        stream: ServerStream | None = self._call.request.stream
-        if stream is None or self._call.request.offer is None or any(stream.streams):
+        stream = self._call.stream
+        if stream is None or any(stream.streams):
             raise RpcError.from_errno(Errno.BAD_REQUEST, "no stream is offered; use open_stream()")
         stream.accept()
         stream.on_caller_left(self._call.scope.cancel)
@@ -221,7 +232,7 @@ class Deferred:
 
     __slots__ = ("_call", "_controller")
 
-    def __init__(self, call: ServerCall, controller: ServerController) -> None:
+    def __init__(self, call: Controlled, controller: ServerController) -> None:
         self._call = call
         self._controller = controller
 
@@ -230,19 +241,11 @@ class Deferred:
 
         After `set_failed`, `set_code` or `abort` of the controller, that failure is sent instead.
         """
-        if self._controller.failure is not None:
-            return self.fail(self._controller.failure)
-        if sent := self._call.reply(response, self._controller):
-            self._call.replied_early = True
-            self._call.settled(response, None)
-        return sent
+        return self._call.finish_deferred(response, self._controller.failure, self._controller)
 
     def fail(self, error: RpcError) -> bool:
         """Send an error; return False if the call was answered or has ended before."""
-        if sent := not self._call.replied_early and self._call.fail_with(error):
-            self._call.replied_early = True
-            self._call.settled(None, error)
-        return sent
+        return self._call.finish_deferred(None, error, self._controller)
 
 
 class EndHooks:

@@ -5,13 +5,9 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from collections.abc import Awaitable, Generator, Iterable
 from time import monotonic
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn
 
 from libevrpc.errors import RpcError, StatusCode
-from libevrpc.protocols.prpc.extensions import OWN_PREFIX
-
-if TYPE_CHECKING:
-    from libevrpc.server.calls.call import ServerCall
 
 __all__ = ["GrpcioContext"]
 
@@ -41,11 +37,11 @@ def _fields(pairs: Pairs) -> dict[str, str]:
 class GrpcioContext:
     """The base of `ServerController`; codes may be grpcio's, ours or numbers. For any protocol."""
 
-    __slots__ = ("_call", "_details", "_failure", "aborted", "code_is_set", "response_fields")
-
-    _call: ServerCall
-    _failure: RpcError | None
-    aborted: bool
+    # The defaults are attributes of the class, since most calls set none of them.
+    _call: Any  # a `ServerCall`, which makes its controller
+    _details = ""
+    _failure: RpcError | None = None
+    aborted = code_is_set = False
     response_fields: dict[str, str]
 
     def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
@@ -57,8 +53,8 @@ class GrpcioContext:
 
     def _fail(self, error: RpcError) -> None:
         self._failure, call = error, self._call
-        if call.replied_early and call.request.offer is not None:  # no reply can carry the error
-            call.request.stream.on_handler_error()
+        if call.replied_early and call.stream is not None:  # no reply can carry the error
+            call.stream.on_handler_error()
 
     def abort_with_status(self, status: Any) -> NoReturn:
         """Abort with a `grpc.Status`."""
@@ -66,7 +62,7 @@ class GrpcioContext:
 
     def set_code(self, code: Any) -> None:
         """Fail the call with `code` unless that is OK, even if the handler raises afterwards."""
-        error = RpcError(code, getattr(self, "_details", ""))
+        error = RpcError(code, self._details)
         self.code_is_set = True
         if error.code is not StatusCode.OK:
             self._fail(error)
@@ -85,7 +81,7 @@ class GrpcioContext:
         for key, value in (self._call.request.user_fields or {}).items():
             if key.endswith("-bin"):
                 found += [Metadatum(key, b64decode(each)) for each in value.split(",")]
-            elif not key.startswith(OWN_PREFIX):
+            else:
                 found.append(Metadatum(key, value))
         return tuple(found)
 
@@ -94,14 +90,15 @@ class GrpcioContext:
         self.response_fields.update(_fields(metadata))
 
     def send_initial_metadata(self, metadata: Pairs) -> Awaitable[None]:
-        """Send gRPC's headers now; other protocols send them with the reply. May be awaited."""
-        send = getattr(self._call.request.stream, "send_headers", self.response_fields.update)
-        send(_fields(metadata))
+        """Send metadata before the responses of a stream; else with the reply. May be awaited."""
+        fields = _fields(metadata)
+        if not self._call.owner.send_headers(self._call.request, fields):
+            self.response_fields.update(fields)
         return _Done()
 
     def time_remaining(self) -> float:
         """Return the seconds until the deadline."""
-        return max(0.0, self._call.deadline_s - monotonic())
+        return max(0.0, float(self._call.deadline_s) - monotonic())
 
     def is_active(self) -> bool:
         """Return False once the call is cancelled."""

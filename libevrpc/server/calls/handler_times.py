@@ -12,7 +12,6 @@ from time import monotonic, process_time, thread_time
 from typing import Any
 
 from libevrpc.config.settings import WORKERS_MAX
-from libevrpc.observe.metrics import Histogram
 
 __all__ = ["HandlerTimes", "MethodStatistics", "advised_workers", "merged"]
 
@@ -91,23 +90,12 @@ class HandlerTimes:
     Attributes:
         due_s: from this instant on, the next call goes through `run`.
         cpu_s, wait_s: see `MethodStatistics`.
-        latency: of all calls; folded at the measured runs, so that the others need no check.
     """
 
-    __slots__ = (
-        "_clocks",
-        "_cpu_samples",
-        "_handler",
-        "_wait_samples",
-        "cpu_s",
-        "due_s",
-        "latency",
-        "wait_s",
-    )
+    __slots__ = ("__dict__", "due_s")
 
     def __init__(self, handler: Callable[..., Any]) -> None:
         self.due_s = 0.0
-        self.latency = Histogram()
         self.cpu_s: float | None = None
         self.wait_s: float | None = None
         self._handler = handler
@@ -116,7 +104,6 @@ class HandlerTimes:
 
     def run(self, *arguments: Any) -> Any:
         """Call the handler and measure it."""
-        self.latency.fold()
         process_s, thread_s, began_s = process_time(), thread_time(), monotonic()
         self.due_s = began_s + SAMPLE_EVERY_S
         (then_s, process_then_s), self._clocks = self._clocks, (began_s, process_s)

@@ -17,9 +17,8 @@ from google.protobuf.descriptor import MethodDescriptor
 
 from libevrpc.config.inifile import nearest
 from libevrpc.errors import UsageError, with_article
-from libevrpc.server.calls.methods import Handling
 
-__all__ = ["protobuf_handler", "public_methods", "signatures_behind", "with_handling"]
+__all__ = ["protobuf_handler", "public_methods", "signatures_behind", "with_controller"]
 
 log = logging.getLogger(__name__)
 
@@ -104,7 +103,7 @@ def _is_placeholder(function: Function) -> bool:
     return empty or generic or (unimplemented and not returns)
 
 
-def with_handling(handler: Function, method: MethodDescriptor) -> tuple[Function, Handling]:
+def with_controller(handler: Function, method: MethodDescriptor) -> tuple[Function, bool]:
     """Return what to call for a handler, and whether it gets the controller after the request.
 
     Raises:
@@ -113,21 +112,21 @@ def with_handling(handler: Function, method: MethodDescriptor) -> tuple[Function
     try:
         signature = _effective_signature(handler)
     except (TypeError, ValueError):  # a builtin that hides its signature
-        return handler, Handling.REQUEST
+        return handler, False
     positional = _positional(signature)
     if sum(p.default is p.empty for p in positional) > 2 or not (positional or _is_open(signature)):
         raise UsageError(f"{method.full_name}: a handler takes (request) or (request, controller)")
     behind = _is_open(signature) and signatures_behind(handler, _names_of(method), or_any=True)
     for each in behind or [signature]:
         if _takes_second(each):
-            return handler, Handling.REQUEST_AND_CONTROLLER
+            return handler, True
         for p in list(each.parameters.values())[1:]:
             if p.kind in (p.POSITIONAL_OR_KEYWORD, p.KEYWORD_ONLY) and _is_controller(p):
                 by_name = functools.partial(_pass_by_name, handler, p.name)
-                return by_name, Handling.REQUEST_AND_CONTROLLER
+                return by_name, True
         if _is_open(each):
-            return handler, Handling.REQUEST_AND_CONTROLLER
-    return handler, Handling.REQUEST
+            return handler, True
+    return handler, False
 
 
 def _effective_signature(handler: Function) -> inspect.Signature:

@@ -1,18 +1,22 @@
-"""The last slow and failed calls of a pool thread, and its errors by method."""
+"""How the calls of a pool thread have ended: counters, and the last slow and failed calls."""
 
 from __future__ import annotations
 
+import threading
 from collections import Counter, deque
 from time import monotonic
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from libevrpc.errors import RpcError
 from libevrpc.server.calls.methods import MethodEntry
 
-__all__ = ["CallHistory", "PastCall"]
+__all__ = ["CallHistory", "Ending", "PastCall"]
 
 KEPT = 50
 TEXT_CHARS_MAX = 300
+
+Ending = Literal["failed", "refused", "expired", "cancelled"]
+"""The counters of `ServerStatistics` for calls without a result."""
 
 
 class PastCall(NamedTuple):
@@ -27,25 +31,42 @@ class PastCall(NamedTuple):
 
 
 class CallHistory:
-    """See the module. Any thread; without the GIL a count may be lost, as in `MethodEntry`."""
+    """See the module. Thread-safe.
+
+    Attributes:
+        endings: how many calls had each.
+        errors: the same calls by service, method and status.
+    """
 
     def __init__(self) -> None:
         self.slow: deque[PastCall] = deque(maxlen=KEPT)
         self.failed: deque[PastCall] = deque(maxlen=KEPT)
+        self.endings: Counter[Ending] = Counter()
         self.errors: Counter[tuple[str, str, str]] = Counter()
+        self._lock = threading.Lock()
 
-    def add(
+    def add_slow(self, entry: MethodEntry, peer: str, stages_s: tuple[float, float, float]) -> None:
+        """Keep a call that has succeeded after a long time."""
+        name = f"{entry.service}/{entry.method}"
+        self.slow.append(PastCall(monotonic(), name, peer, stages_s, "OK", ""))
+
+    def add_error(
         self,
+        ending: Ending,
         entry: object,
         peer: str,
-        error: RpcError | None,
+        error: RpcError,
         stages_s: tuple[float, float, float] = (0.0, 0.0, 0.0),
     ) -> None:
-        """Keep a call. Unknown methods have no name, or callers could add metrics without end."""
+        """Count and keep a call. Unknown methods have no name, or callers could add metrics."""
         names = (entry.service, entry.method) if isinstance(entry, MethodEntry) else ("", "")
-        code, text = ("OK", "") if error is None else (error.code.name, error.text[:TEXT_CHARS_MAX])
+        code, text = error.code.name, error.text[:TEXT_CHARS_MAX]
         call = PastCall(monotonic(), "/".join(names).strip("/"), peer, stages_s, code, text)
-        (self.slow if error is None else self.failed).append(call)
-        if error is not None:
-            self.errors.setdefault((*names, code), 0)  # so that `+=` runs no Python code
+        with self._lock:
+            self.failed.append(call)
+            self.endings[ending] += 1
             self.errors[*names, code] += 1
+
+    def after_fork(self) -> None:
+        """Replace the lock in a forked child: its holder may be in the parent."""
+        self._lock = threading.Lock()

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Protocol
 
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
 
 from libevrpc.errors import Errno, RpcError
 from libevrpc.gen import internal_pb2
-from libevrpc.protocols.adapter import AdapterRequest
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
-from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.calls.methods import Handling, MethodEntry
+from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.services import service_entries, shown_signature
 
-__all__ = ["Offer", "internal_entries", "internal_refusal"]
+__all__ = ["Offer", "check_internal", "internal_entries"]
 
 _INTERNAL_BYTES_MAX = 4096
 """Longest request of the internal service, whose messages hold a number or a name."""
@@ -25,20 +24,28 @@ Offer = ServiceDescriptor | tuple[str, dict[str, str], set[str]]
 the methods that take base64."""
 
 
+class Peer(Protocol):
+    """The connection that an internal request has come on."""
+
+    def expect_heartbeats(self) -> None:
+        """Note that it has sent a heartbeat."""
+
+    def cancel(self, correlation_id: int) -> bool:
+        """End its calls with this id; return False if there are none."""
+
+
 def internal_entries(offers: Callable[[], dict[str, Offer]]) -> list[MethodEntry]:
     """Make the entries of the internal service; `offers` returns the services to describe."""
 
-    def ping(request: internal_pb2.PingRequest, call: ServerCall) -> internal_pb2.PingResponse:
-        call.session.expect_heartbeats()
+    def ping(request: internal_pb2.PingRequest, peer: Peer) -> internal_pb2.PingResponse:
+        peer.expect_heartbeats()
         return internal_pb2.PingResponse()
 
-    def cancel(
-        request: internal_pb2.CancelRequest, call: ServerCall
-    ) -> internal_pb2.CancelResponse:
-        return internal_pb2.CancelResponse(found=call.session.cancel(request.correlation_id))
+    def cancel(request: internal_pb2.CancelRequest, peer: Peer) -> internal_pb2.CancelResponse:
+        return internal_pb2.CancelResponse(found=peer.cancel(request.correlation_id))
 
     def describe(
-        request: internal_pb2.DescribeRequest, call: ServerCall
+        request: internal_pb2.DescribeRequest, peer: Peer
     ) -> internal_pb2.DescribeResponse:
         return _describe(offers(), request.service)
 
@@ -48,20 +55,20 @@ def internal_entries(offers: Callable[[], dict[str, Offer]]) -> list[MethodEntry
         descriptor, {"Ping": ping, "Cancel": cancel, "Describe": describe}, inline=True
     )
     for entry in entries:
-        entry.handling, entry.usual = Handling.CALL, False  # it has limits of its own
+        entry.internal = entry.screened = True
     return entries
 
 
-def internal_refusal(request: Request) -> tuple[int, str] | None:
-    """Return number and text if a request is not for the internal service, which runs inline."""
-    if isinstance(request, AdapterRequest):
-        return Errno.NO_SERVICE, f"{INTERNAL_SERVICE} is for PRPC alone"
-    if request.compress_type:
-        return Errno.BAD_REQUEST, f"{INTERNAL_SERVICE} takes no compressed requests"
+def check_internal(request: Request) -> None:
+    """Raise RpcError unless a request can be answered by the internal service, on the loop."""
+    if not request.engine.features.heartbeats:
+        raise RpcError.from_errno(Errno.NO_SERVICE, f"{INTERNAL_SERVICE} is for PRPC alone")
+    if request.compress_type or request.streams is not None:
+        text = f"{INTERNAL_SERVICE} takes no compressed requests and no streams"
+        raise RpcError.from_errno(Errno.BAD_REQUEST, text)
     if len(request.payload) > _INTERNAL_BYTES_MAX:
         text = f"{INTERNAL_SERVICE} takes requests up to {_INTERNAL_BYTES_MAX} bytes"
-        return Errno.BAD_REQUEST, text
-    return None
+        raise RpcError.from_errno(Errno.BAD_REQUEST, text)
 
 
 def types_of(method: MethodDescriptor) -> tuple[str, str]:

@@ -7,18 +7,19 @@ from math import ceil, inf, sqrt
 __all__ = ["AutoLimiter", "Limiter"]
 
 FIRST_LIMIT = 40
+"""The limit before the first measurement, as in brpc."""
 ALPHA = 0.3
-"""Share by which latency may rise above that without load. This and FIRST_LIMIT are brpc's."""
+"""Share by which the latency may exceed its value without load. It is brpc's default."""
 SLACK_S = 0.005
 """Added to the latency without load, so that bursts of very short calls are not refused."""
 WINDOW_S, WINDOW_CALLS = 0.1, 20
-"""A window needs both."""
+"""A window of measurement ends once it has lasted this long and has this many calls."""
 REMEASURE_S = 25.0
 SMOOTHING = 0.1
 
 
 class Limiter:
-    """A fixed limit. Under one lock."""
+    """A fixed limit. The caller holds a lock."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit

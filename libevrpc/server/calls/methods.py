@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from enum import Enum
+from math import inf
 from typing import Any
 
-from libevrpc.call.stream import UNARY, Streams
 from libevrpc.errors import Errno, UsageError
-from libevrpc.observe.metrics import QUICK_S
-from libevrpc.protocols.adapter import MissingMethod, ObjectShape
-from libevrpc.protocols.prpc.codec import encode_names
+from libevrpc.observe.failures import Throttle
+from libevrpc.observe.metrics import Histogram
+from libevrpc.protocols.engine import MissingMethod, ObjectShape
+from libevrpc.protocols.events import UNARY, Streams
 from libevrpc.server.calls.handler_times import HandlerTimes, MethodStatistics
 from libevrpc.server.calls.limiter import Limiter
 
-__all__ = ["END_OF_STREAM", "Handling", "MethodEntry", "MethodTable"]
+__all__ = ["END_OF_STREAM", "MethodEntry", "MethodTable"]
 
 END_OF_STREAM = object()
 """The result of a call whose responses were streamed; it is encoded as nothing."""
-FAST_HANDLER_S = QUICK_S
+FAST_HANDLER_S = 0.0001
 """A handler that usually takes less counts as fast: waking another worker would take longer."""
 _MEAN_SHARE = 1 / 16
 """Weight of a new duration in the running mean."""
@@ -27,62 +27,56 @@ _NAMED_MAX = 20
 """Methods, and services, that an error text names."""
 
 
-class Handling(Enum):
-    """The arguments of a handler."""
-
-    REQUEST = "request"
-    REQUEST_AND_CONTROLLER = "request and controller"
-    CALL = "request and call"  # for the internal service, which needs the session
-
-
 class MethodEntry:
     """One method: its handler, and how its messages are read and written. Thread-safe.
+
+    Many threads write its figures without a lock. Without the GIL that can lose a value.
 
     Attributes:
         service, method: full service name and method name, as in requests.
         inline: the handler runs on the pool thread.
-        decode: makes the handler's arguments of request bytes and content type; raises RpcError.
-        encode: makes reply bytes of the handler's result and content type; raises RpcError.
-        handler: takes the arguments, and what `handling` adds.
-        shape: of a plain object's method; None for protobuf services.
-        mean_s: running mean of how long the handler takes, for scheduling. Many threads write it
-            without a lock, which can lose a value and does no other harm.
-        fast: a run takes less time than waking another worker.
-        times: processor and waiting time of some of its runs.
-        latency: of all its calls.
-        calls: how often it was called; written without a lock, as `mean_s`.
-        warn_again_s: when the next warning may name this inline method as slow.
+        internal: it is of the internal service, whose requests are no calls.
+        decode, encode, shape: see `Callee`.
+        handler: takes the arguments, and the controller if `takes_controller`.
+        around: runs the handler within interceptors, streams or a task; see `chain.compose`.
         is_async, streams: the kind of its handler.
-        messages: of a protobuf method, the parser of its request and the class of its result.
         callers: identities that may call it; None: all.
         limiter: of its calls at once.
-        usual: a plain handler without rules or interceptors, which needs no `ChainedCall`.
+        screened: one of its rules may refuse a call.
+        fast: a run takes less time than waking another worker.
+        unremarkable_s: a shorter run changes nothing, so it need not be `measured`.
+        times: processor and waiting time of some of its runs.
+        latency: of all its calls.
+        calls: how often it was called.
+        warnings: about an inline handler that is slow.
 
     Raises:
         UsageError: an inline handler would have to wait.
     """
 
     __slots__ = (
+        "_mean_s",
+        "around",
         "callers",
         "calls",
         "decode",
         "encode",
         "fast",
         "handler",
-        "handling",
         "inline",
+        "internal",
         "is_async",
         "latency",
         "limiter",
-        "mean_s",
-        "messages",
         "method",
+        "screened",
         "service",
         "shape",
         "streams",
+        "takes_controller",
         "times",
-        "usual",
-        "warn_again_s",
+        "unremarkable_s",
+        "warnings",
     )
 
     def __init__(
@@ -91,60 +85,51 @@ class MethodEntry:
         method: str,
         handler: Callable[..., Any],
         *,
-        handling: Handling,
+        takes_controller: bool,
         inline: bool,
         decode: Callable[[bytes, int], Any],
         encode: Callable[[Any, int], bytes],
         shape: ObjectShape | None = None,
         is_async: bool = False,
         streams: Streams = UNARY,
-        messages: tuple[Any, Any] = (None, None),
     ) -> None:
-        self.messages = messages
-        self.is_async, self.streams = is_async, streams
-        self.usual = not is_async and streams == UNARY
-        if inline and not self.usual:
+        if inline and (is_async or any(streams)):
             kind = "is async" if is_async else "streams"
             raise UsageError(f"{service}.{method} {kind}, so it cannot be inline")
-        self.callers: frozenset[str] | None = None
-        self.limiter: Limiter | None = None
-        self.service = service
-        self.method = method
-        self.handler = handler
-        self.handling = handling
-        self.inline = inline
-        self.decode = decode
-        self.encode = encode
+        self.service, self.method = service, method
+        self.handler, self.takes_controller = handler, takes_controller
+        self.inline, self.is_async, self.streams = inline, is_async, streams
+        self.decode, self.encode, self.shape = decode, encode, shape
         if streams[1]:
             self.encode = lambda each, kind: b"" if each is END_OF_STREAM else encode(each, kind)
-        self.shape = shape
-        self.times = HandlerTimes(handler)
-        self.latency = self.times.latency
-        self.fast = False
+        self.around: Callable[[Any, Any], Any] | None = None
+        self.callers: frozenset[str] | None = None
+        self.limiter: Limiter | None = None
+        self.screened = any(streams)
+        self.internal = self.fast = False
+        self.times, self.latency, self.warnings = HandlerTimes(handler), Histogram(), Throttle()
+        if is_async:  # calling it only makes a coroutine, so there is nothing to measure
+            self.times.due_s = inf
         self.calls = 0
-        self.warn_again_s = 0.0
-        self.mean_s = 1.0  # counts as slow until the first run is measured
+        self._mean_s = 1.0  # counts as slow until the first run is measured
+        self.unremarkable_s = FAST_HANDLER_S if inline else inf if is_async else 0.0
 
     def measured(self, seconds: float) -> None:
-        """Add the duration of one run to the mean."""
-        share = _MEAN_SHARE if self.mean_s < 1.0 else 1.0
-        self.mean_s += (seconds - self.mean_s) * share
-        self.fast = self.mean_s < FAST_HANDLER_S
+        """Add the duration of a run on a worker to the running mean."""
+        share = _MEAN_SHARE if self._mean_s < 1.0 else 1.0
+        self._mean_s += (seconds - self._mean_s) * share
+        # A stream waits for its peer, however fast its last handler was.
+        self.fast = self._mean_s < FAST_HANDLER_S and not any(self.streams)
+        self.unremarkable_s = max(0.0, FAST_HANDLER_S - 2.0 * self._mean_s)
 
-    @property
-    def direct(self) -> bool:
-        """True if its calls need no `ServerCall`, so that the data plane can run them."""
-        return self.usual and self.handling is Handling.REQUEST
+    def note_overdue(self) -> None:
+        """Count as slow until the next run is measured: one has kept a loop waiting."""
+        self.fast, self.unremarkable_s = False, 0.0
 
     @property
     def label(self) -> str:
         """Name for logs and error texts."""
         return f"{self.service}.{self.method}"
-
-    @property
-    def internal(self) -> bool:
-        """True for the internal service, which also a stopping server serves."""
-        return self.handling is Handling.CALL
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,13 +139,11 @@ class MethodTable:
 
     Attributes:
         by_name: the methods by full service name and method name.
-        routes: what the data plane needs of its methods, by their encoded names.
     """
 
     by_name: dict[tuple[str, str], MethodEntry] = field(default_factory=dict)
     _services: dict[str, list[str]] = field(default_factory=dict)
     _short: dict[str, str | None] = field(default_factory=dict)
-    routes: dict[bytes, tuple[Any, ...]] = field(default_factory=dict)
 
     def find(self, service: str, method: str) -> MethodEntry | MissingMethod:
         """Return the method by the full name of its service, or by a short name if it is unique.
@@ -203,7 +186,7 @@ class MethodTable:
                 each.times.wait_s,
             )
             for each in self.by_name.values()
-            if each.calls and not each.internal
+            if each.calls
         )
 
     def _methods_of(self, service: str) -> str:
@@ -236,31 +219,10 @@ class MethodTable:
                 raise UsageError(f"service {service!r} is served already")
             name = service.rpartition(".")[2]
             short[name] = None if name in short else service  # None: ambiguous
-        routes = {
-            encode_names(*name): (
-                each,
-                each.handler,
-                each.times,
-                each.latency.plane,
-                each.inline,
-                *each.messages,
-            )
-            for name, each in by_name.items()
-            if each.direct
-        }
         # Merged, since building them anew for each of a thousand services took seconds.
-        return MethodTable(
-            self.by_name | by_name, self._services | services, short, self.routes | routes
-        )
+        return MethodTable(self.by_name | by_name, self._services | services, short)
 
     def without(self, service: str) -> MethodTable:
-        """Return a table without `service`.
-
-        Raises:
-            UsageError: it is not served.
-        """
-        if service not in self._services:
-            known = ", ".join(self._services) or "none"
-            raise UsageError(f"service {service!r} is not served; services: {known}")
+        """Return a table without `service`."""
         kept = (entry for entry in self.by_name.values() if entry.service != service)
         return MethodTable().with_entries(kept)

@@ -7,22 +7,17 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
-from typing import TYPE_CHECKING
+from time import monotonic
 
 from libevrpc.call.interception import Chain, Interceptor
-from libevrpc.call.stream import UNARY, Streams
 from libevrpc.config.inifile import nearest
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
-from libevrpc.protocols.events import Request
+from libevrpc.protocols.events import UNARY, Request, Streams
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
 from libevrpc.server.calls.methods import MethodEntry
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from libevrpc.server.executors.coroutines import CoroutineRunner
-    from libevrpc.server.session import Session
 
 __all__ = ["CallPolicy", "patterns_of"]
 
@@ -45,7 +40,9 @@ class CallPolicy:
 
     Attributes:
         context: the context variables at the server's start; each call runs in a copy.
-        gate: returns an error to refuse a call with; for `libevrpc.testing`.
+        lock: of the limiters.
+        gate: for `libevrpc.testing`: gets a call's method and what closes its connection, and
+            returns an error to refuse it with.
 
     Raises:
         ConfigError: `allow` or `concurrency_max` is wrong.
@@ -54,9 +51,8 @@ class CallPolicy:
     def __init__(self, settings: ServerSettings, interceptors: Iterable[Interceptor]) -> None:
         self.chain = Chain(interceptors)
         self.context = contextvars.Context()
-        self.limiter_lock = threading.Lock()
-        self.gate: Callable[[Session, MethodEntry], RpcError | None] | None = None
-        self._runner: CoroutineRunner | None = None
+        self.lock = threading.Lock()
+        self.gate: Callable[[MethodEntry, Callable[[str], None]], RpcError | None] | None = None
         self._allow = _by_pattern("allow", settings.allow, "Stock.count=billing shop")
         for pattern, callers in self._allow.items():
             if pattern != ANY and re.search(r"[*?\[]", pattern):
@@ -115,32 +111,40 @@ class CallPolicy:
             entry.limiter = AutoLimiter() if entry.streams == UNARY else None
         elif int(limit or 0):
             entry.limiter = Limiter(int(limit))
-        if self.chain.interceptors or entry.limiter or entry.callers is not None:
-            entry.usual = False
+        entry.screened |= bool(entry.limiter or entry.callers is not None or self.gate)
+        entry.around = compose(entry, self.chain)
 
-    def admit(self, session: Session, request: Request, entry: MethodEntry) -> RpcError | None:
-        """Return why a call is refused; otherwise it has its place in the limiter."""
-        names = () if entry.callers is None else session.credentials.identities(request)
+    def admit(
+        self,
+        request: Request,
+        entry: MethodEntry,
+        names: tuple[str, ...],
+        close: Callable[[str], None],
+    ) -> RpcError | None:
+        """Return why the call of a caller with these names is refused; else it has its place."""
         if entry.callers is not None and entry.callers.isdisjoint(names):
             caller = next(iter(names), "a caller without an identity")
             return RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {entry.label}")
-        if request.offer is not None and request.offer.extra_stream_ids:
-            # brpc reads an id for each from the reply, unchecked (HandleStreamConnection).
-            return RpcError.from_errno(Errno.BAD_REQUEST, "several streams are offered; offer one")
-        offered = UNARY if request.stream is None else request.stream.streams
+        offered = request.streams or UNARY
         if offered != entry.streams:
             text = f"{entry.label} has {_KINDS[entry.streams]},"
             text += f" but was called with {_KINDS[offered]}"
             hint = "; use client.stream() for a generator" if entry.shape else ""
             return RpcError.from_errno(Errno.BAD_REQUEST, text + hint)
-        if self.gate is not None and not entry.internal and (error := self.gate(session, entry)):
+        if self.gate is not None and (error := self.gate(entry, close)):
             return error
         if entry.limiter is not None:
-            with self.limiter_lock:
+            with self.lock:
                 if not entry.limiter.acquire():
                     text = f"{entry.label} is at its limit of {entry.limiter.limit} calls at once"
                     return RpcError.from_errno(Errno.LIMIT, text)
         return None
+
+    def release(self, call: ServerCall) -> None:
+        """Free the place of a call in its method's limiter."""
+        assert call.entry.limiter is not None
+        with self.lock:
+            call.entry.limiter.release(call.arrived_s, monotonic(), not call.failed)
 
     def start(self, entries: Iterable[MethodEntry]) -> None:
         """Note the context, and log the rules that match no method."""
@@ -152,30 +156,6 @@ class CallPolicy:
         for name, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
             for pattern in rules.keys() - known:
                 log.warning("%s: %s is no service or method of this server", name, pattern)
-
-    # -- coroutines: under the server's lock --------------------------------------------
-
-    @property
-    def runner(self) -> CoroutineRunner:
-        """Runs the async handlers; there is one before such a handler can be called."""
-        assert self._runner is not None
-        return self._runner
-
-    def start_runner(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
-        """Make the runner, unless there is one."""
-        if self._runner is None:
-            from libevrpc.server.executors.coroutines import CoroutineRunner  # loads asyncio
-
-            self._runner = CoroutineRunner(loop)
-
-    def on_runner(self) -> bool:
-        """Return True on the loop of the async handlers."""
-        return self._runner is not None and self._runner.is_current()
-
-    def stop(self, timeout_s: float) -> None:
-        """End the runner."""
-        if self._runner is not None:
-            self._runner.stop(timeout_s)
 
 
 def patterns_of(service: str, method: str) -> tuple[str, ...]:

@@ -22,14 +22,14 @@ from libevrpc.encoding.protobufs import (
     parser_of,
 )
 from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
-from libevrpc.protocols.adapter import ObjectShape
+from libevrpc.protocols.engine import ObjectShape
 from libevrpc.server.calls.handlers import (
     protobuf_handler,
     public_methods,
     signatures_behind,
-    with_handling,
+    with_controller,
 )
-from libevrpc.server.calls.methods import Handling, MethodEntry
+from libevrpc.server.calls.methods import MethodEntry
 
 if TYPE_CHECKING:
     from libevrpc.encoding.gob import Schema
@@ -72,7 +72,7 @@ def service_entries(
     entries = []
     for method in descriptor.methods:
         handler = protobuf_handler(method, implementation)
-        called, handling = with_handling(handler, method)
+        called, takes_controller = with_controller(handler, method)
         if _is_generator(handler) and not method.server_streaming:
             raise UsageError(f"{method.full_name} is a generator, and the .proto has one response")
         entries.append(
@@ -80,13 +80,12 @@ def service_entries(
                 descriptor.full_name,
                 method.name,
                 called,
-                handling=handling,
+                takes_controller=takes_controller,
                 inline=method.name in names or _is_inline(handler),
                 decode=_protobuf_decoder(method, json),
                 encode=_protobuf_encoder(method, json),
                 is_async=is_async(handler),
                 streams=(method.client_streaming, method.server_streaming),
-                messages=(parser_of(method.input_type), message_class(method.output_type)),
             )
         )
     return entries
@@ -183,7 +182,7 @@ def object_entries(
     names = _inline_names(inline, functions, name)
     entries = []
     for attribute, function in functions.items():
-        handler, handling = _object_handler(function, f"{name}.{attribute}")
+        handler, takes_controller = _object_handler(function, f"{name}.{attribute}")
         _warn_of_options(function, f"{name}.{attribute}")
         try:
             shape = _shape_of(function)
@@ -194,7 +193,7 @@ def object_entries(
                 name,
                 attribute,
                 handler,
-                handling=handling,
+                takes_controller=takes_controller,
                 inline=attribute in names or _is_inline(function),
                 decode=_arguments_decoder(shape),
                 encode=_result_encoder(function),
@@ -226,9 +225,7 @@ def _warn_of_options(function: Callable[..., Any], label: str) -> None:
         )
 
 
-def _object_handler(
-    function: Callable[..., Any], label: str
-) -> tuple[Callable[..., Any], Handling]:
+def _object_handler(function: Callable[..., Any], label: str) -> tuple[Callable[..., Any], bool]:
     """Return a handler that passes decoded arguments to `function`, and the controller where it
     takes one. Arguments that do not fit are refused with 1003.
     """
@@ -272,7 +269,7 @@ def _object_handler(
             raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
         return function(*positional, **keywords)
 
-    return handler, Handling.REQUEST_AND_CONTROLLER if takes_controller else Handling.REQUEST
+    return handler, takes_controller
 
 
 def _option_hint(unknown: Iterable[str]) -> str:

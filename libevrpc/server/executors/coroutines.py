@@ -8,12 +8,9 @@ import logging
 import threading
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
-from libevrpc.observe.tracebacks import escape_traceback
-
-if TYPE_CHECKING:
-    from libevrpc.server.calls.chain import ChainedCall
+from libevrpc.observe.failures import escape_traceback
+from libevrpc.server.calls.call import ServerCall
 
 __all__ = ["CoroutineRunner"]
 
@@ -27,7 +24,7 @@ class CoroutineRunner:
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
         self._loop = loop or _new_loop()
-        self._tasks: dict[ChainedCall, asyncio.Task[None]] = {}
+        self._tasks: dict[ServerCall, asyncio.Task[None]] = {}
         self._stopped = False
         self._thread: threading.Thread | None = None
         # asyncio logs the exceptions of tasks that handlers start, with their callers' text.
@@ -42,14 +39,14 @@ class CoroutineRunner:
             return asyncio.get_running_loop() is self._loop
         return False
 
-    def submit(self, calls: Sequence[ChainedCall]) -> bool:
+    def submit(self, calls: Sequence[ServerCall]) -> bool:
         """Start the calls; return False if the program has closed the loop."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._start, calls)
             return True
         return False
 
-    def cancel(self, call: ChainedCall) -> None:
+    def cancel(self, call: ServerCall) -> None:
         """Cancel the task of a call."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._cancel, call)
@@ -85,19 +82,23 @@ class CoroutineRunner:
                 with contextlib.suppress(SystemExit, KeyboardInterrupt):
                     runner.get_loop().run_forever()
 
-    def _start(self, calls: Sequence[ChainedCall]) -> None:
+    def _start(self, calls: Sequence[ServerCall]) -> None:
         for call in calls:
-            task = self._loop.create_task(call.run_async(), context=call.context)
+            call.on_cancel = self.cancel  # before the task looks whether its call has ended
+            task = self._loop.create_task(call.run_async(), context=call.owner.context.copy())
             self._tasks[call] = task
             task.add_done_callback(partial(self._forget, call))
 
-    def _forget(self, call: ChainedCall, _: object) -> None:
+    def _forget(self, call: ServerCall, _: object) -> None:
         del self._tasks[call]
-        if not call.started:  # a handler may cancel the tasks of other calls
-            call.end_unstarted(asyncio.CancelledError())
+        # A handler may cancel the task of another call before its first step.
+        if not call.started_s and not call.finish_run(
+            None, call.in_place_of(asyncio.CancelledError())
+        ):
+            call.after_run(None)
 
-    def _cancel(self, call: ChainedCall) -> None:
-        if call.started and call in self._tasks:  # one that starts later finds its call ended
+    def _cancel(self, call: ServerCall) -> None:
+        if call.started_s and call in self._tasks:  # one that starts later finds its call ended
             self._tasks[call].cancel()
 
 

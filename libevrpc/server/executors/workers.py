@@ -3,78 +3,82 @@
 Waking a sleeping thread costs more than most handlers, so few are woken:
 
 * a batch of calls wakes one worker, and none while another one is about to take a call: it was
-  woken before, or runs a handler known to be fast;
+  woken before, runs a handler known to be fast, or only has its reply left to send;
 * a worker that takes a call known to be slow wakes another one first if more calls wait;
 * if no call was taken within a millisecond and some wait, one more is woken (`wake_if_stalled`).
+
+So the calls of a lone sequential caller stay on one thread, as a kept sqlite3 connection needs. For
+the same reason, a worker that runs a loop is recalled for such a caller's next call.
 """
 
 from __future__ import annotations
 
-import logging
+import contextlib
 import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from math import inf
 from time import monotonic
+from typing import Protocol
 
-from libevrpc.observe.failures import log_failure
-from libevrpc.observe.tracebacks import escape_traceback
-from libevrpc.server.calls.call import ServerCall
+from libevrpc.observe.failures import get_logger, log_failure
 
 __all__ = ["WorkerPool"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 _HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()
+LONE_S = 1.0
+"""After so long without two calls at once, calls count as those of a lone caller."""
+
+
+class Job(Protocol):
+    """A call, or the handover of a loop.
+
+    Attributes:
+        returned_s: not 0 once it is nearly done.
+    """
+
+    returned_s: float
+
+    @property
+    def fast(self) -> bool:
+        """True if it is expected to take less time than waking another worker."""
+
+    def run(self) -> None:
+        """Do it."""
+
+
+class Handover(Job, Protocol):
+    """A job that runs a loop."""
+
+    def recall(self) -> None:
+        """Have the worker give the loop back soon."""
 
 
 class WorkerPool:
-    """Threads that run calls in the order in which they came. Thread-safe.
+    """Threads that run jobs in the order in which they came. Thread-safe.
 
     Args:
         size: most threads; each is started when needed and then stays.
-        queue_max: most calls that may wait.
-
-    Attributes:
-        lent: handlers that threads of the data plane run in place of a worker; it writes this.
-        lent_clocks: one for each loop; it returns the seconds spent in such handlers.
+        queue_max: most calls that may wait; see `has_room`.
     """
 
-    __slots__ = (
-        "_busy",
-        "_busy_s",
-        "_gates",
-        "_idle",
-        "_jobs",
-        "_lock",
-        "_others",
-        "_progressed",
-        "_queue_max",
-        "_running_fast",
-        "_searching",
-        "_size",
-        "_stopping",
-        "_threads",
-        "lent",
-        "lent_clocks",
-    )
-
     def __init__(self, size: int, queue_max: int) -> None:
-        self.lent = 0
-        self.lent_clocks: list[Callable[[], float]] = []
         self._size = size
         self._queue_max = queue_max
         self._lock = threading.Lock()
-        self._jobs: deque[ServerCall] = deque()
-        self._idle: list[threading.Lock] = []
-        self._gates: set[threading.Lock] = set()  # of the threads in `wait_for_fast_calls`
+        self._jobs: deque[Job] = deque()
+        self._idle: list[Callable[[], object]] = []  # each wakes a worker
+        self._handovers: dict[Handover, None] = {}  # whose workers run a loop
         self._threads: list[threading.Thread] = []
-        self._others: list[threading.Thread] = []
         self._searching = False  # a worker was woken and has not looked at the queue yet
         self._running_fast = 0  # busy workers without a slow handler: they take a call soon
-        self._busy = 0  # workers that are not waiting for calls
-        self._busy_s = 0.0  # a worker subtracts the clock when it wakes, and adds it when it sleeps
+        self._last_slow: Job | None = None  # the slow job that began last, while it runs
+        self._busy = 0  # workers that neither wait for calls nor run a loop
+        self._busy_s = 0.0  # a worker subtracts the clock when it gets busy, and adds it afterwards
+        self._overlap_s = -inf  # when there were two calls at once
         self._progressed = True  # a call was taken since the last `wake_if_stalled`
         self._stopping = False
 
@@ -90,65 +94,79 @@ class WorkerPool:
 
     @property
     def busy_s(self) -> float:
-        """Seconds that all workers together have spent on calls, up to now."""
-        lent_s = sum(clock() for clock in self.lent_clocks)
+        """Seconds that all workers have spent on calls, except while they ran a loop."""
         with self._lock:
-            return lent_s + self._busy_s + self._busy * monotonic()
+            return self._busy_s + self._busy * monotonic()
 
-    def submit(self, calls: Sequence[ServerCall]) -> Sequence[ServerCall]:
-        """Queue `calls`; return those that the queue has no room for (all, once stopped)."""
+    def has_room(self, announced: int) -> bool:
+        """Return whether a call may wait behind `announced` others that are submitted with it."""
+        return len(self._jobs) + announced < self._queue_max
+
+    def submit(self, jobs: Sequence[Job]) -> bool:
+        """Queue `jobs`; return False once the pool has stopped."""
         with self._lock:
             if self._stopping:
-                return calls
-            room = self._queue_max - len(self._jobs)
-            if room >= len(calls):
-                self._jobs.extend(calls)
-                refused: Sequence[ServerCall] = ()
-            else:
-                self._jobs.extend(calls[: max(0, room)])
-                refused = calls[max(0, room) :]
-            wakeup = None if self._running_fast else self._next_wakeup()
-        if wakeup is not None:
-            wakeup.release()
-        return refused
-
-    def wait_for_fast_calls(self, timeout_s: float) -> bool:
-        """Sleep while a worker runs a queue of fast calls; return False if the time ran out.
-
-        For a pool thread. If it polled instead, it would take the interpreter at each reply that
-        the worker sends: with 100 connections these switches cost a quarter of the processor time.
-        """
-        gate = threading.Lock()
-        gate.acquire()
-        with self._lock:
-            if not (_HAS_GIL and self._jobs and (self._running_fast or self._searching)):
-                return True
-            self._gates.add(gate)
-        if gate.acquire(timeout=timeout_s):
-            return True
-        with self._lock:
-            self._gates.discard(gate)
-        return False
+                return False
+            self._jobs.extend(jobs)
+            if len(self._jobs) > 1:
+                self.note_overlap()
+            wake = None if self._has_taker() else self._next_wakeup()
+        if wake is not None:
+            wake()
+        return True
 
     def may_stall(self) -> bool:
         """Return True if calls wait other than the one that a woken worker is about to take."""
-        return len(self._jobs) > self._searching
+        return len(self._jobs) > (self._searching and not self._handovers)
 
     def wake_if_stalled(self) -> None:
         """Wake one more worker if calls wait and none was taken since this was last called."""
-        wakeup = None
-        with self._lock:
-            if self._jobs and not self._progressed:
-                self._searching = False  # the worker that was woken gets no processor
-                wakeup = self._next_wakeup()
-            self._progressed = False
-        if wakeup is not None:
-            wakeup.release()
+        wake = None
+        if self._jobs:
+            with self._lock:
+                if not self._progressed:
+                    self._searching = False  # the worker that was woken gets no processor
+                    wake = self._next_wakeup()
+        self._progressed = False
+        if wake is not None:
+            wake()
 
-    def join_at_stop(self, thread: threading.Thread) -> None:
-        """Have `stop` wait for another thread that may run a handler."""
+    # -- handovers ----------------------------------------------------------------------
+
+    def can_run_loop(self, calls: int) -> bool:
+        """Return True if a worker is free to run a loop that has so many calls for it.
+
+        Without the GIL no loop is handed over: workers then run their handlers in parallel.
+        """
         with self._lock:
-            self._others.append(thread)
+            if calls > 1:
+                self.note_overlap()
+            is_free = self._busy < self._size or self._has_taker()
+            return _HAS_GIL and is_free and not (self._jobs or self._stopping)
+
+    def note_overlap(self) -> None:
+        """Note that there are two calls at once."""
+        self._overlap_s = monotonic()
+
+    def begin_handover(self, handover: Handover) -> None:
+        """Count the calling worker as one that runs a loop."""
+        with self._lock:
+            self._handovers[handover] = None
+            self._add_busy(-1)
+            wake = None if self._has_taker() else self._next_wakeup()
+        if wake is not None:
+            wake()
+
+    def end_handover(self, handover: Handover, overdue: Job | None) -> None:
+        """Count its worker as busy again, with `overdue` after a takeover. Repeatable."""
+        with self._lock:
+            if self._handovers.pop(handover, self) is None:
+                self._add_busy(1)
+                self._last_slow, self._searching = overdue or handover, False
+            with contextlib.suppress(ValueError):  # a worker has taken it
+                self._jobs.remove(handover)
+
+    # -- the end ------------------------------------------------------------------------
 
     def stop(self, timeout_s: float | None = None) -> None:
         """Run what is queued, then end the threads. May be called again.
@@ -159,11 +177,10 @@ class WorkerPool:
         with self._lock:
             self._stopping = True
             idle, self._idle = self._idle, []
-            threads = self._threads + self._others
-        for wakeup in idle:
-            wakeup.release()
+        for wake in idle:
+            wake()
         until_s = None if timeout_s is None else monotonic() + timeout_s
-        for thread in threads:
+        for thread in self._threads:
             if thread is threading.current_thread():
                 continue  # the caller is a handler of this server
             thread.join(None if until_s is None else max(0.0, until_s - monotonic()))
@@ -176,21 +193,31 @@ class WorkerPool:
         self._jobs.clear()
         self._stopping = True
 
-    def _next_wakeup(self) -> threading.Lock | None:
-        """Return the lock to release for waking a worker; None if none is to be woken.
+    # -- inside: under the lock ---------------------------------------------------------
 
-        Under the lock. Start a worker instead if all are busy and there may be more.
-        """
-        if (
-            self._searching
-            or not self._jobs
-            or (self.lent and len(self._threads) - len(self._idle) + self.lent >= self._size)
-        ):
+    def _has_taker(self) -> bool:
+        """Return True if a busy worker is about to look at the queue."""
+        last = self._last_slow
+        return self._running_fast > 0 or (last is not None and last.returned_s > 0.0)
+
+    def _add_busy(self, count: int) -> None:
+        self._busy += count
+        self._busy_s -= count * monotonic()
+
+    def _next_wakeup(self) -> Callable[[], object] | None:
+        """Return what wakes or recalls a worker; None if there is no need, or one is started."""
+        if self._searching or not self._jobs or self._stopping:
             return None
+        if self._busy:
+            self.note_overlap()
+        has_other = self._idle or len(self._threads) < self._size
+        if self._handovers and (not has_other or monotonic() - self._overlap_s > LONE_S):
+            self._searching = True
+            return next(reversed(self._handovers)).recall
         if self._idle:
             self._searching = True
             return self._idle.pop()
-        if len(self._threads) < self._size:
+        if has_other:
             self._start_thread()
         return None
 
@@ -206,16 +233,18 @@ class WorkerPool:
             return
         self._threads.append(thread)
 
+    # -- a worker -----------------------------------------------------------------------
+
     def _work(self) -> None:
-        """Run calls until the pool stops. A worker sleeps on a lock of its own."""
+        """Run jobs until the pool stops. A worker sleeps on a lock of its own."""
         sleep = threading.Lock()
         sleep.acquire()
+        wake = sleep.release
         while True:
             with self._lock:
                 self._searching = False
                 self._running_fast += 1
-                self._busy += 1
-                self._busy_s -= monotonic()
+                self._add_busy(1)
             while True:
                 try:
                     self._run_queued()
@@ -225,39 +254,36 @@ class WorkerPool:
                     if self._jobs:
                         continue
                     self._running_fast -= 1
-                    self._busy -= 1
-                    self._busy_s += monotonic()
-                    while self._gates:
-                        self._gates.pop().release()
+                    self._add_busy(-1)
                     if self._stopping:
                         return
-                    self._idle.append(sleep)
+                    self._idle.append(wake)
                     break
             sleep.acquire()
 
     def _run_queued(self) -> None:
-        """Run calls until the queue is empty; fast ones without the lock."""
+        """Run jobs until the queue is empty; fast ones without the lock."""
         jobs = self._jobs
         while jobs:
             try:
-                call = jobs.popleft()
+                job = jobs.popleft()
             except IndexError:  # another worker has taken the last one
                 return
             self._progressed = True
-            if call.number > call.session.last_started:
-                call.session.last_started = call.number
-            if call.entry.fast:
-                call.run()
+            if job.fast:
+                job.run()
                 continue
             with self._lock:
                 self._running_fast -= 1
-                wakeup = self._next_wakeup()
-                while self._gates:
-                    self._gates.pop().release()
-            if wakeup is not None:
-                wakeup.release()
+                self._last_slow = job
+                wake = self._next_wakeup()
+            if wake is not None:
+                wake()
             try:
-                call.run()
+                job.run()
             finally:
                 with self._lock:
                     self._running_fast += 1
+                    last: Job | None = self._last_slow
+                    if last is job or (last is not None and last.returned_s):
+                        self._last_slow = None

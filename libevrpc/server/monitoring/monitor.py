@@ -9,11 +9,11 @@ from collections.abc import Iterator, Sequence
 from time import monotonic
 from typing import Any
 
+from libevrpc import native
 from libevrpc.observe.metrics import BUCKETS_S, Metric, exposition, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.protocols.http.report import Report, Table, render
-from libevrpc.protocols.prpc import plane
 from libevrpc.server.calls.history import PastCall
 from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.monitoring.statistics import ServerStatistics
@@ -27,17 +27,19 @@ class Monitor:
 
     def __init__(self, address: str, pool: Sequence[PoolThread], counts: ServerStatistics) -> None:
         self._address, self._pool, self._counts = address, pool, counts
-        self._settings = pool[0].settings
+        self._settings = pool[0].calls.settings
         self._entries = {
-            k: each for k, each in pool[0].methods.by_name.items() if not each.internal
+            k: each for k, each in pool[0].calls.methods.by_name.items() if not each.internal
         }
         self._sessions = [
             (n, each) for n, thread in enumerate(pool) for each in list(thread.sessions)
         ]
-        self._running = Counter(c.entry for _, each in self._sessions for c in list(each.in_flight))
+        self._running = Counter(
+            c.entry for _, each in self._sessions for c in list(each.calls.in_flight.values())
+        )
         self._errors: Counter[tuple[str, str, str]] = Counter()
         for thread in pool:
-            self._errors.update(dict(thread.history.errors))
+            self._errors.update(dict(thread.calls.history.errors))
 
     def page(self, request: HttpRequest, pages: Pages) -> HttpReply:
         """Return the page that the request names."""
@@ -55,12 +57,12 @@ class Monitor:
         for key, number in self._errors.items():
             errors[key[:2]] += number
         facts = {
-            "state": "STOPPING" if self._pool[0].stopping else "SERVING",
+            "state": "STOPPING" if self._pool[0].calls.stopping else "SERVING",
             "connections": counts.connections,
             "in_flight": counts.in_flight,
             "waiting": counts.waiting,
             "worker_threads": counts.worker_threads,
-            "data_plane": "C" if plane.IN_USE else "Python",
+            "data_plane": "C" if native.IN_USE else "Python",
             "process": os.getpid(),
         }
         rows = [
@@ -101,8 +103,8 @@ class Monitor:
                 *outcome,
             )
 
-        failed = [call for each in self._pool for call in each.history.failed.copy()]
-        slow = [call for each in self._pool for call in each.history.slow.copy()]
+        failed = [call for each in self._pool for call in each.calls.history.failed.copy()]
+        slow = [call for each in self._pool for call in each.calls.history.slow.copy()]
         columns = "age_s method peer queue_ms handler_ms reply_ms"
         note = f"Longer than {self._settings.slow_call_s * 1000:g} ms (slow_call_s)."
         tables = (
@@ -117,7 +119,7 @@ class Monitor:
         counts, entries, by = self._counts, self._entries.items(), ("service", "method")
         calls = {name: each.calls for name, each in entries}
         running = {name: self._running[each] for name, each in entries}
-        times = {name: each.times.latency for name, each in entries if each.calls}
+        times = {name: each.latency for name, each in entries if each.calls}
         limits = {name: each.limiter.limit for name, each in entries if each.limiter}
         loops = {(str(number),): each for number, each in enumerate(counts.connections_per_loop)}
         names = "workers", "queue_max", "connections_max", "calls_per_connection_max"
@@ -140,7 +142,7 @@ class Monitor:
 
 def _latency_ms(entry: MethodEntry) -> list[float | None]:
     """Return the mean, and the bounds of the buckets with the median and the 99th percentile."""
-    counts, sum_s = entry.times.latency.read()
+    counts, sum_s = entry.latency.read()
     if not counts[-1]:
         return [None] * 3
     bounds = [*(each * 1000.0 for each in BUCKETS_S), None]

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import logging
 import os
 import signal
 import socket
@@ -21,13 +20,12 @@ from functools import partial
 import psutil
 
 from libevrpc.errors import UsageError
-from libevrpc.observe.tracebacks import escape_traceback
+from libevrpc.observe.failures import get_logger
 from libevrpc.server.processes.forks import exit_now, flush_output
 
 __all__ = ["ForkServer", "require_one_thread"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 _LOG_THREAD = "libevrpc-log"
 """The thread of `libevrpc.logqueue`, which starts anew in a forked child."""

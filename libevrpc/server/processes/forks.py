@@ -11,13 +11,12 @@ import threading
 from typing import NoReturn
 
 from libevrpc.call.scope import current_scope
+from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import visible
-from libevrpc.observe.tracebacks import escape_traceback
 
 __all__ = ["end_child", "exit_now", "flush_output", "reset_signals_in_children"]
 
-log = logging.getLogger(__name__)
-log.addFilter(escape_traceback)
+log = get_logger(__name__)
 
 _DEFAULTS = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}
 _resets = False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from collections.abc import Iterator
 
@@ -29,12 +30,12 @@ class Frozen:
 
     def __call__(self, sock: socket.socket) -> None:
         while data := sock.recv(65536):
-            path = data.split(b" ", 2)[1]
-            self.asked.append(path)
-            body = self.answers.get(path)
-            if body is not None:
-                head = f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\n\r\n"
-                sock.sendall((head + body).encode())
+            # A body is sent after its head, so it may arrive together with the next request.
+            for path in re.findall(rb"POST (\S+) HTTP/", data):
+                self.asked.append(path)
+                if (body := self.answers.get(path)) is not None:
+                    head = f"HTTP/1.1 200 OK\r\nContent-Length: {len(body)}\r\n\r\n"
+                    sock.sendall((head + body).encode())
 
 
 @pytest.fixture

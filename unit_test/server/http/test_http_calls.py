@@ -16,6 +16,7 @@ import pytest
 from libevrpc import Errno, ServerController
 from libevrpc.config.credentials import write_secret
 from libevrpc.errors import RpcError, StatusCode
+from libevrpc.protocols.prpc.codec import encode_request
 from unit_test.fix_rpc import WAIT_S, Serving, body, echo_pb2, wait_until
 from unit_test.server.http.http_peer import ECHO_PATH, JSON, HttpPeer, error_of, post
 
@@ -487,3 +488,49 @@ def test_control_characters_in_an_error_are_escaped(serve: Serve, peer: Peer, me
     answer = peer(serve()).get("/gr%C3%BCn%1B%7F%C2%9B", method=method)
     text = answer.body.decode().removesuffix("\n")
     assert (answer.status, "grün" in text, text.isprintable()) == (404, True, True)
+
+
+def test_a_pipelined_request_runs_when_an_inline_handler_answers_the_one_before(
+    serve: Serve, peer: Peer
+) -> None:
+    waiting = []
+
+    class Board:
+        def poll(self, controller: ServerController) -> None:
+            waiting.append(controller.defer())
+
+        def publish(self) -> bool:
+            return bool(waiting) and waiting.pop().reply("news")
+
+    serving = serve(threads=1)
+    serving.server.add_object(Board(), inline=["publish"])
+    publisher, http = serving.raw(), peer(serving)  # it sends no heartbeat that could wake the loop
+
+    def publish() -> bytes:
+        publisher.send(encode_request("Board", "publish", 1, b"[]", timeout_ms=0, content_type=1))
+        return publisher.reply().payload
+
+    assert [publish() for _ in range(3)] == [b"false"] * 3  # further ones take the fast path
+    http.send(post("/Board/poll", "[]") + post(ECHO_PATH, '{"request": "next"}'))
+    wait_until(lambda: bool(waiting))
+    assert publish() == b"true"
+    http.sock.settimeout(2.0)
+    assert [json.loads(http.answer().body) for _ in range(2)] == ["news", {"response": "next"}]
+
+
+@pytest.mark.parametrize("wire", ["tinyrpc", "grpc", "http"])
+def test_a_request_over_the_limit_is_counted_and_listed(
+    serve: Serve, peer: Peer, wire: str
+) -> None:
+    serving, text = serve(body_bytes_max=8192), "x" * 10_000
+    if wire == "http":
+        assert peer(serving).ask("/Foo/Sum", json.dumps([text])).status == 413
+    else:
+        with pytest.raises(RpcError, match="limit 8192"):
+            serving.client(wire=wire).call("Foo.Sum", text)
+    wait_until(lambda: serving.server.statistics().refused == 1)
+    pages = peer(serving)
+    lines = pages.get("/metrics").body.decode().splitlines()
+    errors = [each for each in lines if each.startswith("libevrpc_server_errors_total")]
+    assert [float(each.split()[-1]) for each in errors if "Foo" in each] == [1.0]
+    assert b"limit 8192" in pages.get("/rpcz").body

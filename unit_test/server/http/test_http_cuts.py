@@ -6,15 +6,16 @@ import math
 from itertools import pairwise
 from typing import Any
 
+from fuzz.offline import OfflineConnection
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libevrpc.protocols.adapter import AdapterRequest, ProtocolSwitch, SendNow
-from libevrpc.protocols.events import Broken, MessageLimits, PauseReading, Request
+from libevrpc.protocols.engine import Response
+from libevrpc.protocols.events import Broken, Close, Handshake, MessageLimits, Rejected, Request
 from libevrpc.protocols.http.messages import HttpReply
-from libevrpc.protocols.http.server import http_adapter
+from libevrpc.protocols.http.server import HttpServer, http_adapter
 from libevrpc.protocols.prpc.codec import encode_request
-from unit_test.protocols.contexts import context_of
+from unit_test.protocols.contexts import connection_of, context_of
 from unit_test.server.http.http_peer import post
 
 CHUNKED = (
@@ -41,47 +42,41 @@ LAST = [
 ]
 
 
-def switch() -> ProtocolSwitch:
+def switch() -> OfflineConnection:
     context = context_of(MessageLimits(body_bytes_max=2000, header_bytes_max=1000))
-    return ProtocolSwitch(context.limits, [http_adapter(context)])
+    return connection_of(context.limits, http_adapter(context))
 
 
 def happened(pieces: list[bytes], patience: int) -> list[Any]:
     """Feed the pieces, answering a call after `patience` more of them; return what was seen."""
     decoder = switch()
     seen: list[Any] = []
-    owed: list[tuple[float, AdapterRequest]] = []
+    owed: list[tuple[float, Request]] = []
 
-    def take(events: list[Any], place: float) -> bool:
+    def take(events: list[Any], place: float) -> None:
         for event in events:
-            if isinstance(event, AdapterRequest):
+            if isinstance(event, Request) and isinstance(event.engine, HttpServer):
                 seen.append((event.service, event.method, event.payload, event.timeout_ms))
                 owed.append((place + patience, event))
             elif isinstance(event, Request):
                 seen.append(("prpc", event.correlation_id, event.payload))
-            elif isinstance(event, SendNow):
-                seen.append((event.data, event.close))
-                if event.close:
-                    return True
-            elif isinstance(event, Broken):
-                seen.append("broken")
-                return True
+            elif isinstance(event, Rejected):
+                seen.append(("refused", event.request.service, event.error.errno))
+            elif isinstance(event, Broken | Close):
+                seen.append((type(event).__name__,))
+            elif isinstance(event, bytes):
+                seen.append((event,))
             else:
-                assert isinstance(event, PauseReading)
-        return False
+                assert isinstance(event, Handshake)
 
-    def settle(place: float) -> bool:
+    def settle(place: float) -> None:
         while owed and owed[0][0] <= place:
             _, request = owed.pop(0)
-            out = request.writer.reply(request, HttpReply.text(200, "done"))
-            seen.append((out.data, out.close))
-            if out.close or take(decoder.answered(), place):
-                return True
-        return False
+            take(decoder.respond(request, Response(4, HttpReply.text(200, "done"))), place)
 
     for place, piece in enumerate(pieces):
-        if take(decoder.receive_data(piece), place) or settle(place):
-            return seen
+        take(decoder.receive_data(piece), place)
+        settle(place)
     settle(math.inf)
     return seen
 
@@ -113,14 +108,15 @@ def test_the_examples_answer_as_meant() -> None:
     assert seen[-1] == ("prpc", 7, b"body")
     statuses = [each[0][9:12] for each in seen if isinstance(each[0], bytes)]
     assert statuses == [b"200"] * 5 + [b"404", b"404"]
+    assert [each for each in seen if each[0] == "refused"] == [("refused", "Foo", 1001)]
     for last in LAST[1:]:
-        assert happened([last], 0)[-1] in ("broken",) or happened([last], 0)[-1][1] is True
+        assert happened([last], 0)[-1] in [("Broken",), ("Close",)]
 
 
 def test_bytes_behind_the_last_request_are_ignored() -> None:
-    decoder = switch()
-    (sent_bytes,) = decoder.receive_data(LAST[1])
-    assert isinstance(sent_bytes, SendNow)
-    assert sent_bytes.close
-    assert decoder.receive_data(MESSAGES[0]) == []
-    assert not decoder.partial
+    engine = http_adapter(context_of(MessageLimits())).open()
+    engine.receive(LAST[1])
+    assert len(engine.data_to_send()) == 1
+    assert engine.take_events()[-1] == Close()
+    engine.receive(MESSAGES[0])
+    assert (engine.data_to_send(), engine.take_events(), engine.partial) == ([], [], False)

@@ -9,11 +9,12 @@ import pytest
 
 from libevrpc import UsageError
 from libevrpc.errors import RpcError
-from libevrpc.protocols.adapter import AdapterRequest, BodyWriter, Out
-from libevrpc.protocols.events import Event, SendNow
+from libevrpc.protocols.engine import Features
+from libevrpc.protocols.events import Head, Later, Request
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import PAGES_MAX, MethodPage, Pages, Upgrade
 from unit_test.fix_rpc import Serving, body
+from unit_test.protocols.contexts import ToyEngine
 from unit_test.server.http.http_peer import ECHO_PATH, HttpPeer, error_of
 
 pytestmark = pytest.mark.live
@@ -152,47 +153,34 @@ def test_pages_are_bounded() -> None:
         pages.add_upgrade("/more", Upgrade(b"", lambda token: Shout()))
 
 
-class Shout(BodyWriter):
+class Shout(ToyEngine):
     """A protocol of one byte a message: answers in capitals; `?` calls a method."""
 
+    features = Features(ordered=True)
+    owed = partial = False
+
     def __init__(self, token: bytes = b"") -> None:
+        super().__init__()
         self.token = token
-        self.waiting: list[bytes] = []
-        self.owed = False
-        self.partial = False
-        self.buffered_bytes = 0
 
-    @property
-    def held_bytes(self) -> int:
-        return sum(map(len, self.waiting))
-
-    def receive(self, data: bytes) -> tuple[list[Event], bytes | None]:
-        events: list[Event] = []
-        while data:
-            if self.owed:
-                self.waiting.append(data)
-                break
-            letter, data = data[:1], data[1:]
+    def receive(self, data: bytes) -> None:
+        self.data += data
+        while self.data and not self.owed:
+            letter, self.data = self.data[:1], self.data[1:]
             if letter == b"?":
                 self.owed = True
-                events.append(
-                    AdapterRequest(self, "Foo", "Sum", b"[20,22]", content_type=1, token=self.token)
-                )
+                self._events.append(Request(self, Head("Foo", "Sum", 1), payload=b"[20,22]"))
             else:
-                events.append(SendNow(letter.upper()))
-        return events, None
+                self._output.append(letter.upper())
 
-    def answered(self) -> tuple[list[Event], bytes | None]:
+    def respond(self, request: Request, outcome: bytes | RpcError) -> None:
+        failed = isinstance(outcome, RpcError)
+        self._output.append(f"<{outcome.errno}>".encode() if failed else outcome)
+        self._events.append(Later(0.0, self.resume))
+
+    def resume(self) -> None:
         self.owed = False
-        data, self.waiting = b"".join(self.waiting), []
-        return self.receive(data)
-
-    def reply(self, request: AdapterRequest, encoded: object) -> Out:
-        assert isinstance(encoded, bytes)
-        return Out(encoded)
-
-    def error(self, request: AdapterRequest, error: RpcError) -> Out:
-        return Out(f"<{error.errno}>".encode())
+        self.receive(b"")
 
 
 def test_connect_changes_to_another_protocol(serve: Serve, peer: Peer) -> None:

@@ -1,0 +1,180 @@
+"""`Link`: runs an engine on a transport, for any number of threads."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sized
+from typing import Any, Generic, Protocol, TypeVar
+
+from libevrpc.net.transport import Transport
+from libevrpc.protocols.engine import ClientEngine, Engine, Sender
+from libevrpc.protocols.events import Event, Later, StreamEvent, Writable
+
+__all__ = ["Link"]
+
+CROWDED_BYTES = 2**20
+"""While more bytes than this wait for the kernel, streams pause, so that calls get through."""
+CROWDED_CHECK_S = 0.002
+SPARE_BYTES = 8 * 2**20
+"""How much of errors and notices may wait beyond `unsent_bytes_max`: as much as one read of the
+shortest requests can cause. Closing the connection instead would lose the replies of calls that
+ran, and brpc's clients repeat a call whose connection broke."""
+STREAM_SPARE_BYTES = 2**30
+"""The same while there are streams: each may add one message at the same moment."""
+
+AnyEngine = TypeVar("AnyEngine", bound=Engine, covariant=True)
+_Result = TypeVar("_Result")
+
+
+class StreamOwner(Protocol):
+    """Takes the events of one stream."""
+
+    def on_event(self, event: StreamEvent) -> None:
+        """Take an event. Any thread."""
+
+
+class LinkOwner(Protocol):
+    """Takes the events that no read has caused, other than those of streams."""
+
+    def on_events(self, link: Any, events: list[Event]) -> None:
+        """Take the events of a step. Any thread."""
+
+
+class Link(Generic[AnyEngine]):
+    """An engine, its transport and its streams. Thread-safe.
+
+    One lock is held from a step of the engine until the transport has its bytes: HPACK and gob need
+    that order. Events are passed on after its release.
+
+    Attributes:
+        streams: by their ids.
+    """
+
+    __slots__ = ("_lock", "_owner", "_posted", "_watching", "engine", "streams", "transport")
+
+    def __init__(self, engine: AnyEngine, transport: Transport, owner: LinkOwner) -> None:
+        self.engine, self.transport, self._owner = engine, transport, owner
+        self.streams: dict[int, Any] = {}
+        self._lock = threading.RLock()  # an HTTP page is made under it, and may answer calls
+        self._posted = 0  # jobs of `poster`
+        self._watching = False
+
+    @property
+    def is_busy(self) -> bool:
+        """True while a job of `post` or `poster` has not run."""
+        return self._posted > 0
+
+    def receive(self, data: bytes) -> list[Event]:
+        """Pass on what has arrived, and return the events; the caller offers each to `take`."""
+        with self._lock:
+            self.engine.receive(data)
+            self._flush()
+            return self.engine.take_events()
+
+    def take(self, event: Event) -> bool:
+        """Handle an event of a stream, or a request for a later step; return False for others."""
+        if isinstance(event, StreamEvent):
+            owner: StreamOwner | None = self.streams.get(event.stream_id)
+            if owner is not None:
+                owner.on_event(event)
+        elif type(event) is not Later:
+            return False
+        elif event.delay_s:
+            self._call_later(event.delay_s, lambda: self.act(event.step))
+        else:
+            self.post(lambda: self.act(event.step))
+        return True
+
+    def act(self, step: Callable[..., _Result], *arguments: Any) -> _Result:
+        """Run a step of the engine, send its bytes, pass on its events, and return its result."""
+        with self._lock:
+            result = step(*arguments)
+            self._flush()
+            events = self.engine.take_events()
+        if events and (others := [event for event in events if not self._take_after_step(event)]):
+            self._owner.on_events(self, others)
+        return result
+
+    def _take_after_step(self, event: Event) -> bool:
+        # The caller may hold the lock of its stream, and a step may give room to any other one.
+        # Two threads that woke each other's stream here would wait for each other's lock.
+        if type(event) is Writable:
+            self.transport.loop.post(lambda: self.take(event))
+            return True
+        return self.take(event)
+
+    def request(self: Link[ClientEngine], call: Sender | None, prepared: Sized | None) -> bool:
+        """Send a request, or a ping if `prepared` is None; return False if it is refused."""
+
+        def step() -> bool:
+            if self.transport.closed or not self.has_room_for(len(prepared or b""), 0):
+                return False
+            if call is None or prepared is None:
+                frame = self.engine.ping(call)
+            else:
+                frame = self.engine.request(call, prepared)
+            return not frame or self.transport.send(frame, call, SPARE_BYTES)
+
+        return self.act(step)
+
+    def post(self, job: Callable[[], object]) -> None:
+        """Run `job` on the loop; the link `is_busy` until then."""
+        self.poster(job)()
+
+    def poster(self, job: Callable[..., object]) -> Callable[..., None]:
+        """Return a function that posts `job` with its arguments; the link `is_busy` from now on."""
+
+        def run(*arguments: object) -> None:
+            self._count_posted(-1)
+            job(*arguments)
+
+        def post(*arguments: object) -> None:
+            if not self.transport.loop.post(lambda: run(*arguments)):
+                self._count_posted(-1)
+
+        self._count_posted(1)
+        return post
+
+    def _count_posted(self, change: int) -> None:
+        with self._lock:
+            self._posted += change
+
+    def has_room_for(self, size: int, own_bytes: int) -> bool:
+        """Return whether a request or reply of this size may wait; up to `own_bytes` always may."""
+        transport = self.transport
+        stalled = transport.stalled_since_s is not None  # else what is unsent only shares a send
+        unsent_bytes = self.engine.unsent_bytes + (transport.unsent_bytes if stalled else 0)
+        return not unsent_bytes or size <= max(transport.unsent_bytes_max - unsent_bytes, own_bytes)
+
+    def has_room(self, stream_id: int) -> bool:
+        """Return whether a stream may send a message; if not, it gets an event when it may."""
+        return self.engine.has_room(stream_id) and not self._is_crowded()
+
+    def _flush(self) -> None:
+        transport, engine = self.transport, self.engine
+        while frames := engine.data_to_send(bool(engine.unsent_bytes) and self._is_crowded()):
+            spare_bytes = STREAM_SPARE_BYTES if self.streams else SPARE_BYTES
+            for frame in frames:
+                if not transport.send(frame, None, spare_bytes) and not transport.closed:
+                    transport.close("too much waits for the peer to read")
+
+    def _is_crowded(self) -> bool:
+        if self.transport.unsent_bytes <= CROWDED_BYTES:
+            return False
+        if not self._watching:
+            self._watching = True
+            self._call_later(CROWDED_CHECK_S, self._check_crowded)
+        return True
+
+    def _check_crowded(self) -> None:
+        self._watching = False
+        if not self._is_crowded():
+            self.act(lambda: None)
+            for stream_id in list(self.streams):
+                self.take(Writable(stream_id))
+
+    def _call_later(self, delay_s: float, job: Callable[[], object]) -> None:
+        transport = self.transport
+        if not transport.closed:
+            loop = transport.loop
+            loop.post(lambda: loop.call_at(loop.now_s + delay_s, job))

@@ -1,0 +1,411 @@
+"""`Connection`: a client's connection in any protocol that carries many calls on one socket."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import socket
+import threading
+from collections.abc import Callable, Sized
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.call.link import SPARE_BYTES, Link
+from libevrpc.channel.handshake import shake_hands
+from libevrpc.channel.heartbeats import IDLE_S, Heartbeats
+from libevrpc.channel.interface import ConnectionOptions, ConnectionState
+from libevrpc.channel.pending import (
+    CallFailure,
+    ClientCall,
+    PendingCalls,
+    dial_failure,
+    send_failure,
+)
+from libevrpc.channel.shared_reader import SharedReader
+from libevrpc.channel.unanswered import Unanswered
+from libevrpc.errors import Errno
+from libevrpc.net.background_loop import watch_forks
+from libevrpc.net.dialer import DialTimes, Outcome, dial_in_background
+from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.transport import Transport
+from libevrpc.protocols.engine import ClientEngine, Oneway
+from libevrpc.protocols.events import (
+    Broken,
+    Event,
+    GoAway,
+    Hello,
+    MessagesLost,
+    Reply,
+    Returned,
+    StreamOpened,
+    Unauthenticated,
+)
+from libevrpc.protocols.prpc.client import PrpcClient
+
+__all__ = ["Connection", "MakeEngine"]
+
+MakeEngine = Callable[[Endpoint, ConnectionOptions], ClientEngine]
+
+
+def _prpc_engine(endpoint: Endpoint, options: ConnectionOptions) -> ClientEngine:
+    return PrpcClient(options.limits, options.stream_buffer_bytes_max, options.token)
+
+
+class Connection(ConnectionState):
+    """One connection to one server, from the dial to its end; see `ClientConnection`.
+
+    It runs an engine on a socket. `PendingCalls` has its calls, `SharedReader` decides which
+    thread reads, `Heartbeats` has its timers, and `Unanswered` the requests without a reply.
+
+    Args:
+        on_down: see `ConnectionFactory`.
+        make_engine: makes the engine of its protocol.
+
+    Attributes:
+        stale: it goes away only because it was idle; the server takes calls on a new connection.
+    """
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        loop: EventLoop,
+        options: ConnectionOptions,
+        on_down: Callable[[Any], object],
+        make_engine: MakeEngine = _prpc_engine,
+    ) -> None:
+        super().__init__()
+        self.peer, self.stale = endpoint.address, False
+        self.pending = PendingCalls(self, loop, options.calls_max)
+        self._endpoint, self._loop, self._options, self._on_down = endpoint, loop, options, on_down
+        self._engine = make_engine(endpoint, options)
+        self._reader = SharedReader(self, loop, self.pending)
+        self.run = self._reader.run
+        self._heartbeats = Heartbeats(self, loop, self.pending, self._reader)
+        self._unanswered = Unanswered(self, self._engine, self.pending, options.on_stream_lost)
+        self._state_lock = threading.RLock()  # of the next two, `down` and `pending.transport`
+        self._link: Link[ClientEngine] | None = None
+        self._queued: dict[ClientCall, Sized | None] = {}  # sent once there is a socket
+        self._shaking_hands: socket.socket | None = None
+        self._drain_timer_set = False
+
+    # -- calls: any thread --------------------------------------------------------------
+
+    def start(self, call: ClientCall, frame: Sized | None) -> None:
+        """See `ClientConnection`."""
+        if not self._start(call, frame):
+            self.pending.post_done(call)
+
+    def send_oneway(self, call: ClientCall, frame: Sized) -> bool:
+        """See `ClientConnection`."""
+        self._unanswered.has_calls = self._heartbeats.sent_oneway = True
+        if (link := self._link) is None:  # its caller goes on, however soon the dial fails
+            self.start(call, frame)
+            return False
+        if self._engine.features.oneway is Oneway.AWAITED_REPLY:
+            return not self._start(call, frame)
+        if self.going_away or not link.request(call, frame):
+            call.failure = self.send_failure()
+        call.done = True
+        return True
+
+    def probe(self, call: ClientCall) -> None:
+        """See `ClientConnection`. Without a ping, it is enough that there is a socket."""
+        self.start(call, None)
+
+    def cancel(self, call: ClientCall) -> bool:
+        """See `ClientConnection`."""
+        return self.pending.cancel(call)
+
+    def _start(self, call: ClientCall, frame: Sized | None) -> bool:
+        try:
+            if started := self.pending.start(call, frame):
+                self._reader.read_for(call)
+        except BaseException:
+            self.pending.forget(call)
+            self.abandon(call)
+            raise
+        return started
+
+    def abandon(self, call: ClientCall) -> None:
+        """See `ReaderOwner`."""
+        self._reader.clean_up(call)
+        if self.down is None:
+            self._withdraw(call, True)
+
+    # -- see `PendingOwner` -------------------------------------------------------------
+
+    def send(self, call: ClientCall, frame: Sized | None) -> bool:
+        """Send a request by the engine, or queue it until there is a socket; None is a ping."""
+        if self.down is not None or self.going_away:
+            return False
+        if (link := self._link) is None:
+            with self._state_lock:
+                if (link := self._link) is None:
+                    self._queued[call] = frame
+                    return True
+        return self._send_on(link, call, frame)
+
+    def send_failure(self) -> CallFailure:
+        """Return why a request was refused just now."""
+        broken = self._link is not None and self._link.transport.closed
+        if broken:  # the loop may notice that later, and a retry must not get this connection again
+            text = f"connection to {self.peer} is broken"
+            self.end(CallFailure(Errno.FAILED_SOCKET, text, sent=True))
+        away, stale = self.going_away, self.stale
+        failure = send_failure(self.peer, self.down, going_away=away, broken=broken, stale=stale)
+        self._close_if_drained()
+        return failure
+
+    def expire(self, call: ClientCall) -> None:
+        """Set the failure of a call at its deadline."""
+        text = f"{self._engine.expiry_prefix}deadline reached, no reply from {self.peer}"
+        call.failure = CallFailure(Errno.TIMED_OUT, text, sent=self.open or not call.oneway)
+        self.give_up(call, True)
+
+    def give_up(self, call: ClientCall, expired: bool = False) -> None:
+        """Withdraw the request of a call that was removed, and check whether the server is silent.
+
+        A cancel needs that check too: callers with a time-out of their own never let calls expire.
+        """
+        self._withdraw(call, expired)
+        self._close_if_drained()
+        if self.open:
+            self._heartbeats.check_server()
+
+    def _withdraw(self, call: ClientCall, expired: bool) -> None:
+        with self._state_lock:
+            self._queued.pop(call, None)
+        if (link := self._link) is not None:
+            link.act(self._engine.cancel, call.correlation_id, expired)
+
+    def _send_on(self, link: Link[ClientEngine], call: ClientCall, frame: Sized | None) -> bool:
+        if call.stream is None:
+            sent = link.request(call, frame)
+        else:
+            sent = call.stream.offer(link, call.correlation_id, partial(link.request, call, frame))
+        if self._engine.takes_frames and self.pending.transport is None and self.open:
+            with self._state_lock:
+                if self.down is None and not self.going_away:
+                    self.pending.transport = link.transport
+        if sent and self.open and self._is_done_when_sent(call, frame):
+            self.pending.settle(call, None)
+        return sent
+
+    def _is_done_when_sent(self, call: ClientCall, frame: Sized | None) -> bool:
+        features = self._engine.features
+        if frame is None:
+            return not features.pings
+        return call.oneway and features.oneway is not Oneway.AWAITED_REPLY
+
+    # -- what arrives: the reader's thread ----------------------------------------------
+
+    def on_bytes(self, data: bytes) -> None:
+        """Take what the loop has read; see `TransportOwner`."""
+        pending, transport = self.pending, self._reader.transport
+        if pending.futures:  # what their `on_done` sends shares its sends
+            transport.corked = True
+            self._loop.poller.corked.append(transport)
+        self._reader.take(data)
+        callers_wait = not pending.futures and (pending.waiters or self._heartbeats.has_new_calls)
+        if callers_wait and self._reader.let_callers_read():
+            self._heartbeats.check_soon()
+
+    def receive(self, data: bytes) -> None:
+        """See `ReaderOwner`."""
+        link, engine = self._link, self._engine
+        assert link is not None
+        if data:
+            self.on_events(link, link.receive(data))
+            self._reader.frames = None if engine.partial else engine.frames
+            link.transport.expect(*engine.expected_bytes())
+        self._close_if_drained()
+
+    def on_events(self, link: Link[ClientEngine], events: list[Event]) -> None:
+        """See `LinkOwner`."""
+        for event in events:
+            if type(event) is Reply:
+                self.pending.answer(event)
+            elif link.take(event):
+                if type(event) is StreamOpened:
+                    self._unanswered.keep_open_for(event.stream_id, self._close_if_drained)
+            else:
+                self._on_notice(event)
+
+    def _on_notice(self, event: Event) -> None:
+        match event:
+            case Hello(timeout_s):
+                self._heartbeats.begin(timeout_s)
+            case GoAway(stale) if not self.going_away:
+                self.stale = stale
+                self._refuse_calls()
+                self._on_down(self)
+            case Returned(call_id) if call := self.pending.calls.get(call_id):
+                text = "the server takes no more calls on this connection"
+                self.pending.settle(call, CallFailure(Errno.STOPPING, text, False, self.stale))
+                self._close_if_drained()
+            case MessagesLost(reason):
+                self._unanswered.report_loss(reason)
+            case Unauthenticated(text):
+                self.end(CallFailure(Errno.UNAUTHENTICATED, f"{self.peer}: {text}", sent=False))
+            case Broken(error):
+                self.end(CallFailure(Errno.BAD_RESPONSE, f"{self.peer}: {error}", sent=True))
+
+    def on_eof(self) -> None:
+        """End the connection: the server has closed it."""
+        error = self._reader.transport.read_error
+        if error is not None and error.errno == Errno.TLS:
+            self.end(CallFailure(Errno.TLS, f"{self.peer}: {error.strerror}", sent=True))
+        self.end(CallFailure(Errno.EOF, f"{self.peer} closed the connection", sent=True))
+
+    def on_shut(self, reason: str) -> None:
+        """End the connection, whose socket is shut; see `TransportOwner`."""
+        self.end(CallFailure(Errno.FAILED_SOCKET, f"{self.peer}: {reason}", sent=True))
+        self._heartbeats.stop()
+        self.pending.stop_timer()
+        self._reader.on_shut()
+
+    # -- see `heartbeats.Watched` -------------------------------------------------------
+
+    def ping(self) -> bool:
+        """Send a heartbeat, if there is a socket; return False if the protocol has none."""
+        if self._link is not None and self._engine.features.pings:
+            self._link.request(None, None)
+        return self._engine.features.pings
+
+    def report_silence(self) -> None:
+        """Ask the channel to try another connection."""
+        if self.down is None and not self.going_away:
+            self._on_down(self)
+
+    def fail_repeatable_calls(self) -> None:
+        """Fail the calls that can be repeated on another server; others may still be answered."""
+        text = f"{self.peer} is not used any more and does not answer"
+        calls = [call for call in list(self.pending.calls.values()) if call.repeatable]
+        self._fail(calls, CallFailure(Errno.FAILED_SOCKET, text, sent=True))
+        self._close_if_drained()
+
+    # -- the end: any thread ------------------------------------------------------------
+
+    def drain_oneway(self, timeout_s: float) -> None:
+        """See `ClientConnection`."""
+        self._unanswered.drain(timeout_s)
+
+    def retire(self) -> None:
+        """See `ClientConnection`."""
+        self._refuse_calls()
+        self._close_if_drained()
+        self._loop.post(self._heartbeats.check_retired_server)
+
+    def close(self, text: str) -> None:
+        """See `ClientConnection`."""
+        self.end(CallFailure(Errno.CLOSED, text, sent=True))
+
+    def end(self, failure: CallFailure) -> None:
+        """See `ClientConnection`."""
+        with self._state_lock:
+            if self.down is not None:
+                return
+            self.down, self.pending.transport, self._reader.wanted = failure, None, True
+            self._queued.clear()
+        if (sock := self._shaking_hands) is not None:
+            with contextlib.suppress(OSError):  # it is closed already
+                sock.shutdown(socket.SHUT_RDWR)
+        if (link := self._link) is not None:
+            link.transport.close(failure.text)  # first: what has not been sent by now never will be
+            link.act(self._engine.settle, None, failure.text)
+        else:
+            self._loop.post(self.pending.stop_timer)
+        self._fail(list(self.pending.calls.values()), failure)
+        self._on_down(self)
+
+    def _fail(self, calls: list[ClientCall], failure: CallFailure) -> None:
+        for call in calls:
+            sent = self._link is not None and self._link.transport.took_from(call.offset)
+            self.pending.settle(call, failure if sent else replace(failure, sent=False))
+
+    def _refuse_calls(self) -> None:
+        with self._state_lock:
+            self.going_away, self.pending.transport = True, None
+
+    def _close_if_drained(self) -> None:
+        """End a connection that takes no more calls and has none in flight."""
+        if not self.going_away or self.pending.calls or self.down is not None:
+            return
+        if not self._unanswered.are_on_their_way():
+            text = f"{self.peer} is not used any more"
+            self.end(CallFailure(Errno.STOPPING, text, sent=False, stale=self.stale))
+        elif not self._drain_timer_set:  # each read comes here, and must not add a timer
+            self._drain_timer_set, loop = True, self._loop
+            loop.post(lambda: loop.call_at(loop.now_s + IDLE_S, self._on_drain_timer))
+
+    def _on_drain_timer(self) -> None:
+        self._drain_timer_set = False
+        self._close_if_drained()
+
+    # -- connecting ---------------------------------------------------------------------
+
+    def dial(self, times: DialTimes) -> None:
+        """See `ClientConnection`."""
+        dial_in_background(self._endpoint, times, partial(self._dialled, times.connect_s))
+
+    def _dialled(self, timeout_s: float, outcome: Outcome) -> None:
+        if isinstance(outcome, socket.socket) and not self._engine.ready:
+            self._shaking_hands = outcome  # before `down` is read: `end` does the reverse
+            if self.down is None and (error := shake_hands(outcome, self._engine, timeout_s)):
+                outcome.close()
+                outcome = error
+            self._shaking_hands = None
+        elif isinstance(outcome, OSError) and outcome.errno == errno.ETIMEDOUT:
+            outcome.strerror = self._engine.handshake_error(timeout_s) or outcome.strerror
+        if isinstance(outcome, OSError):
+            self.end(dial_failure(self.peer, outcome))
+        else:
+            self.connected(outcome)
+
+    def connected(self, sock: socket.socket) -> None:
+        """Use `sock` (connected and tuned) from now on. Any thread, once."""
+        if not self._loop.post(lambda: self._begin(sock)):
+            sock.close()
+            self.end(CallFailure(Errno.CLOSED, "client is closed", sent=False))
+
+    def _begin(self, sock: socket.socket) -> None:
+        """Send what is queued, then let callers send and read. Loop thread."""
+        bytes_max = self._options.unsent_bytes_max
+        transport = Transport(
+            sock,
+            self._loop,
+            peer=self.peer,
+            unsent_bytes_max=bytes_max,
+            unsent_pause_bytes=2 * (bytes_max + SPARE_BYTES),  # replies may be what frees room
+            keep_freed_bytes=self._options.keep_freed_bytes,
+        )
+        watch_forks(transport)
+        transport.start(self, reading=False)
+        self._reader.begin(transport)
+        link, calls = Link(self._engine, transport, self), self.pending.calls
+        with self._state_lock:
+            queued = {
+                call: frame for call, frame in self._queued.items() if call.correlation_id in calls
+            }
+            self._queued.clear()
+            transport.cork()
+            link.act(lambda: None)  # what the engine sends first, such as its token
+            sent = {call for call, frame in queued.items() if self._send_on(link, call, frame)}
+            transport.uncork()
+            # Callers send from here on, and a closing client waits for what has been sent.
+            self._link = self._unanswered.link = link
+            self.open = True
+        for call, frame in queued.items():
+            done = self._is_done_when_sent(call, frame)
+            lost = transport.closed and not transport.took_from(call.offset)
+            if call not in sent or (done and lost):
+                self.pending.settle(call, self.send_failure())
+            elif done:
+                self.pending.settle(call, None)
+        if self.down is not None:
+            transport.close("closed while connecting")
+        else:
+            self._heartbeats.check_soon()
+        self._reader.hand_over()

@@ -1,0 +1,119 @@
+"""What the connections of all protocols have in common: their options and their interface."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from typing import Any, Protocol
+
+from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.channel.pending import CallFailure, ClientCall
+from libevrpc.errors import RpcError
+from libevrpc.net.dialer import DialTimes
+from libevrpc.net.eventloop import EventLoop
+from libevrpc.protocols.events import MessageLimits
+
+__all__ = ["ClientConnection", "ConnectionFactory", "ConnectionOptions"]
+
+
+@dataclass(frozen=True, slots=True)
+class ConnectionOptions:
+    """Limits of one connection, and the token that it sends; see `ClientSettings`.
+
+    Attributes:
+        token: authenticates the client; empty: there is none.
+        read_token: returns the token for a new connection, where it may change.
+        on_stream_lost: gets the error of a raw stream that has failed after it was closed.
+    """
+
+    limits: MessageLimits
+    calls_max: int
+    unsent_bytes_max: int
+    token: bytes = field(default=b"", repr=False)
+    read_token: Callable[[], bytes] | None = field(default=None, repr=False)
+    keep_freed_bytes: int = 0
+    stream_buffer_bytes_max: int = 64 * 2**20
+    on_stream_lost: Callable[[RpcError], object] | None = field(default=None, repr=False)
+
+    def renewed(self) -> ConnectionOptions:
+        """Return the options for a new connection. Any thread."""
+        return self if self.read_token is None else replace(self, token=self.read_token())
+
+
+class ConnectionState:
+    """What each call reads of its `ClientConnection`.
+
+    Attributes:
+        down: why the connection has ended; None while it lives.
+        going_away: no further call may start; those in flight are still answered.
+        open: there is a socket, so that a request leaves at once.
+        next_id: returns a number that no other call of this connection has.
+        run: sends a frame and waits until its call is done, at the latest at its deadline.
+    """
+
+    __slots__ = ("down", "going_away", "next_id", "open", "run")
+
+    run: Callable[[ClientCall, Any], None]
+
+    def __init__(self) -> None:
+        self.down: CallFailure | None = None
+        self.open = self.going_away = False
+        self.next_id: Callable[[], int] = itertools.count(1).__next__
+
+
+class ClientConnection(Protocol):
+    """Carries calls to one server; never reconnects. Thread-safe.
+
+    Whether many calls share one socket or each has its own depends on the protocol. A *frame* is
+    a request as its `RequestEncoder` has prepared it.
+    """
+
+    down: CallFailure | None
+    going_away: bool
+    open: bool
+    next_id: Callable[[], int]
+    run: Callable[[ClientCall, Any], None]
+
+    def start(self, call: ClientCall, frame: Any) -> None:
+        """Send `frame`; `call.on_done` is called on its loop."""
+
+    def send_oneway(self, call: ClientCall, frame: Any) -> bool:
+        """Send `frame`, whose reply no caller reads; return True if `call` is done already.
+
+        Otherwise `call.on_done` is called on the loop thread. The request counts as delivered
+        unless the call has a failure that is not `sent`.
+        """
+
+    def probe(self, call: ClientCall) -> None:
+        """Check whether the server is there: like `start`, with the protocol's cheapest request."""
+
+    def cancel(self, call: ClientCall) -> bool:
+        """Fail `call` as cancelled; return False if it is done already."""
+
+    def drain_oneway(self, timeout_s: float) -> None:
+        """Wait until the server has read all one-way requests. Blocks: no loop thread.
+
+        The time in which bytes still travel to the server may be added to `timeout_s`. Raw streams
+        end, and are waited for too. The connection may take no calls afterwards.
+        """
+
+    def end(self, failure: CallFailure) -> None:
+        """End the connection; its calls fail. Any number of times; the first reason counts."""
+
+    def close(self, text: str) -> None:
+        """End the connection; calls in flight fail with `text`. Any number of times."""
+
+    def retire(self) -> None:
+        """Take no further calls, and end with the last one in flight."""
+
+    def dial(self, times: DialTimes) -> None:
+        """Begin to connect. Once; other threads may have made calls before."""
+
+
+ConnectionFactory = Callable[
+    [Endpoint, EventLoop, ConnectionOptions, Callable[[Any], object]], ClientConnection
+]
+"""Returns a connection that has not dialled yet. That passes itself to the last argument,
+`on_down`, on any thread: when the server takes no more calls, when the server is silent, and when
+the connection has ended."""

@@ -1,0 +1,317 @@
+"""The calls in flight on one connection of a client, and how each of them ends."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sized
+from dataclasses import dataclass, field
+from enum import Enum
+from math import inf
+from time import monotonic
+from typing import Any, Protocol
+
+from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.call.deadlines import Deadlines
+from libevrpc.errors import Errno
+from libevrpc.native import replaceable
+from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.timers import Timer
+from libevrpc.net.transport import UNSENT, Transport
+from libevrpc.protocols.events import Reply
+
+__all__ = [
+    "CallFailure",
+    "CallLoop",
+    "CallStage",
+    "ClientCall",
+    "PendingCalls",
+    "dial_failure",
+    "send_failure",
+]
+
+
+@dataclass(frozen=True, slots=True)
+class CallFailure:
+    """Why a call got no reply.
+
+    Attributes:
+        errno: number of `libevrpc.errors.Errno`, or a system errno.
+        text: one line for a person.
+        sent: the request may have reached the server; False: it certainly has not.
+        stale: the server only closes this idle connection; it takes calls on a new one.
+    """
+
+    errno: int
+    text: str
+    sent: bool
+    stale: bool = False
+
+
+def dial_failure(peer: str, error: OSError) -> CallFailure:
+    """Return the failure of the calls that waited for a dial of `peer`."""
+    errno = error.errno or Errno.FAILED_SOCKET
+    return CallFailure(errno, f"{peer}: {error.strerror}", sent=False)
+
+
+def send_failure(
+    peer: str, down: CallFailure | None, *, going_away: bool, broken: bool, stale: bool = False
+) -> CallFailure:
+    """Return why a connection to `peer` refused a request, which was not sent."""
+    if down is not None:
+        return CallFailure(down.errno, down.text, sent=False, stale=stale)
+    if going_away:
+        text = f"{peer} takes no more calls"
+        return CallFailure(Errno.STOPPING, text, sent=False, stale=stale)
+    if broken:
+        return CallFailure(Errno.FAILED_SOCKET, f"connection to {peer} is broken", sent=False)
+    text = f"too much is waiting to be sent to {peer} (unsent_bytes_max)"
+    return CallFailure(Errno.OVERCROWDED, text, sent=False)
+
+
+class CallStage(Enum):
+    """What the thread of a caller does: decides what to clean up if Ctrl-C interrupts it."""
+
+    RUNNING = "changes the state of the connection"
+    READING = "sleeps until data arrive, as the reader"
+    WAITING = "sleeps until another thread wakes it"
+    FINISHED = "is done with the connection"
+    INTERRUPTED = "was interrupted while running"
+
+
+class CallLoop(Protocol):
+    """The loop that runs `on_done` of a call: the background loop, or one of asyncio."""
+
+    def on_loop(self) -> bool:
+        """Return True on its thread."""
+
+    def post(self, job: Callable[[], object]) -> bool:
+        """Run `job` on it; return False if it is closed. Any thread."""
+
+    def call_at(self, deadline_s: float, callback: Callable[[], object]) -> object:
+        """Run `callback` at a monotonic instant. On its thread."""
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class ClientCall:
+    """One request in flight. Its connection owns it until `done`.
+
+    Attributes:
+        correlation_id: unique on its connection.
+        deadline_s: monotonic instant at which the caller gives up.
+        on_done: if no thread waits: called once with this call, on `loop`.
+        loop: None: the background loop.
+        oneway: it is `done` as soon as its request is sent, where the protocol allows that.
+        repeatable: it is idempotent and has a retry left, so it may leave a silent server.
+        stream: the `ClientStream` that its request offers.
+        endpoint, started_s, dialled: set and read by its caller: the server, when the request was
+            made, and whether it had to wait for a socket.
+        reply: the server's answer, once `done` without `failure`.
+        failure: why there is none.
+        done: set last, after `reply` or `failure`.
+        offset: where the request begins in the bytes of its connection; see `HasOffset`.
+        wakeup: of a caller that waits: locked until `done` or `made_reader`.
+        made_reader: the waiting caller now has to read the connection.
+        stage: what the caller's thread is doing.
+    """
+
+    correlation_id: int
+    deadline_s: float
+    on_done: Callable[[ClientCall], object] | None = None
+    loop: CallLoop | None = None
+    oneway: bool = False
+    repeatable: bool = False
+    stream: Any = None
+    endpoint: Endpoint = field(init=False)
+    started_s: float = field(init=False)
+    dialled: bool = field(init=False)
+    reply: Reply | None = None
+    failure: CallFailure | None = None
+    done: bool = False
+    offset: int = UNSENT
+    wakeup: threading.Lock | None = None
+    made_reader: bool = False
+    stage: CallStage = CallStage.RUNNING
+
+
+NEW_CALL = ClientCall(0, 0.0)
+"""The data plane copies this one."""
+
+
+class PendingOwner(Protocol):
+    """The connection of the calls."""
+
+    peer: str
+
+    def send(self, call: ClientCall, frame: Any) -> bool:
+        """Send or queue the request of a call that is entered; return False if it is refused."""
+
+    def send_failure(self) -> CallFailure:
+        """Return why a request that has just been removed again was refused."""
+
+    def expire(self, call: ClientCall) -> None:
+        """Set the failure of a call that was removed at its deadline, and `give_up` the call."""
+
+    def give_up(self, call: ClientCall) -> None:
+        """Withdraw the request of a call that was removed."""
+
+
+@replaceable
+class PendingCore:
+    """The steps that every call takes: its request is sent, and its reply is found. Thread-safe.
+
+    Attributes:
+        calls: by their ids. Removing a key is atomic; the thread that removes a call completes it.
+        launched: how many calls were begun.
+        transport: takes the frames of requests as they are; None while they must pass the owner.
+    """
+
+    __slots__ = ("calls", "calls_max", "launched", "transport")
+
+    # What the subclass does for the other cases:
+    send: Callable[[ClientCall, Sized], bool]
+    refuse: Callable[[ClientCall, bool], bool]
+    complete: Callable[[ClientCall], None]
+
+    def __init__(self, calls_max: int) -> None:
+        self.calls: dict[int, ClientCall] = {}
+        self.calls_max, self.launched = calls_max, 0
+        self.transport: Transport | None = None
+
+    def launch(self, call: ClientCall, frame: Sized, /) -> bool:
+        """Enter a call and send its request; return False if it has failed, and is done."""
+        self.launched += 1
+        if len(self.calls) >= self.calls_max:
+            return self.refuse(call, True)
+        # Entered first, then `transport` is read. A thread that ends or retires the connection
+        # clears that first, then looks for calls. So one of the two notices the other.
+        self.calls[call.correlation_id] = call
+        transport = self.transport
+        if transport is not None and type(frame) is bytes:
+            return transport.send(frame, call) or self.refuse(call, False)
+        return self.send(call, frame) or self.refuse(call, False)
+
+    def answer(self, reply: Reply, /) -> None:
+        """Complete the call of a reply, unless that has ended."""
+        call = self.calls.pop(reply.correlation_id, None)
+        if call is not None:
+            call.reply = reply
+            if call.on_done is None and call.wakeup is None:
+                call.done = True
+            else:
+                self.complete(call)
+
+
+class PendingCalls(PendingCore):
+    """The calls of one connection, with one timer for those that no thread waits for.
+
+    Attributes:
+        waiters: calls whose threads sleep. A thread that removes another thread's call from here
+            sets `done` or `made_reader`, and wakes that thread.
+        futures, awaited: the calls with `on_done` on the background loop, and on loops of asyncio.
+    """
+
+    def __init__(self, owner: PendingOwner, loop: EventLoop, calls_max: int) -> None:
+        super().__init__(calls_max)
+        self.waiters: dict[ClientCall, None] = {}
+        self.futures: dict[int, ClientCall] = {}
+        self.awaited: dict[int, ClientCall] = {}
+        self._owner, self._loop = owner, loop
+        self._untimed: dict[int, ClientCall] = {}  # not yet in `_deadlines`
+        self._deadlines = Deadlines(self.calls)
+        self._timer: Timer | None = None
+        self._expires_s = inf
+
+    def start(self, call: ClientCall, frame: Sized | None) -> bool:
+        """Do `launch` for a call with `on_done`; if it returns False, that is not called."""
+        (self.futures if call.loop is None else self.awaited)[call.correlation_id] = call
+        self._untimed[call.correlation_id] = call
+        if not self.launch(call, frame):  # type: ignore[arg-type]  # None: the owner's ping
+            self.forget(call)
+            return False
+        if call.deadline_s < self._expires_s:
+            self._loop.post(self._set_timer)
+        return True
+
+    def send(self, call: ClientCall, frame: Sized) -> bool:
+        """See `PendingOwner`."""
+        return self._owner.send(call, frame)
+
+    def refuse(self, call: ClientCall, at_limit: bool) -> bool:
+        """Fail a call that `launch` could not send; return the result of `launch`."""
+        if at_limit:
+            text = f"{self.calls_max} calls are in flight to {self._owner.peer} already"
+            call.failure = CallFailure(Errno.LIMIT, text, sent=False)
+        elif self.take(call):
+            call.failure = self._owner.send_failure()
+        else:
+            return True  # the connection has ended meanwhile: the thread that ended it fails this
+        call.done = True
+        return False
+
+    def take(self, call: ClientCall) -> bool:
+        """Remove a call; return False if another thread already did."""
+        return self.calls.pop(call.correlation_id, None) is not None
+
+    def settle(self, call: ClientCall, failure: CallFailure | None) -> None:
+        """Complete a call without a reply, unless another thread has removed it."""
+        if self.take(call):
+            call.failure = failure
+            self.complete(call)
+
+    def cancel(self, call: ClientCall) -> bool:
+        """See `ClientConnection`."""
+        if taken := self.take(call):
+            call.failure = CallFailure(Errno.CANCELLED, "cancelled by the caller", sent=True)
+            self._owner.give_up(call)
+            self.complete(call)
+        return taken
+
+    def forget(self, call: ClientCall) -> None:
+        """Stop reading and timing for a call with `on_done`."""
+        (self.futures if call.loop is None else self.awaited).pop(call.correlation_id, None)
+        self._untimed.pop(call.correlation_id, None)
+
+    def complete(self, call: ClientCall) -> None:
+        """Mark a call that was removed as done; wake its thread, or call `on_done` on its loop."""
+        call.done = True
+        if call.on_done is not None:
+            self.forget(call)
+            if (call.loop or self._loop).on_loop():
+                call.on_done(call)
+            else:
+                self.post_done(call)
+        elif call.wakeup is not None and self.waiters.pop(call, self) is None:
+            call.wakeup.release()
+
+    def post_done(self, call: ClientCall) -> None:
+        """Call `on_done` in a later turn of its loop."""
+        on_done = call.on_done
+        assert on_done is not None
+        if not (call.loop or self._loop).post(lambda: on_done(call)):
+            on_done(call)  # the loop has ended, so this thread has to do it
+
+    # -- deadlines: loop thread ---------------------------------------------------------
+
+    def stop_timer(self) -> None:
+        """Cancel the timer."""
+        if self._timer is not None:
+            self._loop.cancel(self._timer)
+
+    def _set_timer(self) -> None:
+        self.stop_timer()
+        self._expires_s = inf  # first: a call that is added meanwhile then sets the timer again
+        for call_id in list(self._untimed):
+            # A call that its thread has not entered yet stays here.
+            if call_id in self.calls and (call := self._untimed.pop(call_id, None)) is not None:
+                self._deadlines.add(call_id, call.deadline_s)
+        waiting_s = min((call.deadline_s for call in list(self._untimed.values())), default=inf)
+        if (earliest_s := min(self._deadlines.earliest_s(), waiting_s)) < inf:
+            self._expires_s, self._timer = earliest_s, self._loop.call_at(earliest_s, self._expire)
+
+    def _expire(self) -> None:
+        self._set_timer()
+        for call in self._deadlines.pop_due(monotonic()):
+            if self.take(call):
+                self._owner.expire(call)
+                self.complete(call)
+        self._set_timer()

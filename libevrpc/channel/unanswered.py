@@ -1,0 +1,133 @@
+"""`Unanswered`: the one-way requests and raw streams of a connection, which no reply confirms."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from math import inf
+from time import monotonic
+
+from libevrpc.call.link import Link
+from libevrpc.channel import closing
+from libevrpc.channel.heartbeats import IDLE_S
+from libevrpc.channel.interface import ClientConnection
+from libevrpc.channel.pending import ClientCall, PendingCalls
+from libevrpc.channel.stream import ClientStream
+from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.protocols.engine import ClientEngine, Oneway
+from libevrpc.protocols.events import UNARY
+
+__all__ = ["Unanswered"]
+
+log = logging.getLogger(__name__)
+
+
+class Unanswered:
+    """Keeps a connection open until the server has read all that has no reply. Thread-safe.
+
+    Args:
+        on_lost: gets the error of a raw stream that has failed after it was closed.
+
+    Attributes:
+        link: set once there is a socket.
+        has_calls, has_streams: there were one-way calls, and raw streams.
+    """
+
+    def __init__(
+        self,
+        connection: ClientConnection,
+        engine: ClientEngine,
+        pending: PendingCalls,
+        on_lost: Callable[[RpcError], object] | None,
+    ) -> None:
+        self.link: Link[ClientEngine] | None = None
+        self.has_calls = self.has_streams = False
+        self._connection, self._engine, self._pending = connection, engine, pending
+        self._on_lost = on_lost
+
+    def keep_open_for(self, stream_id: int, on_removed: Callable[[], object]) -> None:
+        """Count a raw stream as a future in flight, to be read and drained. Reader only."""
+        link, engine = self.link, self._engine
+        assert link is not None
+        stream: ClientStream | None = link.streams.get(stream_id)
+        if stream is None or stream.streams != UNARY:
+            return
+
+        def on_done(call: ClientCall) -> None:
+            text = "unexpected reply" if call.failure is None else call.failure.text
+            stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, text))
+            link.act(engine.settle, stream_id, None if call.failure is None else text)
+
+        def release(_: object) -> None:
+            if link.act(engine.unconfirmed_bytes, stream_id):
+                link.request(call, None)  # any reply shows that the server has read it all
+            elif self._pending.take(call):
+                self._pending.forget(call)
+                on_removed()
+
+        call = ClientCall(self._connection.next_id(), inf, on_done)
+        self.has_streams = call.oneway = True
+        self._pending.futures[call.correlation_id] = self._pending.calls[call.correlation_id] = call
+        stream.on_end.append(release)
+        if stream.closed and release in stream.on_end:  # it has ended before the hook was there
+            release(None)
+
+    def report_loss(self, reason: str) -> None:
+        """Report that the last messages of a closed stream may not have arrived."""
+        assert self.link is not None
+        text = f"the last messages of a stream to {self.link.transport.peer} may be lost: {reason}"
+        if self._on_lost is not None:
+            self._on_lost(RpcError(StatusCode.DATA_LOSS, text))
+            log.warning("%s", text)
+
+    def are_on_their_way(self) -> bool:
+        """Return True if closing the connection now could lose a request or a message."""
+        if self.link is None or not (self.has_calls or self.has_streams):
+            return False
+        return self.link.transport.is_delivering() or self._unread_replies() > 0
+
+    def drain(self, timeout_s: float) -> None:
+        """Wait until the server has read everything; see `ClientConnection.drain_oneway`."""
+        if not (self.has_calls or self.has_streams):
+            return
+        if self._engine.features.oneway is not Oneway.NO_REPLY:
+            # The end of the connection would cancel the calls, so their replies are waited for.
+            closing.wait_while_sending(
+                lambda: self._oneway_calls() + self._unread_replies(),
+                lambda: [] if self.link is None else [self.link.transport],
+                timeout_s,
+            )
+            return
+        until_s = monotonic() + timeout_s
+        closing.wait_for(lambda: bool(self.link or not self._oneway_calls()), timeout_s)
+        if self.link is not None and not self._deliver(self.link, until_s):
+            down = self._connection.down
+            if down is None or down.errno != Errno.STOPPING:  # it was retired after the delivery
+                closing.warn_unread(self.link.transport.peer)
+
+    def _deliver(self, link: Link[ClientEngine], until_s: float) -> bool:
+        connection, transport, began_s = self._connection, link.transport, monotonic()
+        for stream in list(link.streams.values()):
+            if stream.connected and stream.streams == UNARY:  # its messages must still arrive
+                stream.leave(RpcError.from_errno(Errno.FAILED_SOCKET, "client is closed"))
+        if not closing.deliver(link, began_s - until_s):
+            return False
+        # The slower the delivery was, the longer the server needs for what its machine holds.
+        took_s = monotonic() - began_s
+        last = ClientCall(connection.next_id(), inf, lambda _: None)
+        if self._oneway_calls() < len(self._pending.calls):
+            connection.probe(last)  # if the connection ended now, the other calls could be repeated
+        else:  # the server closes the connection behind the last byte
+            transport.loop.post(lambda: transport.finish("client is closed", took_s))
+        wait_s = max(until_s - began_s, IDLE_S) + took_s
+        read = closing.wait_for(lambda: last.done or connection.down is not None, wait_s)
+        return read or not self.has_calls  # streams have been confirmed by now
+
+    def _oneway_calls(self) -> int:
+        return sum(call.oneway for call in list(self._pending.calls.values()))
+
+    def _unread_replies(self) -> int:
+        """Count the missing replies for which no call waits."""
+        if self._connection.down is not None:
+            return 0
+        return max(0, self._engine.unread_replies - len(self._pending.calls))

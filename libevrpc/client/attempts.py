@@ -1,0 +1,332 @@
+"""`Attempts`: the deadline, retries and hedging of one call.
+
+It reads no clock and does not wait. A driver passes it the time and the outcome of each try, and
+gets the next step.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Sized
+from dataclasses import dataclass
+from typing import Any
+
+from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.balancing.retry import Retry
+from libevrpc.channel.channel import Channel
+from libevrpc.channel.pending import ClientCall
+from libevrpc.channel.stream import ClientStream
+from libevrpc.client.options import CallOptions
+from libevrpc.encoding.compress import compress, decompress
+from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.observe.call_log import ClientCallLog
+from libevrpc.protocols.engine import RequestExtras
+from libevrpc.protocols.events import Reply
+
+__all__ = ["Attempts", "Step", "Wait", "no_server_error"]
+
+_EARLY_S = 0.01
+"""A call that ends this near its deadline ends because of it: peers round time-outs down."""
+_INHERITED = (
+    "; the deadline was inherited from the call that the handler serves (see libevrpc.detached)"
+)
+_SENT = Reply(0, 0, "", b"")
+"""The end of a one-way call."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Try again once this event of the router is set; `error` is that of the last try, if any."""
+
+    event: threading.Event
+    error: RpcError | None = None
+
+
+Step = Reply | RpcError | Retry | Wait
+"""What follows a try: `finish` with the reply or the error, or another try after a pause."""
+
+
+class Attempts:
+    """The tries of one call. One thread at a time.
+
+    The defaults are attributes of the class, since most calls set few of them.
+
+    Args:
+        payload: the encoded request.
+        stream: that the request offers. Such a call is tried again only until that is connected.
+        oneway: the call ends when its request is sent.
+
+    Raises:
+        RpcError: 1003, the request is too long; 1008, no time is left.
+    """
+
+    stream: ClientStream | None = None
+    oneway = False
+    _retries = 0
+    _free_retries = 0  # after tries on unlisted endpoints; `retries_max` does not count them
+    _idle_connection_met = False
+    _tried: tuple[Endpoint, ...] = ()
+    _extras: RequestExtras | None = None
+    _log: ClientCallLog | None = None
+    _endpoint: Endpoint | None = None  # of the latest try
+
+    def __init__(
+        self,
+        options: CallOptions,
+        payload: Any,
+        now_s: float,
+        stream: ClientStream | None = None,
+        oneway: bool = False,
+    ) -> None:
+        self.options, self.started_s = options, now_s
+        self.deadline_s = now_s + options.timeout_s
+        self._payload = payload
+        settings = options.settings
+        if not options.plain or oneway or stream or len(payload) > settings.request_bytes_max:
+            self.stream, self.oneway = stream, oneway
+            self._prepare()
+
+    def _prepare(self) -> None:
+        """Log, compress and check a request."""
+        options, now_s = self.options, self.started_s
+        settings, controller = options.settings, options.controller
+        if settings.log_calls:
+            self._log = ClientCallLog(options.spec.service, options.spec.method)
+        attachment, compress_type, log_id = b"", settings.compress_type, 0
+        if controller is not None:
+            attachment, log_id = controller.attachment, controller.log_id
+            compress_type = controller.compress_type or compress_type
+        if options.timeout_s <= 0.0:  # what is left of a deadline that has passed
+            text = "the deadline had passed before the call was made"
+            raise self.fail(RpcError.from_errno(Errno.TIMED_OUT, text), now_s)
+        if compress_type:
+            self._payload = compress(compress_type, self._payload)
+        if (size := len(self._payload) + len(attachment)) > settings.request_bytes_max:
+            text = f"request of {size} bytes, limit {settings.request_bytes_max} (body_bytes_max)"
+            raise self.fail(RpcError.from_errno(Errno.BAD_REQUEST, text), now_s)
+        if attachment or compress_type or log_id or settings.checksum or self.oneway or self.stream:
+            streams = None if self.stream is None else self.stream.streams
+            self._extras = RequestExtras(
+                attachment, compress_type, log_id, settings.checksum, self.oneway, streams
+            )
+
+    # -- one try ------------------------------------------------------------------------
+
+    def route(self, now_s: float) -> tuple[Endpoint, Channel] | Wait | RpcError:
+        """Choose the server of the next try."""
+        router = self.options.router
+        try:
+            picked = router.pick(self.options.key, self._tried, now_s)
+        except RpcError as error:  # the client is closed, or every server is at its limit
+            return error
+        if picked is not None:
+            return picked
+        wait = Wait(router.has_endpoints)  # it is set already if the balancer chooses none of them
+        return wait if now_s < self.deadline_s else self.wait_error(wait)
+
+    def request(self, call: ClientCall, endpoint: Endpoint, is_open: bool, now_s: float) -> Sized:
+        """Complete the call of a try on a connection that `is_open` or not, and return its frame.
+
+        Raises:
+            RpcError: the request cannot be encoded, or is too long.
+        """
+        options, extras = self.options, self._extras
+        call.endpoint = self._endpoint = endpoint
+        call.started_s, call.dialled = now_s, not is_open
+        timeout_ms = options.timeout_ms
+        if now_s != self.started_s:
+            timeout_ms = max(1, math.ceil((self.deadline_s - now_s) * 1000.0))
+        if options.idempotent:  # the last try stays with a silent server
+            call.repeatable = self._retries - self._free_retries < options.router.retries_max
+        if extras is not None:
+            call.oneway, call.stream = self.oneway, self.stream
+        if self._log is not None:
+            extras = extras or RequestExtras()
+            size = len(self._payload) + len(extras.attachment)
+            self._log.on_request(endpoint.address, size, extras.log_id, timeout_ms)
+        try:
+            frame = options.spec.encoder.encode(
+                call.correlation_id, self._payload, timeout_ms, options.metadata, self._extras
+            )
+            if options.metadata and len(frame) > (limit := options.settings.frame_bytes_max):
+                text = f"request of {len(frame)} bytes, limit {limit}"
+                raise RpcError.from_errno(Errno.BAD_REQUEST, text)
+        except RpcError:
+            self.abandon(call, now_s)
+            raise
+        return frame
+
+    def abandon(self, call: ClientCall, now_s: float) -> None:
+        """Count a try neither for its server nor against it."""
+        self.options.router.released(call.endpoint, now_s)
+
+    def after(self, call: ClientCall, now_s: float) -> Step:
+        """Report a try that is done to the router, and return what follows from it."""
+        reply, stream = call.reply, self.stream
+        if reply is None or call.failure is not None or reply.error_code or self.oneway:
+            self._endpoint = self._endpoint or call.endpoint
+            step = self._after_failure(call, now_s)
+            if stream is not None and stream.connected and isinstance(step, Retry | Wait):
+                return RpcError.from_errno(Errno.BAD_RESPONSE, "refused after its start")
+            return step
+        # Neither the time of a dial nor that of a stream predicts how long the next call takes.
+        waited_s = now_s - call.started_s
+        latency_s = waited_s if not call.dialled and stream is None else 0.0
+        if stream is not None:
+            waited_s = stream.waited_s(self.started_s, now_s, True)
+        self._endpoint, label = call.endpoint, self.options.spec.label
+        self.options.router.succeeded(call.endpoint, now_s, latency_s, label, waited_s)
+        if stream is not None and not stream.connected:
+            text = f"{label} has answered without accepting the stream"
+            return RpcError(StatusCode.FAILED_PRECONDITION, text)
+        return reply
+
+    def _after_failure(self, call: ClientCall, now_s: float) -> Step:
+        failure, reply = call.failure, call.reply
+        if failure is None and reply is not None and reply.error_code:
+            error = RpcError.from_errno(reply.error_code, reply.error_text, reply.user_fields)
+            if not self.oneway or error.errno == Errno.STOPPING:
+                stopping = error.errno == Errno.STOPPING
+                sent = not self.oneway or error.code is not StatusCode.UNAVAILABLE
+                return self._after_error(call, error, sent, stopping, now_s)
+        if failure is None or (self.oneway and failure.sent):
+            self.abandon(call, now_s)
+            return _SENT
+        if failure.stale and not failure.sent and not self._idle_connection_met:
+            # The server has just ended this connection because it was idle: that is no fault of
+            # the server, and costs the call none of its retries.
+            self._idle_connection_met = True
+            self.abandon(call, now_s)
+            return Retry(0.0)
+        error = RpcError.from_errno(failure.errno, failure.text)
+        broken = error.code is StatusCode.UNAVAILABLE
+        return self._after_error(call, error, failure.sent, broken, now_s)
+
+    def _after_error(
+        self, call: ClientCall, error: RpcError, sent: bool, broken: bool, now_s: float
+    ) -> Step:
+        """Return what follows from a failed try.
+
+        Args:
+            sent: the request may have reached the server.
+            broken: the connection failed, or the server is stopping.
+        """
+        options, router, endpoint = self.options, self.options.router, call.endpoint
+        waited_s = latency_s = 0.0 if self.oneway else now_s - call.started_s
+        if self.stream is not None:
+            waited_s, latency_s = self.stream.waited_s(self.started_s, now_s, False), 0.0
+        if self._is_cut_short(error, now_s):
+            router.cut_short(endpoint, options.spec.label, now_s, waited_s, options.own_timeout_s)
+        else:
+            router.failed(endpoint, error, now_s, latency_s, broken)
+        if broken and not sent and not router.is_listed(endpoint):
+            # The endpoint comes from the cache, or has left the list meanwhile: the server is
+            # probably gone. This try costs the call none of its retries.
+            self._free_retries += 1
+            self._note_retry(endpoint, error)
+            if router.has_untried(self._tried):
+                return Retry(0.0)
+            return Wait(router.registry_answered, error)
+        step = router.next_step(
+            error,
+            sent=sent,
+            idempotent=options.idempotent,
+            retries=self._retries - self._free_retries,
+            now_s=now_s,
+            deadline_s=self.deadline_s,
+        )
+        if isinstance(step, Retry):
+            self._note_retry(endpoint, error)
+            return step
+        return _joined(error, router.registry_error() if broken and not sent else None)
+
+    def _is_cut_short(self, error: RpcError, now_s: float) -> bool:
+        """Return True if an inherited deadline has ended the call, or cancelled its handler."""
+        expired = self.options.own_timeout_s > 0.0 and now_s >= self.deadline_s - _EARLY_S
+        return expired and error.code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
+
+    def _note_retry(self, endpoint: Endpoint, error: RpcError) -> None:
+        if self._log is not None:
+            self._log.on_retry(error)
+        self._retries += 1
+        self._avoid(endpoint)
+
+    def _avoid(self, endpoint: Endpoint) -> None:
+        if endpoint not in self._tried:
+            self._tried = (*self._tried, endpoint)
+
+    def may_hedge(self, now_s: float) -> bool:
+        """Return True if a second try is to go to another server, beside the one that runs."""
+        if self._endpoint is None:
+            return False
+        self._avoid(self._endpoint)
+        return self.options.router.may_hedge(self._tried, now_s)
+
+    def wait_error(self, wait: Wait) -> RpcError:
+        """Return the error of a call that has waited until its deadline."""
+        registry_error = self.options.router.registry_error()
+        if wait.error is None:
+            return registry_error or no_server_error(self.options)
+        return _joined(wait.error, registry_error)
+
+    # -- the end ------------------------------------------------------------------------
+
+    def finish(self, reply: Reply, now_s: float) -> Any:
+        """End the call with a reply, and return its response.
+
+        Raises:
+            RpcError: 2002, the reply cannot be decoded.
+        """
+        options, payload = self.options, reply.payload
+        if reply is _SENT:
+            return None if self._log is None else self._log.on_no_reply("")
+        try:
+            if reply.compress_type:
+                limit = options.settings.inflated_bytes_max
+                payload = decompress(reply.compress_type, payload, limit)
+            if reply.content_type and options.spec.convert_reply is not None:
+                payload = options.spec.convert_reply(payload, reply.content_type)
+            response = options.spec.parse(payload)
+        except RpcError as exc:
+            raise self.fail(RpcError.from_errno(Errno.BAD_RESPONSE, exc.text), now_s) from None
+        if options.controller is not None or options.end is not None:
+            self._note_end(reply, now_s)
+        if self._log is not None:
+            sized = isinstance(payload, bytes)  # TinyRPC's payloads have no length
+            self._log.on_reply(len(payload) + len(reply.attachment) if sized else None)
+        return response
+
+    def fail(self, error: RpcError, now_s: float) -> RpcError:
+        """End the call with an error, and return that as the caller gets it."""
+        if self._is_cut_short(error, now_s) and _INHERITED not in error.text:
+            text = error.text + _INHERITED
+            error = RpcError(error.code, text, errno=error.errno, details=error.details)
+        if self._log is not None:
+            self._log.on_reply(error)
+        self._note_end(error, now_s)
+        return error
+
+    def _note_end(self, outcome: Reply | RpcError, now_s: float) -> None:
+        options, end = (
+            self.options,
+            (outcome, self._endpoint, self._retries, now_s - self.started_s),
+        )
+        if options.controller is not None:
+            options.controller.note_end(*end)
+        elif options.end is not None:
+            options.end = end
+
+
+def _joined(error: RpcError, registry_error: RpcError | None) -> RpcError:
+    """Return the error of a call's last try with the text of the registry's error, if any."""
+    if registry_error is None:
+        return error
+    text = f"{error.text}; {registry_error.text}"
+    return RpcError(error.code, text, errno=error.errno, details=error.details)
+
+
+def no_server_error(options: CallOptions) -> RpcError:
+    """Return the error of a call for which no server is known."""
+    text = f"no server of {options.spec.service} is known"
+    return RpcError(StatusCode.UNAVAILABLE, text, errno=Errno.FAILED_SOCKET)

@@ -1,0 +1,300 @@
+"""The two drivers that execute `Attempts`: the caller's thread, and a loop."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from libevrpc.balancing.retry import Retry
+from libevrpc.channel.interface import ClientConnection
+from libevrpc.channel.pending import CallLoop, ClientCall
+from libevrpc.channel.stream import ClientStream
+from libevrpc.client.attempts import Attempts, Step, Wait
+from libevrpc.client.future import CallFuture, cancel_error, settle, waited
+from libevrpc.client.options import CallOptions
+from libevrpc.errors import RpcError, StatusCode
+from libevrpc.native import accelerated
+from libevrpc.net.serial_thread import SerialThread
+from libevrpc.observe.failures import get_logger
+from libevrpc.protocols.events import Reply
+
+__all__ = ["LoopDriver", "run_blocking", "send_oneway", "start_future"]
+
+log = get_logger(__name__)
+
+_DECODED_ON_LOOP_BYTES = 4096
+"""A longer reply that must be decompressed, or converted from text, is decoded on a thread of its
+own: a loop serves many calls."""
+
+OnEnd = Callable[[Any, RpcError | None], object]
+"""Gets the response of a call, or its error."""
+
+
+@accelerated
+def run_blocking(
+    options: CallOptions,
+    payload: Any,
+    call: ClientCall | None = None,
+    oneway: LoopDriver | None = None,
+) -> Any:
+    """Make a call in the caller's thread and return the response.
+
+    Args:
+        call: its first try, if that is done already.
+        oneway: goes on with a one-way call whose request cannot be sent at once.
+
+    Raises:
+        RpcError: the call failed.
+    """
+    if options.hedged and oneway is None:
+        return waited(start_future(options, payload))
+    now_s = monotonic() if call is None else call.started_s
+    attempts = Attempts(options, payload, now_s) if oneway is None else oneway.attempts
+    while True:
+        step: Any = call or attempts.route(now_s)
+        if type(step) is tuple:
+            connection = step[1].connection()
+            call = ClientCall(connection.next_id(), attempts.deadline_s)
+            try:
+                frame = attempts.request(call, step[0], connection.open, now_s)
+            except RpcError as error:
+                raise attempts.fail(error, now_s) from None
+            try:
+                if oneway is None:
+                    connection.run(call, frame)
+                elif not oneway.send(connection, call, frame):
+                    return None
+            except BaseException:  # Ctrl-C, or what another signal handler raises
+                attempts.abandon(call, now_s)
+                raise
+        if call is not None:
+            step, call = attempts.after(call, now_s := monotonic()), None
+            if type(step) is Reply:
+                return attempts.finish(step, now_s)
+        if isinstance(step, Wait) and not step.event.wait(max(0.0, attempts.deadline_s - now_s)):
+            step = attempts.wait_error(step)
+        if isinstance(step, RpcError):
+            raise attempts.fail(step, monotonic())
+        if isinstance(step, Retry) and step.delay_s:
+            options.router.client_closed.wait(step.delay_s)
+        now_s = monotonic()
+
+
+def send_oneway(options: CallOptions, payload: Any) -> None:
+    """Send a request, or leave it to the background loop where there is no connection yet.
+
+    Raises:
+        RpcError: it could not be sent, after retries; or no server is known.
+    """
+
+    def log_loss(_: object, error: RpcError | None) -> None:
+        if error is not None and (lost := options.router.lost_oneway.due(monotonic())):
+            text = "one-way calls lost count=%d last=%s: %s"
+            log.warning(text, lost, options.spec.label, error.text)
+
+    attempts = Attempts(options, payload, monotonic(), oneway=True)
+    run_blocking(options, payload, oneway=LoopDriver(attempts, None, log_loss))
+
+
+def start_future(
+    options: CallOptions, payload: Any, stream: ClientStream | None = None
+) -> CallFuture[Any]:
+    """Start a call on the background loop, and return its future."""
+    future: CallFuture[Any] = CallFuture()
+    try:
+        attempts = Attempts(options, payload, monotonic(), stream)
+    except RpcError as error:
+        settle(future, None, error)
+    else:
+        driver = LoopDriver(attempts, None, partial(settle, future))
+        future.on_cancel = driver.cancel
+        if stream is not None and stream.closed:  # the handler that makes the call is cancelled
+            driver.cancel()
+        else:
+            driver.start()
+    return future
+
+
+class LoopDriver:
+    """Makes the tries of one call without waiting. On its loop, but for `start` and `cancel`.
+
+    Args:
+        loop: None: the background loop.
+        on_end: called once, on the loop, or within `start`.
+    """
+
+    __slots__ = ("_loop", "_on_end", "_own_loop", "_running", "attempts")
+
+    def __init__(self, attempts: Attempts, loop: CallLoop | None, on_end: OnEnd) -> None:
+        self.attempts, self._own_loop = attempts, loop
+        self._loop: CallLoop = loop or attempts.options.settings.loop
+        self._on_end = [on_end]  # popping is atomic, and the thread that pops it ends the call
+        self._running: dict[ClientCall, ClientConnection] = {}
+
+    def start(self) -> None:
+        """Begin the first try. Any thread for the background loop."""
+        attempts = self.attempts
+        self._try(attempts.started_s)
+        if attempts.options.hedged:
+            attempts.options.router.count_hedged(attempts.started_s)
+            self._call_at(attempts.started_s + attempts.options.settings.hedge_after_s, self._hedge)
+
+    def cancel(self) -> bool:
+        """End the call as cancelled; return False if it ends otherwise. Any thread."""
+        if (on_end := self._claim()) is None:
+            return False
+
+        def end() -> None:
+            on_end(None, self.attempts.fail(cancel_error(), monotonic()))
+
+        self._cancel_tries()
+        if self._loop.on_loop() or not self._loop.post(end):
+            end()
+        return True
+
+    def send(self, connection: ClientConnection, call: ClientCall, frame: Any) -> bool:
+        """Send a one-way request; return True if its call is done already. Any thread."""
+        call.on_done = self._on_done
+        if done := connection.send_oneway(call, frame):
+            call.on_done = None
+        return done
+
+    def _try(self, now_s: float) -> None:
+        attempts = self.attempts
+        step: Any = attempts.route(now_s)
+        if type(step) is tuple:
+            connection = step[1].connection()
+            call = ClientCall(
+                connection.next_id(), attempts.deadline_s, self._on_done, self._own_loop
+            )
+            try:
+                frame = attempts.request(call, step[0], connection.open, now_s)
+            except RpcError as error:
+                step = error
+            else:
+                if not attempts.oneway:
+                    self._running[call] = connection
+                    connection.start(call, frame)
+                    if not self._on_end:  # `cancel` may have come before there was this try
+                        connection.cancel(call)
+                elif self.send(connection, call, frame):
+                    self._on_done(call)
+                return
+        self._go_on(step, now_s)
+
+    def _on_done(self, call: ClientCall) -> None:
+        self._running.pop(call, None)
+        try:
+            # Also after the call has ended: the balancer learns how long a cancelled try waited.
+            if type(step := self.attempts.after(call, now_s := monotonic())) is Reply:
+                self._finish(step, now_s)
+            elif self._on_end:
+                self._go_on(step, now_s)
+        except Exception as exc:  # noqa: BLE001 - it is logged
+            self._fail_unexpectedly(exc)
+
+    def _go_on(self, step: Step, now_s: float) -> None:
+        if isinstance(step, RpcError):
+            # While another try runs, that one may still succeed.
+            if not self._running and (on_end := self._claim()) is not None:
+                on_end(None, self.attempts.fail(step, now_s))
+        elif isinstance(step, Wait):
+            self._retry_after(step)
+        elif isinstance(step, Retry) and step.delay_s:
+            self._call_at(now_s + step.delay_s, self._retry)
+        else:
+            self._retry()
+
+    def _retry(self) -> None:
+        try:
+            if self._on_end:
+                self._try(monotonic())
+        except Exception as exc:  # noqa: BLE001 - it is logged
+            self._fail_unexpectedly(exc)
+
+    def _hedge(self) -> None:
+        if self._on_end and self._running and self.attempts.may_hedge(monotonic()):
+            self._retry()
+
+    def _retry_after(self, wait: Wait) -> None:
+        router = self.attempts.options.router
+        steps = [self._retry]  # taken by the event or by the deadline, whichever is first
+
+        def on_event() -> None:
+            self._loop.post(lambda: steps.pop()() if steps else None)
+
+        def on_deadline() -> None:
+            if steps:
+                steps.clear()
+                router.forget_callback(on_event)
+                self._go_on(self.attempts.wait_error(wait), monotonic())
+
+        self._call_at(self.attempts.deadline_s, on_deadline)
+        router.call_when(wait.event, on_event)
+
+    def _finish(self, reply: Reply, now_s: float) -> None:
+        if (on_end := self._claim()) is None:
+            return
+        if self._running:
+            self._cancel_tries()
+        converts = reply.content_type and self.attempts.options.spec.convert_reply is not None
+        if not (reply.compress_type or converts) or len(reply.payload) <= _DECODED_ON_LOOP_BYTES:
+            on_end(*self._decoded(reply, now_s))
+            return
+
+        def decode_aside() -> None:
+            end = partial(on_end, *self._decoded(reply, now_s))
+            if not self._loop.post(end):
+                end()  # the loop has ended
+
+        _decoding.run(decode_aside)
+
+    def _decoded(self, reply: Reply, now_s: float) -> tuple[Any, RpcError | None]:
+        try:
+            return self.attempts.finish(reply, now_s), None
+        except RpcError as error:
+            return None, error.with_traceback(None)
+        except Exception as exc:  # noqa: BLE001 - it is logged
+            return None, self._unexpected(exc)
+
+    def _fail_unexpectedly(self, exc: Exception) -> None:
+        error = self._unexpected(exc)
+        if (on_end := self._claim()) is not None:
+            self._cancel_tries()
+            on_end(None, error)
+
+    def _unexpected(self, exc: Exception) -> RpcError:
+        """Log an exception that is no `RpcError`, such as one of a program's own balancer."""
+        label = self.attempts.options.spec.label
+        log.error("call failed in the client method=%s", label, exc_info=exc)
+        text = f"failed in the client: {type(exc).__name__}: {exc}"
+        return self.attempts.fail(RpcError(StatusCode.INTERNAL, text), monotonic())
+
+    def _claim(self) -> OnEnd | None:
+        try:
+            return self._on_end.pop()
+        except IndexError:
+            return None
+
+    def _cancel_tries(self) -> None:
+        for call, connection in list(self._running.items()):
+            connection.cancel(call)
+
+    def _call_at(self, at_s: float, step: Callable[[], object]) -> None:
+        self._loop.post(lambda: self._loop.call_at(at_s, step))
+
+
+# Calls in flight bound its jobs. A second thread would only compete for the interpreter.
+_decoding = SerialThread("libevrpc-inflate")
+
+
+def _renew_in_child() -> None:
+    """Replace the decoding thread in a forked child, which has none of its parent's threads."""
+    global _decoding
+    _decoding = SerialThread("libevrpc-inflate")
+
+
+os.register_at_fork(after_in_child=_renew_in_child)

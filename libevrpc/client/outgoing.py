@@ -1,0 +1,148 @@
+"""A call on its way through the interceptors of a client.
+
+An *action* makes a call from its options and its encoded request. It runs again whenever an
+interceptor of a unary call yields again.
+"""
+
+from __future__ import annotations
+
+import contextvars
+from collections.abc import Awaitable, Callable
+from time import monotonic
+from typing import Any
+
+from libevrpc.call.interception import Call
+from libevrpc.client.controller import check_controller, check_metadata
+from libevrpc.client.drivers import run_blocking, start_future
+from libevrpc.client.future import CallFuture, cancel_error, settle
+from libevrpc.client.options import CallOptions
+from libevrpc.errors import UsageError
+
+__all__ = ["new_call", "run", "run_async", "start", "start_intercepted"]
+
+Action = Callable[[CallOptions, Any], Any]
+
+
+def new_call(options: CallOptions, request: Any, repeatable: bool = False) -> Call:
+    """Return a call as its interceptors see it."""
+    deadline_s = options.deadline_s = monotonic() + options.timeout_s
+    metadata = options.metadata or {}
+    return Call("client", options.spec, request, metadata, deadline_s, options, repeatable)
+
+
+def _prepare(options: CallOptions, call: Call) -> Any:
+    """Take over what the interceptors have changed, and return the encoded request."""
+    if options.settings.intercepted:
+        options.metadata = call.metadata or None
+        if call.metadata:
+            check_metadata(call.metadata)
+        if options.controller is not None:
+            check_controller(options.controller, options.spec.features)
+        if call.deadline_s != options.deadline_s:  # it no longer is an inherited one
+            options.own_timeout_s = 0.0
+        options.set_timeout(call.deadline_s - monotonic())
+    return b"" if call.streams_requests else options.spec.encode(call.request)
+
+
+def run(options: CallOptions, request: Any, action: Action = run_blocking) -> Any:
+    """Make a call in this thread, and return its response."""
+    if not options.settings.intercepted:
+        return action(options, options.spec.encode(request))
+    call, chain = new_call(options, request, action is run_blocking), options.settings.chain
+    while True:
+        try:
+            if chain.enter(call):
+                call.response = action(options, _prepare(options, call))
+        except BaseException as exc:  # noqa: BLE001 - raised again, unless it is caught there
+            again = chain.leave(call, exc)
+        else:
+            again = chain.leave(call, None)
+        if not again:
+            return call.response
+
+
+async def run_async(
+    options: CallOptions, call: Call, action: Callable[[CallOptions, Any], Awaitable[Any]]
+) -> Any:
+    """Make a call in this task, and return its response."""
+    chain = options.settings.chain
+    while True:
+        try:
+            if await chain.enter_async(call):
+                call.response = await action(options, _prepare(options, call))
+        except BaseException as exc:  # noqa: BLE001 - raised again, unless it is caught there
+            again = await chain.leave_async(call, exc)
+        else:
+            again = await chain.leave_async(call, None)
+        if not again:
+            return call.response
+
+
+def start(options: CallOptions, request: Any) -> CallFuture[Any]:
+    """Start a unary call, and return its future."""
+    if options.settings.intercepted:
+        return start_intercepted(options, new_call(options, request, True), start_future)
+    return start_future(options, options.spec.encode(request))
+
+
+def start_intercepted(options: CallOptions, call: Call, action: Action) -> CallFuture[Any]:
+    """Start a call. Its interceptors end on the thread that ends it, in their context.
+
+    Raises:
+        Exception: the request cannot be encoded, as without interceptors; or a `UsageError`.
+    """
+    started = _Started(options, call, action)
+    started.go_on(None)
+    return started.future
+
+
+class _Started:
+    """A call whose action returns a future."""
+
+    def __init__(self, options: CallOptions, call: Call, action: Action) -> None:
+        self.future: CallFuture[Any] = CallFuture()
+        self._options, self._call, self._action = options, call, action
+        self._context = contextvars.copy_context()
+        self._cancelled = self._preparing = False
+
+    def go_on(self, done: CallFuture[Any] | None) -> None:
+        """Begin, or go on after the try that is `done`."""
+        try:
+            inner = self._context.run(self._advance, done)
+        except BaseException as exc:
+            wrong = isinstance(exc, UsageError) or self._preparing
+            if done is None and (wrong or not isinstance(exc, Exception)):
+                raise
+            settle(self.future, None, exc)
+            return
+        if inner is None:
+            settle(self.future, self._call.response, None)
+            return
+        self._inner, self.future.on_cancel = inner, self._cancel
+        if self._cancelled:
+            inner.cancel()
+        inner.add_done_callback(self.go_on)
+
+    def _cancel(self) -> bool:
+        self._cancelled = True  # a call that an interceptor repeats meanwhile reads this
+        return self._inner.cancel()
+
+    def _advance(self, done: CallFuture[Any] | None) -> CallFuture[Any] | None:
+        """Return the next try, or None at the end."""
+        call, chain, again = self._call, self._options.settings.chain, True
+        while again:
+            try:
+                if done is not None:
+                    ended, done = done, None
+                    call.response = ended.result()
+                elif chain.enter(call):
+                    if self._cancelled:
+                        raise cancel_error()
+                    self._preparing = True
+                    payload, self._preparing = _prepare(self._options, call), False
+                    return self._action(self._options, payload)  # type: ignore[no-any-return]
+            except BaseException as exc:  # noqa: BLE001 - raised again, unless it is caught there
+                again = chain.leave(call, exc)
+            else:
+                again = chain.leave(call, None)
+        return None

@@ -1,0 +1,51 @@
+"""The optional data plane: types in C that replace their Python counterparts.
+
+A class that is marked `replaceable` is the reference. The C type of the same name has the same
+attributes and methods and owns its state. Both are base classes: what is not needed for each call
+is a method of the Python subclass, and so is written once.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Callable
+from functools import wraps
+from importlib import import_module
+from types import ModuleType
+from typing import Any, TypeVar
+
+__all__ = ["DESCRIPTION", "IN_USE", "Lock", "accelerated", "replaceable"]
+
+_Class = TypeVar("_Class", bound=type)
+_Function = TypeVar("_Function", bound=Callable[..., Any])
+
+
+def _load() -> tuple[ModuleType | None, str]:
+    if os.environ.get("LIBEVRPC_PURE", "").strip().lower() not in ("", "0", "false", "no", "off"):
+        return None, "Python, by LIBEVRPC_PURE"
+    if "t" in sys.abiflags:  # the import would turn the GIL on
+        return None, "Python, since the interpreter is free-threaded"
+    try:
+        return import_module("libevrpc.native._native"), "C"
+    except ImportError:
+        return None, "Python; for C, install again with a C compiler and Python's headers"
+
+
+_module, DESCRIPTION = _load()
+IN_USE = _module is not None
+Lock: Callable[[], threading.Lock] = threading.Lock if _module is None else _module.Lock
+"""Makes a lock that each call takes. It has no time-outs."""
+
+
+def replaceable(reference: _Class) -> _Class:
+    """Return the C type with the name of this class, or the class if C is not in use."""
+    return reference if _module is None else getattr(_module, reference.__name__)
+
+
+def accelerated(reference: _Function) -> _Function:
+    """Put the C function of the same name before a function, which gets all that C leaves."""
+    if _module is None:
+        return reference
+    return wraps(reference)(_module.accelerate(reference.__qualname__, reference))  # type: ignore[return-value]

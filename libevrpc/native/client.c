@@ -1,0 +1,185 @@
+/* PendingCore of channel/pending.py, and ReaderCore of channel/shared_reader.py. */
+#include "native.h"
+
+#include <math.h>
+#include <poll.h>
+
+/* -- PendingCore ----------------------------------------------------------------------------- */
+
+typedef struct {
+  PyObject_HEAD
+  PyObject *calls, *transport;
+  END_OF_OBJECTS;
+  long long calls_max, launched;
+} Pending;
+
+static int init_pending(Pending *self, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
+  return PyArg_ParseTuple(arguments, "L", &self->calls_max) && KEEP(self->calls, PyDict_New()) ? 0 : -1;
+}
+
+static PyObject *launch(Pending *self, PyObject *const *arguments, Py_ssize_t count) {
+  if (!takes(count, 2, 2)) return NULL;
+  PyObject *call = arguments[0], *frame = arguments[1], *id = GET(call, correlation_id);
+  self->launched++;
+  if (PyDict_Size(self->calls) >= self->calls_max) return CALL(refuse, SELF, call, Py_True);
+  if (PyErr_Occurred() || PyDict_SetItem(self->calls, id, call)) return NULL;
+  bool sent = self->transport != Py_None && PyBytes_CheckExact(frame) ? DO(send, self->transport, frame, call)
+                                                                      : DO(send, SELF, call, frame);
+  return sent ? result_of(Py_True) : CALL(refuse, SELF, call, Py_False);
+}
+
+static PyObject *answer(Pending *self, PyObject *reply) {
+  PyObject *call = pop(self->calls, GET(reply, correlation_id));
+  if (call) {
+    SET(call, reply, reply);
+    if (GET(call, on_done) == Py_None && GET(call, wakeup) == Py_None) SET(call, done, Py_True);
+    else DO(complete, SELF, call);
+    Py_DECREF(call);
+  }
+  return result_of(Py_None);
+}
+
+static PyMemberDef Pending_members[] = {
+    FIXED(Pending, calls),
+    OBJECT(Pending, transport),
+    VALUE(Pending, T_LONGLONG, calls_max),
+    VALUE(Pending, T_LONGLONG, launched),
+    {0},
+};
+static PyMethodDef Pending_methods[] = {METHOD(launch, launch, METH_FASTCALL), METHOD(answer, answer, METH_O), {0}};
+DEFINE_TYPE(PendingCore, Pending, init_pending);
+
+/* -- ReaderCore ------------------------------------------------------------------------------ */
+
+typedef struct {
+  PyObject_HEAD
+  PyObject *owner, *pending, *lock, *transport, *frames, *reader, *running, *reading, *finished;
+  END_OF_OBJECTS;
+  double last_read_s, fresh_s, wake_s;
+  int fd;
+  char wanted;
+} Reader;
+
+static int init_reader(Reader *self, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
+  PyObject *pending, *lock, *running, *reading, *finished;
+  self->fd = -1;
+  if (!PyArg_ParseTuple(arguments, "OO!(OOO)(dd)", &pending, &LockType, &lock, &running, &reading, &finished,
+                        &self->fresh_s, &self->wake_s))
+    return -1;
+  ASSIGN(self->pending, pending);
+  ASSIGN(self->lock, lock);
+  ASSIGN(self->running, running);
+  ASSIGN(self->reading, reading);
+  ASSIGN(self->finished, finished);
+  return 0;
+}
+
+static void take(Reader *self, PyObject *data) {
+  if (!is_bytes(data)) return;
+  self->last_read_s = monotonic_s();
+  PyObject *replies = PyList_New(0);
+  PyObject *end = self->frames == Py_None ? Py_NewRef(zero) : CALL(cut, self->frames, data, zero, replies);
+  Py_ssize_t size = PyBytes_GET_SIZE(data), cut_bytes = end ? integer(end) : 0;
+  for (Py_ssize_t index = 0; replies && index < PyList_GET_SIZE(replies); index++)
+    DO(answer, self->pending, PyList_GET_ITEM(replies, index));
+  if ((cut_bytes < size || GET(self->pending, transport) == Py_None) && !PyErr_Occurred()) {
+    PyObject *rest = cut_bytes ? PySequence_GetSlice(data, cut_bytes, size) : Py_NewRef(data);
+    DO(receive, self->owner, rest);
+    Py_XDECREF(rest);
+  }
+  Py_XDECREF(replies);
+  Py_XDECREF(end);
+}
+
+static void read_once(Reader *self) {
+  PyObject *data = CALL(receive, self->transport);
+  if (data && PyBytes_Check(data) && !PyBytes_GET_SIZE(data)) DO(on_eof, self->owner);
+  else if (data && data != Py_None) take(self, data);
+  Py_XDECREF(data);
+}
+
+/* Signal handlers run before and after the wait, where an exception of theirs loses no reply. */
+static bool is_readable(Reader *self, double wait_s) {
+  struct pollfd watched = {.fd = self->fd, .events = POLLIN};
+  int ready, error;
+  if (PyErr_Occurred() || (wait_s && PyErr_CheckSignals())) return false;
+  Py_BEGIN_ALLOW_THREADS
+  ready = poll(&watched, 1, (int)ceil(wait_s * 1000));
+  error = errno;
+  Py_END_ALLOW_THREADS
+  if (ready < 0 && (errno = error) != EINTR) PyErr_SetFromErrno(PyExc_OSError);
+  else if (wait_s) PyErr_CheckSignals();
+  return ready > 0;
+}
+
+static void release(Reader *self) {
+  if (self->wanted || PyErr_Occurred()) {
+    DO(hand_over, SELF);
+  } else { /* no other thread runs in between, so `wanted` need not be read again */
+    ASSIGN(self->reader, Py_None);
+    DO(release, self->lock);
+  }
+}
+
+static PyObject *read_until_done(Reader *self, PyObject *call) {
+  ASSIGN(self->reader, call);
+  while (!IS(call, done)) {
+    double wait_s = number(GET(call, deadline_s)) - monotonic_s();
+    if (PyErr_Occurred()) return NULL;
+    if (!(wait_s > 0)) {
+      DO(expire, SELF, call);
+      break;
+    }
+    SET(call, stage, self->reading);
+    bool ready = is_readable(self, fmin(wait_s, self->wake_s));
+    if (PyErr_Occurred()) return NULL;
+    SET(call, stage, self->running);
+    if (ready) read_once(self);
+  }
+  release(self);
+  if (!PyErr_Occurred()) SET(call, stage, self->finished);
+  return result_of(Py_None);
+}
+
+static PyObject *run(Reader *self, PyObject *const *arguments, Py_ssize_t count) {
+  if (!takes(count, 2, 2)) return NULL;
+  PyObject *call = arguments[0], *frame = arguments[1];
+  if (DO(acquire, self->lock, Py_False)) {
+    ASSIGN(self->reader, call);
+    if (monotonic_s() - self->last_read_s > self->fresh_s && is_readable(self, 0)) read_once(self);
+    drop(DO(launch, self->pending, call, frame) ? read_until_done(self, call) : CALL(hand_over, SELF));
+  } else {
+    DO(run_as_waiter, SELF, call, frame);
+  }
+  if (PyErr_Occurred()) FINALLY(DO(abandon, self->owner, call));
+  return result_of(Py_None);
+}
+
+static PyObject *take_method(Reader *self, PyObject *data) {
+  take(self, data);
+  return result_of(Py_None);
+}
+
+static PyObject *read_method(Reader *self, PyObject *Py_UNUSED(none)) {
+  read_once(self);
+  return result_of(Py_None);
+}
+
+static PyObject *release_method(Reader *self, PyObject *Py_UNUSED(none)) {
+  release(self);
+  return result_of(Py_None);
+}
+
+static PyMemberDef Reader_members[] = {
+    FIXED(Reader, pending),    FIXED(Reader, lock),
+    OBJECT(Reader, transport), OBJECT(Reader, frames),
+    OBJECT(Reader, reader),    VALUE(Reader, T_DOUBLE, last_read_s),
+    VALUE(Reader, T_INT, fd),  VALUE(Reader, T_BOOL, wanted),
+    OBJECT(Reader, owner),     {0},
+};
+static PyMethodDef Reader_methods[] = {
+    METHOD(run, run, METH_FASTCALL),         METHOD(read_until_done, read_until_done, METH_O),
+    METHOD(take, take_method, METH_O),       METHOD(read, read_method, METH_NOARGS),
+    METHOD(release, release_method, METH_NOARGS), {0},
+};
+DEFINE_TYPE(ReaderCore, Reader, init_reader);

@@ -1,0 +1,198 @@
+/* The module, and the helpers that native.h declares. */
+#include "native.h"
+
+#include <time.h>
+
+PyObject *zero;
+
+bool find_slot(PyObject *object, Site *site) {
+  if (PyErr_Occurred()) return false;
+  PyObject *type = (PyObject *)Py_TYPE(object), *found = PyObject_GetAttrString(type, site->text);
+  PyMemberDef *member =
+      found && Py_IS_TYPE(found, &PyMemberDescr_Type) ? ((PyMemberDescrObject *)found)->d_member : NULL;
+  bool is_slot = member && member->type == T_OBJECT_EX && PyObject_TypeCheck(object, PyDescr_TYPE(found));
+  if (is_slot) {
+    site->offset = member->offset;
+    ASSIGN(site->found, type);
+  } else if (found) {
+    PyErr_Format(PyExc_TypeError, "%s is no slot of %R", site->text, type);
+  }
+  Py_XDECREF(found);
+  return is_slot;
+}
+
+static bool has_name(Site *site) {
+  return !PyErr_Occurred() && (site->found || (site->found = PyUnicode_InternFromString(site->text)));
+}
+
+PyObject *attribute(PyObject *object, Site *site) { return has_name(site) ? PyObject_GetAttr(object, site->found) : NULL; }
+
+typedef PyObject *FastCall(PyObject *, PyObject *const *, Py_ssize_t);
+static bool is_ours(PyTypeObject *type);
+
+/* Remember a method that no subclass has replaced. It can then be called without a search. */
+static void find_method(PyTypeObject *type, Site *site) {
+  PyObject *found = PyObject_GetAttr((PyObject *)type, site->found);
+  bool ours = found && Py_IS_TYPE(found, &PyMethodDescr_Type) && is_ours(PyDescr_TYPE(found)) &&
+              PyType_IsSubtype(type, PyDescr_TYPE(found));
+  site->method = ours && type->tp_version_tag ? ((PyMethodDescrObject *)found)->d_method : NULL;
+  site->version = type->tp_version_tag;
+  Py_XDECREF(found);
+  PyErr_Clear(); /* the object itself may have the attribute */
+}
+
+/* The arguments may be borrowed from slots, so they are kept alive here. */
+PyObject *call_method(Site *site, PyObject *const *objects, size_t count) {
+  if (!has_name(site)) return NULL;
+  for (size_t index = 0; index < count; index++) Py_INCREF(objects[index]);
+  if (Py_TYPE(objects[0])->tp_version_tag != site->version) find_method(Py_TYPE(objects[0]), site);
+  PyMethodDef *method = site->method;
+  PyObject *result;
+  if (method && method->ml_flags == METH_FASTCALL)
+    result = ((FastCall *)(void (*)(void))method->ml_meth)(objects[0], objects + 1, count - 1);
+  else if (method && method->ml_flags == (count == 1 ? METH_NOARGS : METH_O) && count <= 2)
+    result = method->ml_meth(objects[0], count == 1 ? NULL : objects[1]);
+  else
+    result = PyObject_VectorcallMethod(site->found, objects, count, NULL);
+  for (size_t index = 0; index < count; index++) Py_DECREF(objects[index]);
+  return result;
+}
+
+PyObject *call_function(PyObject *function, PyObject *first, PyObject *second) {
+  if (PyErr_Occurred()) return NULL;
+  /* The spare place lets a bound method put its object in front without an allocation. */
+  PyObject *places[] = {NULL, Py_NewRef(first), Py_XNewRef(second)};
+  Py_INCREF(function);
+  PyObject *result =
+      PyObject_Vectorcall(function, places + 1, (second ? 2 : 1) | PY_VECTORCALL_ARGUMENTS_OFFSET, NULL);
+  Py_DECREF(function);
+  Py_DECREF(first);
+  Py_XDECREF(second);
+  return result;
+}
+
+PyObject *constant(const char *name, Site *site) {
+  if (!site->found && !PyErr_Occurred()) {
+    PyObject *module = PyImport_ImportModule(name);
+    if (module) KEEP(site->found, PyObject_GetAttrString(module, site->text));
+    Py_XDECREF(module);
+  }
+  return site->found ? site->found : Py_None;
+}
+
+PyObject *take_exception(void) {
+  PyObject *type, *value, *trace;
+  PyErr_Fetch(&type, &value, &trace);
+  PyErr_NormalizeException(&type, &value, &trace);
+  if (value && trace) PyException_SetTraceback(value, trace);
+  Py_XDECREF(type);
+  Py_XDECREF(trace);
+  return value ? value : Py_NewRef(Py_None);
+}
+
+PyObject *copy_of(PyObject *record) {
+  PyTypeObject *type = Py_TYPE(record);
+  PyObject *copy = PyErr_Occurred() ? NULL : type->tp_alloc(type, 0);
+  for (size_t at = sizeof(PyObject) / sizeof(void *); copy && at < type->tp_basicsize / sizeof(void *); at++)
+    ((PyObject **)copy)[at] = Py_XNewRef(((PyObject **)record)[at]);
+  return copy;
+}
+
+void *checked(PyObject *object, PyTypeObject *type) {
+  if (Py_TYPE(object)->tp_base == type || PyObject_TypeCheck(object, type)) return object;
+  if (!PyErr_Occurred()) PyErr_Format(PyExc_TypeError, "%R is no %s", Py_TYPE(object), type->tp_name);
+  return NULL;
+}
+
+PyObject *pop(PyObject *dict, PyObject *key) {
+  PyObject *value = PyErr_Occurred() ? NULL : Py_XNewRef(PyDict_GetItemWithError(dict, key));
+  if (value && PyDict_DelItem(dict, key)) Py_CLEAR(value);
+  return value;
+}
+
+bool takes(Py_ssize_t count, Py_ssize_t least, Py_ssize_t most) {
+  if (least <= count && count <= most) return true;
+  PyErr_Format(PyExc_TypeError, "%zd arguments are given, %zd are needed", count, least);
+  return false;
+}
+
+bool is_bytes(PyObject *value) {
+  if (!PyBytes_Check(value)) PyErr_Format(PyExc_TypeError, "bytes are needed, not %R", Py_TYPE(value));
+  return PyBytes_Check(value);
+}
+
+double monotonic_s(void) {
+  struct timespec now;
+  clock_gettime(CLOCK_MONOTONIC, &now); /* the clock of time.monotonic */
+  return (now.tv_sec * 1000000000LL + now.tv_nsec) / 1e9;
+}
+
+/* -- Function: a `Shortcut` as a Python function or method -------------------------------------- */
+
+typedef struct {
+  PyObject_HEAD
+  PyObject *reference, *attributes;
+  vectorcallfunc vectorcall;
+  Shortcut *shortcut;
+} Function;
+
+static PyObject *call(PyObject *self, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  return ((Function *)self)->shortcut(((Function *)self)->reference, arguments, PyVectorcall_NARGS(count), keywords);
+}
+
+static PyObject *bind(PyObject *self, PyObject *object, PyObject *Py_UNUSED(type)) {
+  return object && object != Py_None ? PyMethod_New(self, object) : Py_NewRef(self);
+}
+
+/* Those of a module live as long as the process, so the type needs no destructor. */
+static PyTypeObject FunctionType = {
+    PyVarObject_HEAD_INIT(NULL, 0).tp_name = "libevrpc.native._native.Function",
+    .tp_basicsize = sizeof(Function),
+    .tp_flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_HAVE_VECTORCALL | Py_TPFLAGS_METHOD_DESCRIPTOR,
+    .tp_vectorcall_offset = offsetof(Function, vectorcall),
+    .tp_dictoffset = offsetof(Function, attributes),
+    .tp_getset = (PyGetSetDef[]){{"__dict__", PyObject_GenericGetDict, NULL, NULL, NULL}, {0}},
+    .tp_call = PyVectorcall_Call,
+    .tp_descr_get = bind,
+};
+
+static PyObject *accelerate(PyObject *Py_UNUSED(module), PyObject *arguments) {
+  const char *name;
+  PyObject *reference;
+  if (!PyArg_ParseTuple(arguments, "sO", &name, &reference)) return NULL;
+  Shortcut *shortcut = NULL;
+  if (!strcmp(name, "run_blocking")) shortcut = run_blocking;
+  if (!strcmp(name, "StubMethod.__call__")) shortcut = call_stub_method;
+  if (!strcmp(name, "CallOptions.copy_defaults")) shortcut = copy_defaults;
+  if (!strcmp(name, "check_metadata")) shortcut = check_metadata;
+  if (!strcmp(name, "TlsSocket.send")) shortcut = send_by_tls;
+  if (!strcmp(name, "TlsSocket.recv")) shortcut = receive_by_tls;
+  if (!shortcut) return PyErr_Format(PyExc_LookupError, "%s is not written in C", name);
+  Function *made = (Function *)FunctionType.tp_alloc(&FunctionType, 0);
+  if (!made) return NULL;
+  made->reference = Py_NewRef(reference);
+  made->vectorcall = call;
+  made->shortcut = shortcut;
+  return (PyObject *)made;
+}
+
+/* -- the module ------------------------------------------------------------------------------ */
+
+static PyMethodDef functions[] = {METHOD(accelerate, accelerate, METH_VARARGS), {0}};
+static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_native", .m_size = -1, .m_methods = functions};
+static PyTypeObject *types[] = {&FunctionType,    &LockType,        &PollerType,      &TransportCoreType,
+                                &FrameCutterType, &EncoderCoreType, &SessionCoreType, &TableCoreType,
+                                &CallCoreType,    &PendingCoreType, &ReaderCoreType,  &RouterCoreType};
+
+static bool is_ours(PyTypeObject *type) {
+  for (size_t index = 0; index < Py_ARRAY_LENGTH(types); index++)
+    if (type == types[index]) return true;
+  return false;
+}
+
+PyMODINIT_FUNC PyInit__native(void) {
+  PyObject *module = (zero = PyLong_FromLong(0)) ? PyModule_Create(&definition) : NULL;
+  for (size_t index = 0; module && index < Py_ARRAY_LENGTH(types); index++)
+    if (PyModule_AddType(module, types[index])) Py_CLEAR(module);
+  return module;
+}

@@ -1,0 +1,331 @@
+/* SessionCore of server/session.py, TableCore of server/calls/table.py, CallCore of call.py there. */
+#include "native.h"
+
+#include <math.h>
+
+typedef struct {
+  PyObject_HEAD
+  PyObject *calls, *frames, *poller, *timers, *transport;
+  END_OF_OBJECTS;
+} Session;
+
+typedef struct {
+  PyObject_HEAD
+  PyObject *owner, *host, *poller, *context, *in_flight, *call_class, *scope_class;
+  END_OF_OBJECTS;
+  long long last_number, calls_max, fits_bytes, finishing;
+  double next_deadline_s, timeout_max_s, slow_s;
+  char screens;
+} Table;
+
+typedef struct {
+  PyObject_HEAD
+  PyObject *owner, *request, *entry, *scope, *controller, *number;
+  END_OF_OBJECTS;
+  double arrived_s, deadline_s, started_s, returned_s;
+  char screened;
+} Call;
+
+/* -- SessionCore ----------------------------------------------------------------------------- */
+
+static PyObject *on_bytes(Session *self, PyObject *data) {
+  Poller *poller = checked(self->poller, &PollerType);
+  if (!poller || !is_bytes(data)) return NULL;
+  PUT(self->timers, last_read_s, PyFloat_FromDouble(poller->now_s));
+  PyObject *events = PyList_New(0);
+  PyObject *end = self->frames == Py_None ? Py_NewRef(zero) : CALL(cut, self->frames, data, zero, events);
+  Py_ssize_t size = PyBytes_GET_SIZE(data), cut_bytes = end ? integer(end) : 0;
+  if (!PyErr_Occurred() && cut_bytes == size && PyList_GET_SIZE(events) == 1) {
+    DO(admit, self->calls, PyList_GET_ITEM(events, 0));
+  } else if (!PyErr_Occurred() && cut_bytes == size) {
+    DO(cork, self->transport);
+    for (Py_ssize_t index = 0; index < PyList_GET_SIZE(events); index++)
+      if (!drop(ATTRIBUTE(self->transport, closed))) DO(admit, self->calls, PyList_GET_ITEM(events, index));
+    DO(uncork, SELF);
+  } else if (!PyErr_Occurred()) {
+    PyObject *rest = cut_bytes ? PySequence_GetSlice(data, cut_bytes, size) : Py_NewRef(data);
+    DO(receive, SELF, events, rest);
+    Py_XDECREF(rest);
+  }
+  Py_XDECREF(events);
+  Py_XDECREF(end);
+  return result_of(Py_None);
+}
+
+static PyObject *respond(Session *self, PyObject *const *arguments, Py_ssize_t count) {
+  if (!takes(count, 2, 2)) return NULL;
+  PyObject *request = arguments[0], *outcome = arguments[1];
+  if (!IS(request, plain) || !PyBytes_CheckExact(outcome) ||
+      PyBytes_GET_SIZE(outcome) >= integer(CONSTANT("net.pieces", LONG_BYTES)))
+    return CALL(respond_by_engine, SELF, request, outcome);
+  PyObject *frame = CALL(reply_frame, GET(GET(request, engine), frames), request, outcome);
+  bool sent = DO(send, self->transport, frame);
+  Py_XDECREF(frame);
+  return sent || PyErr_Occurred() ? result_of(Py_True) : ATTRIBUTE(self->transport, closed);
+}
+
+static PyMemberDef Session_members[] = {
+    OBJECT(Session, calls),  OBJECT(Session, frames),    OBJECT(Session, poller),
+    OBJECT(Session, timers), OBJECT(Session, transport), {0},
+};
+static PyMethodDef Session_methods[] = {
+    METHOD(on_bytes, on_bytes, METH_O),
+    METHOD(respond, respond, METH_FASTCALL),
+    {0},
+};
+DEFINE_TYPE(SessionCore, Session, NULL);
+
+/* -- TableCore ------------------------------------------------------------------------------- */
+
+static int init_table(Table *self, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
+  PyObject *owner, *host, *poller, *context, *call_class, *scope_class;
+  if (!PyArg_ParseTuple(arguments, "OOO!O!(O!O!)(LLdd)", &owner, &host, &PollerType, &poller, &PyContext_Type,
+                        &context, &PyType_Type, &call_class, &PyType_Type, &scope_class, &self->calls_max,
+                        &self->fits_bytes, &self->timeout_max_s, &self->slow_s))
+    return -1;
+  ASSIGN(self->owner, owner);
+  ASSIGN(self->host, host);
+  ASSIGN(self->poller, poller);
+  ASSIGN(self->context, context);
+  ASSIGN(self->call_class, call_class);
+  ASSIGN(self->scope_class, scope_class);
+  self->next_deadline_s = INFINITY;
+  self->screens = true;
+  return KEEP(self->in_flight, PyDict_New()) ? 0 : -1;
+}
+
+/* Make an object of a class that has no constructor. */
+static PyObject *make(PyObject *kind) {
+  PyTypeObject *type = checked(kind, &PyType_Type);
+  PyObject *nothing = type && !PyErr_Occurred() ? PyTuple_New(0) : NULL;
+  PyObject *made = nothing ? type->tp_new(type, nothing, NULL) : NULL;
+  Py_XDECREF(nothing);
+  return made;
+}
+
+static PyObject *enter(Table *self, PyObject *request, PyObject *entry) {
+  PyObject *made = make(self->call_class);
+  Poller *poller = checked(self->poller, &PollerType);
+  Call *call = made && poller ? checked(made, &CallCoreType) : NULL;
+  if (call && KEEP(call->scope, make(self->scope_class)) &&
+      KEEP(call->number, PyLong_FromLongLong(++self->last_number))) {
+    ASSIGN(call->owner, SELF);
+    ASSIGN(call->request, request);
+    ASSIGN(call->entry, entry);
+    SET(call->scope, call, made);
+    double limit_s = integer(GET(request, timeout_ms)) / 1000.0;
+    call->arrived_s = poller->now_s;
+    call->deadline_s = poller->now_s + (0 < limit_s && limit_s < self->timeout_max_s ? limit_s : self->timeout_max_s);
+    INCREMENT(self->host, calls);
+    INCREMENT(entry, calls);
+    if (!PyErr_Occurred() && !PyDict_SetItem(self->in_flight, call->number, made) &&
+        call->deadline_s < self->next_deadline_s) {
+      PyObject *deadline = PyFloat_FromDouble(call->deadline_s);
+      DO(set_timer, SELF, deadline);
+      Py_XDECREF(deadline);
+    }
+  }
+  if (PyErr_Occurred()) Py_CLEAR(made);
+  return made;
+}
+
+static PyObject *enter_method(Table *self, PyObject *const *arguments, Py_ssize_t count) {
+  return takes(count, 2, 2) ? enter(self, arguments[0], arguments[1]) : NULL;
+}
+
+static PyObject *admit(Table *self, PyObject *request) {
+  Poller *poller = checked(self->poller, &PollerType);
+  PyObject *by_name = GET(GET(self->host, methods), by_name), *name = GET(GET(request, head), name);
+  if (PyErr_Occurred()) return NULL;
+  PyObject *entry = PyDict_GetItemWithError(by_name, name);
+  if (!entry || IS(entry, screened) || self->screens || !IS(request, plain) ||
+      PyDict_Size(self->in_flight) >= self->calls_max)
+    return CALL(screen, SELF, request);
+  bool is_inline = IS(entry, inline), is_job = !is_inline && poller->takes_jobs && IS(entry, fast);
+  if (is_inline ? !poller->at_home : !is_job && !IS(entry, is_async)) return CALL(screen, SELF, request);
+  PyObject *call = enter(self, request, Py_NewRef(entry));
+  if (is_inline) DO(run, call);
+  else if (is_job) DO(append, poller->jobs, call);
+  else DO(start, GET(self->host, executors), call);
+  Py_XDECREF(call);
+  Py_DECREF(entry);
+  return result_of(Py_None);
+}
+
+/* As `Histogram.add`. */
+static void count_duration(PyObject *histogram, double seconds) {
+  PyObject *bounds = GET(histogram, bounds), *counts = GET(histogram, counts);
+  if (!checked(bounds, &PyTuple_Type) || !checked(counts, &PyList_Type)) return;
+  Py_ssize_t index = 0;
+  while (index < PyTuple_GET_SIZE(bounds) && number(PyTuple_GET_ITEM(bounds, index)) < seconds) index++;
+  PyObject *before = PyList_GetItem(counts, index), *after = before ? PyLong_FromLongLong(integer(before) + 1) : NULL;
+  if (after) PyList_SetItem(counts, index, after);
+  PUT(histogram, sum_s, PyFloat_FromDouble(number(GET(histogram, sum_s)) + seconds));
+}
+
+static bool finish(Table *self, Call *call, PyObject *outcome) {
+  PyObject *removed = pop(self->in_flight, call->number), *answer;
+  if (!removed) return false;
+  self->finishing++;
+  double took_s = monotonic_s() - call->arrived_s;
+  count_duration(GET(call->entry, latency), took_s);
+  if (PyBytes_CheckExact(outcome) && PyBytes_GET_SIZE(outcome) <= self->fits_bytes && took_s <= self->slow_s &&
+      call->returned_s && !call->screened) {
+    SET(call->scope, call, Py_None);
+    ASSIGN(call->controller, Py_None);
+    answer = Py_NewRef(outcome);
+  } else {
+    answer = CALL(record, SELF, (PyObject *)call, outcome);
+  }
+  if (answer && answer != Py_None && !DO(respond, self->owner, call->request, answer))
+    DO(replace_answer, SELF, (PyObject *)call, answer);
+  self->finishing--;
+  if (PyErr_Occurred()) {
+    PyObject *error = take_exception();
+    DO(fail_connection, SELF, error);
+    Py_DECREF(error);
+  }
+  Py_XDECREF(answer);
+  Py_DECREF(removed);
+  return true;
+}
+
+static PyObject *finish_method(Table *self, PyObject *const *arguments, Py_ssize_t count) {
+  Call *call = takes(count, 2, 2) ? checked(arguments[0], &CallCoreType) : NULL;
+  return BOOL_RESULT(call && finish(self, call, arguments[1]));
+}
+
+static PyObject *count_unanswered(Table *self, PyObject *Py_UNUSED(none)) {
+  Py_ssize_t in_flight = PyDict_Size(self->in_flight);
+  return in_flight < 0 ? NULL : PyLong_FromLongLong(in_flight + self->finishing);
+}
+
+static PyMemberDef Table_members[] = {
+    FIXED(Table, owner),
+    FIXED(Table, host),
+    FIXED(Table, poller),
+    FIXED(Table, context),
+    FIXED(Table, in_flight),
+    VALUE(Table, T_LONGLONG, last_number),
+    VALUE(Table, T_DOUBLE, next_deadline_s),
+    VALUE(Table, T_BOOL, screens),
+    {0},
+};
+static PyMethodDef Table_methods[] = {
+    METHOD(admit, admit, METH_O),
+    METHOD(enter, enter_method, METH_FASTCALL),
+    METHOD(finish, finish_method, METH_FASTCALL),
+    METHOD(count_unanswered, count_unanswered, METH_NOARGS),
+    {0},
+};
+DEFINE_TYPE(TableCore, Table, init_table);
+
+/* -- CallCore -------------------------------------------------------------------------------- */
+
+static PyObject *invoke(Call *self, PyObject *arguments) {
+  PyObject *controller = NULL, *times = GET(self->entry, times);
+  if (IS(self->entry, takes_controller))
+    controller = self->controller == Py_None ? CALL(new_controller, SELF) : Py_NewRef(self->controller);
+  bool sampled = self->started_s >= number(GET(times, due_s));
+  PyObject *handler = PyErr_Occurred() ? NULL
+                      : sampled        ? ATTRIBUTE(times, run)
+                                       : Py_NewRef(GET(self->entry, handler));
+  PyObject *result = handler ? call_function(handler, arguments, controller) : NULL;
+  Py_XDECREF(handler);
+  Py_XDECREF(controller);
+  return result;
+}
+
+static void note_return(Call *self) {
+  self->returned_s = monotonic_s();
+  double took_s = self->returned_s - self->started_s;
+  if (took_s >= number(GET(self->entry, unremarkable_s))) {
+    PyObject *took = PyFloat_FromDouble(took_s);
+    DO(note_duration, SELF, took);
+    Py_XDECREF(took);
+  }
+}
+
+static PyObject *note_return_method(Call *self, PyObject *Py_UNUSED(none)) {
+  note_return(self);
+  return result_of(Py_None);
+}
+
+static bool has_attributes(PyObject *object) {
+  PyObject *attributes = PyObject_GenericGetDict(object, NULL);
+  bool has = !attributes || PyDict_GET_SIZE(attributes);
+  Py_XDECREF(attributes);
+  return has;
+}
+
+static bool run_in_context(Call *self, Table *table) {
+  PyObject *request = self->request, *entry = self->entry, *variable = CONSTANT("call.scope", SCOPE);
+  self->started_s = monotonic_s();
+  if (PyErr_Occurred() || PyDict_Contains(table->in_flight, self->number) <= 0) return false;
+  drop(PyContextVar_Set(variable, self->scope));
+  bool plain = IS(request, plain), finished;
+  PyObject *kind = Py_NewRef(GET(GET(request, head), content_type));
+  PyObject *arguments = plain ? call_function(GET(entry, decode), GET(request, payload), kind) : CALL(decode, SELF);
+  PyObject *around = GET(entry, around);
+  PyObject *result = !arguments ? NULL : around == Py_None ? invoke(self, arguments) : call_function(around, SELF, arguments);
+  Py_XDECREF(arguments);
+  if (!result) {
+    PyObject *error = take_exception();
+    finished = DO(finish_run, SELF, Py_None, error);
+    Py_DECREF(error);
+  } else if (!plain || (self->controller != Py_None && has_attributes(self->controller))) {
+    finished = DO(finish_run, SELF, result, Py_None);
+  } else {
+    note_return(self);
+    PyObject *outcome = call_function(GET(entry, encode), result, kind);
+    if (!outcome) {
+      PyObject *error = take_exception();
+      outcome = CALL(error_of, SELF, error, Py_None, Py_True);
+      Py_DECREF(error);
+    }
+    finished = outcome && finish(table, self, outcome);
+    Py_XDECREF(outcome);
+  }
+  Py_XDECREF(result);
+  Py_DECREF(kind);
+  return finished;
+}
+
+static PyObject *run(Call *self, PyObject *Py_UNUSED(none)) {
+  Table *table = checked(self->owner, &TableCoreType);
+  PyObject *context = table ? PyContext_Copy(table->context) : NULL;
+  if (context && !PyContext_Enter(context)) {
+    bool finished = run_in_context(self, table);
+    if (!PyContext_Exit(context) && !finished) DO(after_run, SELF, context);
+  }
+  Py_XDECREF(context);
+  if (table && PyErr_Occurred()) {
+    PyObject *error = take_exception();
+    DO(fail_connection, self->owner, error);
+    DO(after_run, SELF, Py_None);
+    Py_DECREF(error);
+  }
+  return result_of(Py_None);
+}
+
+static PyMemberDef Call_members[] = {
+    FIXED(Call, owner),
+    FIXED(Call, request),
+    FIXED(Call, entry),
+    FIXED(Call, scope),
+    FIXED(Call, number),
+    OBJECT(Call, controller),
+    VALUE(Call, T_DOUBLE, arrived_s),
+    VALUE(Call, T_DOUBLE, deadline_s),
+    VALUE(Call, T_DOUBLE, started_s),
+    VALUE(Call, T_DOUBLE, returned_s),
+    VALUE(Call, T_BOOL, screened),
+    {0},
+};
+static PyMethodDef Call_methods[] = {
+    METHOD(run, run, METH_NOARGS),
+    METHOD(invoke, invoke, METH_O),
+    METHOD(note_return, note_return_method, METH_NOARGS),
+    {0},
+};
+DEFINE_TYPE(CallCore, Call, NULL);

@@ -1,0 +1,176 @@
+"""The turn of an event loop, and which thread may make it.
+
+A loop has one *owner* at a time. An owner that *leaves* the loop gets a ticket, and the first
+thread that *claims* this ticket is the next owner. A worker that runs a loop leaves it for
+each job, so that the loop's own thread, which stands by, can take over if the job blocks.
+"""
+
+from __future__ import annotations
+
+import select
+import threading
+from collections import deque
+from collections.abc import Callable
+from queue import Empty, SimpleQueue
+from time import monotonic
+from typing import Any, Protocol
+
+from libevrpc.native import replaceable
+
+__all__ = ["READ", "WRITE", "Job", "Poller", "Watched"]
+
+READ = select.EPOLLIN
+WRITE = select.EPOLLOUT
+_EVENTS_MAX = 256
+"""Ready descriptors taken in one turn; the others are still ready in the next."""
+_CORKED_MAX = 16
+"""More transports than this are uncorked before the turn is over, which bounds their delay."""
+
+
+class Watched(Protocol):
+    """The owner of a descriptor that a loop watches. Called on the loop thread."""
+
+    def on_readable(self) -> None:
+        """Read without blocking; errors and hang-ups are reported here, too."""
+
+    def on_writable(self) -> None:
+        """Write without blocking."""
+
+
+class Job(Protocol):
+    """Work that is expected to be short, but may block."""
+
+    def run(self) -> None:
+        """Do the work."""
+
+
+@replaceable
+class Poller:
+    """Waits for descriptors and calls their owners. For the owner, unless marked otherwise.
+
+    Args:
+        epoll: level-triggered; the caller registers descriptors and closes it.
+        on_failure: gets an object whose callback has raised, and the exception. Must not raise.
+
+    Attributes:
+        watched: the owner of each descriptor.
+        now_s: the clock, read once a turn.
+        sleeping: the owner waits for descriptors, or is about to. Any thread.
+        interrupted: makes `poll` return after this turn, without waiting. Any thread.
+        owner: the id of the owner's thread; 0 while the loop is left. Any thread.
+        ticket: the last one that `leave` has returned.
+        at_home: the loop has not been handed over to a worker.
+        takes_jobs: the owner is a worker, and `jobs` may be added.
+        jobs: run after the callback that has added them.
+        corked: transports to uncork after this turn. Sends that follow each other closely wake
+            a peer once, and not for each of its connections. Not for loops with jobs.
+        running: the job for which the loop is left, or was left when it was taken over.
+        busy_s: the time that the loop was left for jobs. Any thread.
+    """
+
+    def __init__(
+        self, epoll: select.epoll, on_failure: Callable[[object, BaseException], object]
+    ) -> None:
+        self.watched: dict[int, Watched] = {}
+        self.now_s = monotonic()
+        self.sleeping = self.interrupted = self.takes_jobs = False
+        self.at_home = True
+        self.owner = self.ticket = 0
+        self.jobs: deque[Job] = deque()
+        self.corked: list[Any] = []
+        self.running: Job | None = None
+        self.busy_s = 0.0
+        self._epoll, self._on_failure = epoll, on_failure
+        self._unclaimed: dict[int, float] = {}  # removing a key is atomic
+        self._alarm: SimpleQueue[None] = SimpleQueue()  # a MemoryError can leave an Event locked
+        self._parked = False
+        self._given_back = 0
+
+    def poll(self, timeout_s: float, once: bool) -> bool:
+        """Make one turn, or turns until `timeout_s` is over; return False after a takeover."""
+        until_s, watched = monotonic() + timeout_s, self.watched
+        if self.jobs and not self._run_jobs():
+            return False
+        while True:
+            # Set before `interrupted` is read. A thread that interrupts does the reverse, so one of
+            # the two notices the other.
+            self.sleeping = True
+            # CPython rounds up to whole milliseconds, so a timer that is almost due causes no spin.
+            ready = self._epoll.poll(0.0 if self.interrupted else timeout_s, _EVENTS_MAX)
+            self.sleeping = False
+            self.now_s = monotonic()
+            for fd, mask in ready:
+                owner = watched.get(fd)  # None: an earlier callback of this turn has removed it
+                try:
+                    if owner is not None and mask != WRITE:  # errors are reported as both
+                        owner.on_readable()
+                    if owner is not None and mask != READ and watched.get(fd) is owner:
+                        owner.on_writable()
+                except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the loop
+                    self._on_failure(owner, exc)
+                if len(self.corked) >= _CORKED_MAX:
+                    self._uncork()
+                if self.jobs and not self._run_jobs():
+                    return False  # the new owner's poll reports the other descriptors again
+            if self.corked:
+                self._uncork()
+            if once or self.interrupted or (timeout_s := until_s - monotonic()) <= 0.0:
+                return True
+
+    def _uncork(self) -> None:
+        for transport in self.corked:
+            transport.uncork()
+        self.corked.clear()
+
+    def _run_jobs(self) -> bool:
+        while self.jobs:
+            job = self.running = self.jobs.popleft()
+            ticket = self.leave()
+            try:
+                job.run()
+            except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the loop
+                self._on_failure(job, exc)
+            if not self.claim(ticket):
+                return False
+            self.running = None
+        return True
+
+    def leave(self) -> int:
+        """Leave the loop, and return the ticket for `claim`."""
+        self._unclaimed[ticket := self.ticket + 1] = monotonic()  # first: it may lack memory
+        self.owner, self.ticket = 0, ticket
+        if self._parked:  # read after `ticket` is set; `stand_by` does the reverse
+            self._parked = False
+            self._alarm.put(None)
+        return ticket
+
+    def claim(self, ticket: int) -> bool:
+        """Become the owner; return False if another thread has claimed this ticket. Any thread."""
+        # All that needs memory comes first: a claim must not fail once it has taken the ticket.
+        thread, now_s = threading.get_ident(), monotonic()
+        busy_s = self.busy_s + (now_s - self._unclaimed.get(ticket, now_s))
+        if self._unclaimed.pop(ticket, None) is None:
+            return False
+        if self.running is not None:
+            self.busy_s = busy_s
+        self.owner = thread
+        return True
+
+    def give_back(self) -> None:
+        """Leave the loop to the thread that stands by."""
+        self._given_back = self.leave()
+        self._alarm.put(None)
+
+    def stand_by(self, tick_s: float) -> None:
+        """Block until the loop is given back or stays left for `tick_s`; then be its owner."""
+        while not self.claim(self._given_back):
+            seen = self.ticket
+            try:
+                self._alarm.get(timeout=tick_s)
+            except Empty:
+                if self.claim(seen):
+                    return
+                self._parked = True
+                if self.ticket == seen:  # no job has begun for a whole tick
+                    self._alarm.get()
+                self._parked = False

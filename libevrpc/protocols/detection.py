@@ -1,0 +1,114 @@
+"""How the protocols share a server's port: each is recognized by its first bytes. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from importlib.util import find_spec
+from typing import Final
+
+from libevrpc.errors import ProtocolError
+from libevrpc.protocols.engine import Callee, MissingMethod, ServerEngine
+from libevrpc.protocols.events import MessageLimits
+from libevrpc.protocols.http.pages import Pages
+
+__all__ = ["PROBE_BYTES_MAX", "AdapterContext", "Probe", "ProtocolAdapter", "detect"]
+
+PROBE_BYTES_MIN: Final = 4
+PROBE_BYTES_MAX: Final = 64
+"""Most bytes that an adapter gets to recognize its protocol."""
+_HTTP_STARTS: Final = (b"GET ", b"HEAD", b"POST", b"PUT ", b"DELE", b"OPTI", b"CONN")
+"""How HTTP requests begin; for the error text of a server that has no HTTP."""
+
+
+@dataclass(frozen=True, slots=True)
+class AdapterContext:
+    """What a protocol adapter may use of its server. The functions are quick and thread-safe.
+
+    Attributes:
+        limits: longest parts of one message; each engine enforces them.
+        find_method: finds a method by service and name, or why it is not served.
+        services_text: the list of services that HTTP shows at `/debug/services`.
+        stopping: returns True once new calls are refused.
+        token_fits: returns whether pages may be shown to a client with this token (b"": none).
+            The server itself checks the token of each call, see `Request.token`.
+        pages: what HTTP answers beside calls, and the protocols that CONNECT leads to.
+        json_names, unsent_bytes_max, stream_buffer_bytes_max: the settings of these names.
+        calls_max: in flight on one connection.
+        services: returns them by name; the protobuf ones with their descriptors.
+    """
+
+    limits: MessageLimits
+    find_method: Callable[[str, str], Callee | MissingMethod]
+    services_text: Callable[[], str]
+    stopping: Callable[[], bool]
+    token_fits: Callable[[bytes], bool]
+    pages: Pages = field(default_factory=Pages)
+    json_names: str = "auto"
+    unsent_bytes_max: int = 2**26
+    calls_max: int = 1024
+    services: Callable[[], Mapping[str, object]] = dict
+    stream_buffer_bytes_max: int = 2**26
+
+
+class Probe(Enum):
+    """Whether the first bytes of a message are a protocol's."""
+
+    YES = auto()
+    NO = auto()
+    MORE = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class ProtocolAdapter:
+    """One protocol that shares the port.
+
+    Attributes:
+        name: for messages; unique on a port.
+        sticky: the protocol can only begin a connection, and then keeps it to the end. The engine
+            of any other protocol reports a `Switch` where the next message may not be its own.
+        probe: returns whether PROBE_BYTES_MIN..PROBE_BYTES_MAX bytes at a message boundary are
+            its own.
+        open: makes the engine of one connection.
+        resets: its peers take the end of the connection for an answer; see `Features`.
+    """
+
+    name: str
+    sticky: bool
+    probe: Callable[[bytes], Probe]
+    open: Callable[[], ServerEngine]
+    resets: bool = False
+
+
+def detect(adapters: Sequence[ProtocolAdapter], data: bytes, first: bool) -> ProtocolAdapter | None:
+    """Return the first adapter whose message begins with `data`; None: more bytes are needed.
+
+    `first`: the message is the first one of its connection.
+
+    Raises:
+        ProtocolError: there is none.
+    """
+    if len(data) < PROBE_BYTES_MIN:
+        return None
+    undecided = False
+    for adapter in adapters:
+        found = adapter.probe(data[:PROBE_BYTES_MAX]) if first or not adapter.sticky else Probe.NO
+        if found is Probe.YES:
+            return adapter
+        undecided = undecided or found is Probe.MORE
+    if undecided and len(data) < PROBE_BYTES_MAX:
+        return None
+    if data.startswith(b"\x16\x03"):  # RFC 8446, 5.1
+        raise ProtocolError("the client begins TLS, and this server has no tls_cert_file")
+    names = [adapter.name for adapter in adapters if adapter.name != "prpc"]
+    start = data[:PROBE_BYTES_MIN]
+    expected = f"as none of PRPC, {', '.join(names)} does" if names else "not b'PRPC'"
+    text = f"message begins with {start!r}, {expected}"
+    if "http" not in names and start in _HTTP_STARTS:
+        missing = find_spec("h11") is None
+        needed = "h11: pip install 'libevrpc[http]'" if missing else "http in the setting wires"
+        text += f"; HTTP needs {needed}"
+    if "grpc" not in names and start == b"PRI ":
+        text += "; gRPC needs pip install 'libevrpc[grpc]', and grpc in the setting wires"
+    raise ProtocolError(text)

@@ -1,0 +1,419 @@
+"""What each protocol supplies for each end of a connection: an engine that translates bytes. Pure.
+
+An engine has no socket, lock or timer. Its methods are *steps*, which a `Link` runs under its lock.
+After each step the link sends `data_to_send` and passes on `take_events`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sized
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol
+
+from libevrpc.encoding.compress import decompress
+from libevrpc.errors import RpcError
+from libevrpc.net.pieces import Frame
+from libevrpc.protocols.events import Event, MessageLimits, Request, Streams
+
+if TYPE_CHECKING:
+    from libevrpc.encoding.gob.schema import Schema
+    from libevrpc.encoding.objects import ByteArguments
+
+__all__ = [
+    "EXPIRED",
+    "IDLE",
+    "STOPPING",
+    "Callee",
+    "ClientEngine",
+    "Engine",
+    "Features",
+    "MissingMethod",
+    "ObjectShape",
+    "Oneway",
+    "Outcome",
+    "PlainFrames",
+    "ReplyExtras",
+    "RequestEncoder",
+    "RequestExtras",
+    "Response",
+    "Sender",
+    "ServerEngine",
+    "TokenPlace",
+]
+
+EXPIRED = "deadline reached before the handler finished"
+"""Text of the error that the server itself sends for a call whose deadline has passed."""
+IDLE, STOPPING = "idle", "stopping"
+"""The reasons for a GOAWAY. After the first, the server takes calls on a new connection."""
+
+
+class TokenPlace(Enum):
+    """Where a protocol carries the caller's token."""
+
+    FIRST_REQUEST = auto()  # it authenticates the whole connection
+    HANDSHAKE = auto()  # each request has that of the handshake
+    EACH_REQUEST = auto()  # a proxy may carry several callers on one connection
+
+
+class Oneway(Enum):
+    """What follows a one-way request."""
+
+    NO_REPLY = auto()
+    UNREAD_REPLY = auto()  # the call is done once it is sent; a closing client waits for the reply
+    AWAITED_REPLY = auto()  # a GOAWAY may return the request, so it stays in flight until then
+
+
+@dataclass(frozen=True, slots=True)
+class Features:
+    """What a protocol carries. Code outside of this package asks these, never for a protocol.
+
+    Attributes:
+        metadata, compression, streams: requests can have them. With streams, an error has metadata
+            as a result does.
+        attachments: also log ids and raw streams.
+        heartbeats: it has the hello, and the internal service with heartbeats and cancels.
+        pings: a client has a request that is always harmless.
+        repeats_refusals: clients repeat a call that a stopping server refuses.
+        ordered: replies have the order of the requests.
+        resets: its peers take the end of the connection for an answer, so an error is a reset.
+        slow_bodies: they may be JSON or gob, so long ones are not decoded on a loop.
+        reply_room_bytes, message_room_bytes: the part of `body_bytes_max` that is kept for the
+            frame of a reply, and of a stream's message.
+        call_buffer_bytes: a reply up to this length is never dropped for lack of room.
+    """
+
+    metadata: bool = False
+    compression: bool = False
+    streams: bool = False
+    attachments: bool = False
+    heartbeats: bool = False
+    pings: bool = False
+    repeats_refusals: bool = False
+    ordered: bool = False
+    resets: bool = False
+    slow_bodies: bool = True
+    token: TokenPlace = TokenPlace.EACH_REQUEST
+    oneway: Oneway = Oneway.UNREAD_REPLY
+    reply_room_bytes: int = 0
+    message_room_bytes: int = 0
+    call_buffer_bytes: int = 0
+
+
+class PlainFrames(Protocol):
+    """Reads and writes the frames that need no state of an engine, and so no lock."""
+
+    def cut(self, data: bytes, position: int, events: list[Any], /) -> int:
+        """Add the plain requests or replies from `position` on to `events`; return their end."""
+
+    def reply_frame(self, request: Request, body: bytes, /) -> Frame:
+        """Return the successful reply to a plain request."""
+
+
+class Engine(ABC):
+    """What both ends have in common. Without streams, the methods for them are never called.
+
+    Attributes:
+        frames: where the protocol has plain ones.
+        unsent_bytes: wait in the engine for the peer's window.
+    """
+
+    __slots__ = ("_events", "_output", "frames", "limits", "unsent_bytes")
+
+    features: ClassVar[Features]
+
+    def __init__(self, limits: MessageLimits) -> None:
+        self.limits = limits
+        self.frames: PlainFrames | None = None
+        self.unsent_bytes = 0
+        self._events: list[Event] = []
+        self._output: list[Frame] = []
+
+    @abstractmethod
+    def receive(self, data: bytes) -> None:
+        """Take what has arrived."""
+
+    def take_events(self) -> list[Event]:
+        """Return what has happened since the last call."""
+        events, self._events = self._events, []
+        return events
+
+    def data_to_send(self, crowded: bool = False) -> list[Frame]:
+        """Return what to send next; call it until that is nothing.
+
+        While the transport is `crowded`, an engine may keep the messages of calls.
+        """
+        output, self._output = self._output, []
+        return output
+
+    @property
+    def partial(self) -> bool:
+        """True in the middle of a message."""
+        return False
+
+    def expected_bytes(self) -> tuple[int, int]:
+        """Return how many bytes the incomplete message lacks, if that is known, and has."""
+        return 0, 0
+
+    def stream_counts(self) -> tuple[int, int]:
+        """Return how many streams outlive their calls: open ones, and unconfirmed closed ones."""
+        return 0, 0
+
+    def has_room(self, stream_id: int) -> bool:
+        """Return whether a message may be sent; if not, an event follows. Needs no lock."""
+        return False
+
+    def send_message(self, stream_id: int, data: bytes) -> None:  # noqa: B027 - see the class
+        """Send a message of a stream."""
+
+    def consumed(self, stream_id: int, size: int) -> None:  # noqa: B027 - see the class
+        """Give the peer room for a message that the program has taken."""
+
+    def inflated(self, message: bytes) -> bytes:
+        """Return a message of a stream as the program gets it. Needs no lock."""
+        return message
+
+    def close_stream(self, stream_id: int, error: RpcError | None, must_arrive: bool) -> bool:
+        """End a stream; return True if messages that this end has sent may not be read.
+
+        If its messages `must_arrive` and then do not, a `MessagesLost` follows.
+        """
+        return False
+
+
+# -- the server's end -----------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectShape:
+    """The signature of a plain object's method; the controller's parameter does not count.
+
+    Attributes:
+        names: its positional parameters.
+        single: it takes one value and nothing else.
+        argument: the schema of that value, None if it has no type hint.
+        result: the schema of what it returns, None if it has no type hint.
+        byte_arguments: where its parameters have bytes; None for a dataclass in `argument`.
+    """
+
+    names: tuple[str, ...]
+    single: bool = False
+    argument: Schema | None = None
+    result: Schema | None = None
+    byte_arguments: ByteArguments | None = None
+
+    @property
+    def takes_nothing(self) -> bool:
+        """True for a method without parameters."""
+        return not self.names and not self.single
+
+
+class Callee(Protocol):
+    """The method that a request calls, as the server has it.
+
+    Attributes:
+        shape: the signature of a plain object's method; None for protobuf services.
+        decode: makes the handler's arguments of request bytes and content type; raises RpcError.
+        encode: makes reply bytes of the handler's result and content type; raises RpcError.
+    """
+
+    service: str
+    method: str
+    shape: ObjectShape | None
+    streams: Streams
+    decode: Callable[[bytes, int], Any]
+    encode: Callable[[Any, int], bytes]
+
+
+@dataclass(frozen=True, slots=True)
+class MissingMethod:
+    """Why a method was not found."""
+
+    errno: int
+    text: str
+    service_known: bool = False
+
+
+class ReplyExtras(Protocol):
+    """What a handler has set to be sent beside its result; see `ServerController`."""
+
+    response_attachment: bytes
+    response_fields: dict[str, str]
+    compress_type: int
+
+
+@dataclass(slots=True)
+class Response:
+    """An encoded result that is more than bytes; its length counts against `body_bytes_max`."""
+
+    size: int
+    data: Any
+
+    def __len__(self) -> int:
+        return self.size
+
+
+Outcome = bytes | Response | RpcError
+"""How a call has ended."""
+
+
+class ServerEngine(Engine):
+    """Reads the requests of one connection and writes their answers.
+
+    `decode` and `encode` are no steps: they run beside the handler, on several threads at once.
+    """
+
+    __slots__ = ()
+
+    @property
+    def held_bytes(self) -> int:
+        """Bytes that an engine with ordered replies holds back until the running call ends."""
+        return 0
+
+    @property
+    def greeted(self) -> bool:
+        """True once `greet` has answered a hello."""
+        return False
+
+    def decode(self, entry: Callee, request: Request) -> Any:
+        """Return the handler's arguments.
+
+        Raises:
+            RpcError: sent to the caller. Any other exception is sent as 2001.
+        """
+        payload = decompress(request.compress_type, request.payload, self.limits.inflated_bytes_max)
+        return entry.decode(payload, request.head.content_type)
+
+    def encode(
+        self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
+    ) -> bytes | Response:
+        """Return what `respond` needs of a handler's result.
+
+        Raises:
+            RpcError: sent to the caller. Any other exception is sent as 2002.
+        """
+        return entry.encode(result, request.head.content_type)
+
+    @abstractmethod
+    def respond(self, request: Request, outcome: Outcome) -> None:
+        """Send the answer to a request; end the connection where the protocol has no errors."""
+
+    def accept_stream(self, request: Request) -> None:
+        """Let the client send on the stream of a request."""
+
+    def accepts_messages(self, request: Request) -> bool:
+        """Return False if the client reads no messages on the stream of a request."""
+        return True
+
+    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+        """Send initial metadata now; return False if the reply has to carry them as well."""
+        return False
+
+    def greet(self, client_timeout_s: float, stopping: bool) -> None:
+        """Answer a `Hello`."""
+
+    def go_away(self, reason: str) -> bool:
+        """Ask the peer to close the connection; return False if that is not possible now."""
+        return False
+
+    def time_out(self) -> bool:
+        """Answer a request that takes too long to arrive, and close; False: there is no answer."""
+        return False
+
+
+# -- the client's end -----------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class RequestExtras:
+    """What few requests have beside body and metadata; see `Request`."""
+
+    attachment: bytes = b""
+    compress_type: int = 0
+    log_id: int = 0
+    checksum: bool = False
+    oneway: bool = False
+    streams: Streams | None = None
+
+
+class RequestEncoder(Protocol):
+    """Prepares the requests of one method for the engines of its protocol. Thread-safe."""
+
+    def encode(
+        self,
+        correlation_id: int,
+        payload: Any,
+        timeout_ms: int,
+        fields: Mapping[str, str] | None,
+        extras: RequestExtras | None,
+        /,
+    ) -> Sized:
+        """Return what `ClientEngine.request` takes.
+
+        Raises:
+            RpcError: 1003, the protocol cannot carry it.
+        """
+
+
+class Sender(Protocol):
+    """The call that a request belongs to; see `ClientCall`."""
+
+    correlation_id: int
+    deadline_s: float
+    offset: int
+
+
+class ClientEngine(Engine):
+    """Writes the requests of one connection and reads their replies.
+
+    Attributes:
+        expiry_prefix: begins the error text of a call whose deadline has passed.
+    """
+
+    __slots__ = ()
+
+    expiry_prefix: ClassVar[str] = ""
+
+    @property
+    def ready(self) -> bool:
+        """False while the server has yet to answer a handshake; no request is made before."""
+        return True
+
+    @property
+    def takes_frames(self) -> bool:
+        """True if a request that was prepared as bytes can be sent as it is, without a step."""
+        return False
+
+    @property
+    def unread_replies(self) -> int:
+        """Replies that the server still owes, also those for which no call waits."""
+        return 0
+
+    @abstractmethod
+    def request(self, call: Sender, prepared: Any) -> Frame:
+        """Start a call; return its frame, or nothing if `data_to_send` has it.
+
+        In the second case the engine sets its offset. A stream has the id of its call.
+        """
+
+    def handshake_error(self, timeout_s: float | None) -> str:
+        """Return why the engine is not `ready`: after `timeout_s`, or None if the server closed."""
+        return ""
+
+    def ping(self, call: Sender | None) -> Frame:
+        """Ask for a sign of life, which is the reply to `call`; returns as `request`."""
+        return b""
+
+    def cancel(self, correlation_id: int, expired: bool) -> None:
+        """Give up a call; the server needs no notice if it knows that the call has `expired`."""
+
+    def end_stream(self, stream_id: int) -> None:
+        """Send no more messages, and go on receiving."""
+
+    def unconfirmed_bytes(self, stream_id: int | None = None) -> int:
+        """Count the bytes of one closed raw stream, or of all, that may not have arrived."""
+        return 0
+
+    def settle(self, stream_id: int | None, failure: str | None) -> None:
+        """Stop waiting for one closed stream, or for all; with a `failure`, report them as lost."""

@@ -1,0 +1,213 @@
+"""The client's end of PRPC. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+from libevrpc.errors import Errno, ProtocolError
+from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta, StreamSettings
+from libevrpc.net.pieces import Frame
+from libevrpc.protocols.engine import IDLE, ClientEngine, Sender
+from libevrpc.protocols.events import (
+    UNARY,
+    Event,
+    GoAway,
+    Headers,
+    Hello,
+    Later,
+    MessageLimits,
+    Reply,
+    StreamOpened,
+    Unauthenticated,
+    Writable,
+)
+from libevrpc.protocols.prpc.codec import (
+    HEADER_BYTES,
+    Offer,
+    decode_wrapped,
+    encode_request,
+    encode_signed,
+    read_fields,
+    with_fields,
+    write_fields,
+)
+from libevrpc.protocols.prpc.extensions import (
+    GOAWAY_FIELD,
+    HELLO_FIELD,
+    INTERNAL_SERVICE,
+    PING_ID,
+    hello_field,
+    read_hello,
+)
+from libevrpc.protocols.prpc.streams import DATA, RST, PrpcEngine, StreamState
+
+__all__ = ["PrpcClient"]
+
+CANCELS_MAX = 64
+"""Cancelled calls remembered until the server's hello, which shows that it supports cancels. The
+server runs further ones to their end."""
+FIRST_FEEDBACK_S = 0.25
+"""See `PrpcClient._send_data`."""
+_INTERNAL_TIMEOUT_MS = 1000
+_HELLO = RpcMeta(user_fields=write_fields({HELLO_FIELD: hello_field()}))
+
+
+@dataclass(slots=True, eq=False)
+class _Stream(StreamState):
+    """A stream from its offer on.
+
+    Attributes:
+        sent_all: the program sends no more messages.
+        widen_s: see `PrpcClient._send_data`; negative while that wait lasts.
+        end_was_reset: see `PrpcClient._on_frame`.
+    """
+
+    sent_all: bool = False
+    widen_s: float = FIRST_FEEDBACK_S
+    end_was_reset: bool = False
+
+
+class PrpcClient(PrpcEngine, ClientEngine):
+    """See `ClientEngine`.
+
+    Args:
+        token: sent with a heartbeat before all else. Servers that ask for none, brpc's too, answer
+            it like any other.
+    """
+
+    __slots__ = ("_cancelled", "_extended", "_hello_sent")
+
+    def __init__(self, limits: MessageLimits, buffer_bytes_max: int, token: bytes = b"") -> None:
+        super().__init__("client", limits, buffer_bytes_max)
+        self._hello_sent = False
+        self._extended = False  # the server has sent its hello; otherwise it may be brpc's
+        self._cancelled: list[int] = []
+        if token:
+            signed = encode_signed(INTERNAL_SERVICE, "Ping", PING_ID, token, _INTERNAL_TIMEOUT_MS)
+            self._output.append(signed)
+
+    # -- requests -----------------------------------------------------------------------
+
+    @property
+    def takes_frames(self) -> bool:
+        """See `ClientEngine`."""
+        return self._hello_sent
+
+    def request(self, call: Sender, prepared: Frame | Offer) -> Frame:
+        """See `ClientEngine`. The first request that has room for the hello carries it."""
+        if isinstance(prepared, Offer):
+            self._open[call.correlation_id] = _Stream(call.correlation_id, prepared.streams)
+            prepared = prepared.frame
+        if self._hello_sent:
+            return prepared
+        with_hello = with_fields(prepared, _HELLO)
+        self._hello_sent = (
+            len(prepared) < len(with_hello) <= self.limits.body_bytes_max + HEADER_BYTES
+        )
+        return with_hello if self._hello_sent else prepared
+
+    def ping(self, call: Sender | None) -> Frame:
+        """See `ClientEngine`."""
+        return _internal("Ping", PING_ID if call is None else call.correlation_id, b"")
+
+    def cancel(self, correlation_id: int, expired: bool) -> None:
+        """See `ClientEngine`."""
+        if not expired and len(self._cancelled) < CANCELS_MAX:
+            self._cancelled.append(correlation_id)
+        if self._extended:
+            self._send_cancels()
+
+    def _send_cancels(self) -> None:
+        while self._cancelled:
+            from libevrpc.gen.internal_pb2 import CancelRequest  # few programs cancel calls
+
+            body = CancelRequest(correlation_id=self._cancelled.pop(0)).SerializeToString()
+            self._output.append(_internal("Cancel", PING_ID, body))
+
+    # -- replies ------------------------------------------------------------------------
+
+    def _on_event(self, event: Event) -> None:
+        if type(event) is not Reply or event.correlation_id > 0:
+            self._events.append(event)
+        elif event.error_code == Errno.UNAUTHENTICATED and event.correlation_id == PING_ID:
+            self._events.append(Unauthenticated(event.error_text))
+        elif fields := event.user_fields:
+            if not self._extended and (timeout_s := read_hello(fields)) is not None:
+                self._extended = True
+                self._events.append(Hello(timeout_s))
+                self._send_cancels()
+            if GOAWAY_FIELD in fields:
+                self._events.append(GoAway(stale=fields[GOAWAY_FIELD] == IDLE))
+
+    # -- streams ------------------------------------------------------------------------
+
+    def has_room(self, stream_id: int) -> bool:
+        """See `Engine`. Senders wait until a server has accepted the stream."""
+        stream = self._open.get(stream_id)
+        return stream is not None and stream.connected and super().has_room(stream_id)
+
+    def end_stream(self, stream_id: int) -> None:
+        """See `ClientEngine`."""
+        if (stream := self._open.get(stream_id)) is not None:
+            stream.sent_all = True
+            if stream.connected:
+                self._emit(stream, DATA, half_close=True)
+
+    def unconfirmed_bytes(self, stream_id: int | None = None) -> int:
+        """See `ClientEngine`."""
+        closed: list[StreamState] = list(self._closing.values())
+        return sum(each.unconfirmed_bytes for each in closed if stream_id in (None, each.id))
+
+    def _send_data(self, stream: _Stream, data: bytes) -> None:
+        self._emit(stream, DATA, data)
+        # A brpc server sends no feedback for what it consumes between its reply and
+        # Stream::SetConnected, until more bytes arrive (Stream::Consume). So one more message may
+        # pass after a wait. The wait doubles, so a server that does not read gets only a few.
+        full = not stream.confirmed and stream.sent >= stream.window_bytes
+        if full and not self._extended and stream.widen_s > 0.0:
+            self._events.append(Later(stream.widen_s, partial(self._widen, stream)))
+            stream.widen_s *= -2.0
+
+    def _widen(self, stream: _Stream) -> None:
+        if not stream.confirmed:
+            stream.window_bytes, stream.widen_s = stream.sent + 1, -stream.widen_s
+            self._events.append(Writable(stream.id))
+
+    def _on_frame(self, stream: _Stream, meta: StreamFrameMeta, data: bytes) -> None:
+        if meta.frame_type == RST and stream.ended and not (self._extended or stream.end_was_reset):
+            # brpc answers each frame for a stream that it has closed with RST, our CLOSE too
+            # (ParseStreamingMessage). So only a second RST shows that a message was dropped.
+            stream.end_was_reset = True
+        elif meta.initial_fields:
+            self._events.append(Headers(stream.id, read_fields(meta.initial_fields) or {}))
+        elif not meta.has_reply and (stream.connected or meta.frame_type != DATA):
+            super()._on_frame(stream, meta, data)
+        else:
+            try:
+                reply, accepted = decode_wrapped(data)
+            except ProtocolError as exc:
+                reply, accepted = Reply(0, Errno.BAD_RESPONSE, str(exc), b""), None
+            reply.correlation_id = stream.id
+            if self._ends_call(stream, reply, accepted):
+                self._events.append(reply)
+
+    def _ends_call(self, stream: _Stream, reply: Reply, accepted: StreamSettings | None) -> bool:
+        """Take a reply in a stream; return False if it only accepts a streaming method's stream."""
+        if stream.connected:
+            stream.peer_ended = True
+            self._open.pop(stream.id, None)  # a reset may follow, for late messages
+            return True
+        if accepted is None or reply.error_code:
+            return True
+        if (accepted.streams_requests, accepted.streams_responses) != stream.streams:
+            return True
+        stream.peer, stream.connected = accepted, True
+        if stream.sent_all:
+            self._emit(stream, DATA, half_close=True)
+        self._events.append(StreamOpened(stream.id, accepted.writable))
+        return stream.streams == UNARY
+
+
+def _internal(method: str, call_id: int, body: bytes) -> Frame:
+    return encode_request(INTERNAL_SERVICE, method, call_id, body, timeout_ms=_INTERNAL_TIMEOUT_MS)

@@ -1,0 +1,261 @@
+"""The server's end of PRPC. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from libevrpc.encoding.compress import compress
+from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta
+from libevrpc.net.pieces import Frame
+from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
+from libevrpc.protocols.engine import (
+    STOPPING,
+    Callee,
+    Outcome,
+    ReplyExtras,
+    Response,
+    ServerEngine,
+)
+from libevrpc.protocols.events import UNARY, Event, Hello, Later, Rejected, Request
+from libevrpc.protocols.prpc.codec import (
+    MAGICS,
+    META_BYTES_MAX,
+    STATUS_FIELD,
+    encode_error,
+    encode_reply,
+    stream_settings,
+    with_fields,
+    write_fields,
+)
+from libevrpc.protocols.prpc.extensions import (
+    GOAWAY_FIELD,
+    HELLO_FIELD,
+    NOTICE_ID,
+    OWN_PREFIX,
+    PING_ID,
+    hello_field,
+    is_oneway,
+    read_hello,
+)
+from libevrpc.protocols.prpc.streams import CLOSE, DATA, FEEDBACK, PrpcEngine, StreamState
+
+__all__ = ["PrpcServer", "connection_refusal", "prpc_adapter"]
+
+HELD_END_S = 0.1
+"""See `PrpcServer._emit_end`."""
+CLOSING_MAX = 64
+"""Closed streams that a server keeps for a connection: not every client confirms them."""
+
+
+def prpc_adapter(context: AdapterContext) -> ProtocolAdapter:
+    """Return the adapter of one server."""
+
+    def probe(head: bytes) -> Probe:
+        return Probe.YES if head.startswith(MAGICS) else Probe.NO
+
+    return ProtocolAdapter("prpc", False, probe, partial(PrpcServer, context))
+
+
+def connection_refusal(first_bytes: bytes, text: str) -> bytes:
+    """Return what fails all calls of a client, as a wrong token does; nothing if it is no PRPC."""
+    is_prpc = first_bytes.startswith(MAGICS)
+    return encode_error(PING_ID, Errno.UNAUTHENTICATED, text) if is_prpc else b""
+
+
+@dataclass(slots=True, eq=False)
+class _Stream(StreamState):
+    """A stream from its offer on; the `state` of its request.
+
+    Attributes:
+        accepted: by the handler. A raw stream is connected only with the reply of its call.
+        early: messages that the handler has sent before that reply.
+        may_end, end_held: see `PrpcServer._emit_end`.
+    """
+
+    accepted: bool = False
+    early: list[bytes] = field(default_factory=list)
+    may_end: bool = False
+    end_held: bool = False
+
+
+class PrpcServer(PrpcEngine, ServerEngine):
+    """See `ServerEngine`."""
+
+    __slots__ = ("_greeted", "_last_stream_id")
+
+    def __init__(self, context: AdapterContext) -> None:
+        super().__init__("server", context.limits, context.stream_buffer_bytes_max)
+        self._greeted = False
+        self._last_stream_id = -1
+
+    # -- requests -----------------------------------------------------------------------
+
+    def _on_event(self, event: Event) -> None:
+        self._events.append(self._read(event) if type(event) is Request else event)
+
+    def _read(self, request: Request) -> Request | Rejected:
+        """Complete a request by our extensions, and by its offer of a stream."""
+        if request.plain:
+            return request
+        if fields := request.user_fields:
+            if not self._greeted and (timeout_s := read_hello(fields)) is not None:
+                self._events.append(Hello(timeout_s, request.token))
+            request.oneway = is_oneway(request)
+            for key in [key for key in fields if key.startswith(OWN_PREFIX)]:
+                del fields[key]
+        if (offer := request.state) is None:
+            request.plain = not (request.compress_type or request.oneway) and request.token is None
+            return request
+        self._last_stream_id = request.stream_id = self._last_stream_id + 1
+        request.streams = offer.streams_requests, offer.streams_responses
+        request.state = _Stream(request.stream_id, request.streams, offer)
+        if offer.extra_stream_ids:
+            # brpc reads an id for each from the reply, unchecked (HandleStreamConnection).
+            text = "several streams are offered; offer one"
+            return Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, text))
+        return request
+
+    @property
+    def greeted(self) -> bool:
+        """See `ServerEngine`."""
+        return self._greeted
+
+    def greet(self, client_timeout_s: float, stopping: bool) -> None:
+        """See `ServerEngine`."""
+        if not self._greeted:
+            self._greeted, fields = True, {HELLO_FIELD: hello_field(client_timeout_s)}
+            self._notify(fields | {GOAWAY_FIELD: STOPPING} if stopping else fields)
+
+    def go_away(self, reason: str) -> bool:
+        """See `ServerEngine`."""
+        if self._greeted:
+            self._notify({GOAWAY_FIELD: reason})
+        return self._greeted
+
+    def _notify(self, fields: dict[str, str]) -> None:
+        self._output.append(encode_reply(NOTICE_ID, b"", user_fields=fields))
+
+    # -- replies ------------------------------------------------------------------------
+
+    def encode(
+        self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
+    ) -> bytes | Response:
+        """See `ServerEngine`."""
+        body = entry.encode(result, request.head.content_type)
+        if extras is None:
+            return body
+        if extras.compress_type:
+            body = compress(extras.compress_type, body)
+        frame = encode_reply(
+            request.correlation_id,
+            body,
+            attachment=extras.response_attachment,
+            compress_type=extras.compress_type,
+            content_type=request.head.content_type,
+            user_fields=extras.response_fields,
+        )
+        if (size := len(frame)) <= self.limits.body_bytes_max:  # else the metadata counts, too
+            size = len(body) + len(extras.response_attachment)
+        return Response(size, frame)
+
+    def respond(self, request: Request, outcome: Outcome) -> None:
+        """See `ServerEngine`."""
+        call_id = request.correlation_id
+        frame: Frame
+        if request.oneway and request.state is None:
+            return
+        if isinstance(outcome, RpcError):
+            fields = {**outcome.details, STATUS_FIELD: str(int(outcome.code))}
+            frame = encode_error(call_id, outcome.errno, outcome.text, fields)
+        elif isinstance(outcome, Response):
+            frame = outcome.data
+        else:
+            frame = encode_reply(call_id, outcome, content_type=request.head.content_type)
+        if (stream := request.state) is None:
+            self._output.append(frame)
+            return
+        if stream.connected:
+            self._emit(stream, CLOSE, bytes(frame), has_reply=True)
+        elif isinstance(outcome, RpcError) or not stream.accepted:
+            self._emit(stream, DATA, bytes(frame))
+        else:  # a raw stream begins with the reply
+            self._connect(stream, frame)
+            return
+        stream.peer_ended = True
+        self._end(stream, RpcError(StatusCode.CANCELLED, "the call has ended"), drop=True)
+
+    # -- streams ------------------------------------------------------------------------
+
+    def accept_stream(self, request: Request) -> None:
+        """See `ServerEngine`."""
+        stream: _Stream = request.state
+        if not (stream.accepted or stream.ended):
+            stream.accepted, stream.may_end = True, self._greeted
+            self._open[stream.id] = stream
+            if stream.streams != UNARY:
+                self._connect(stream, encode_reply(request.correlation_id, b""))
+
+    def accepts_messages(self, request: Request) -> bool:
+        """See `ServerEngine`."""
+        return bool(request.state.peer.writable)
+
+    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+        """See `ServerEngine`. Clients of earlier versions get the metadata with the reply."""
+        stream: _Stream | None = request.state
+        if stream is not None and stream.connected and not stream.ended and any(stream.streams):
+            written = write_fields(fields)
+            if sum(each.ByteSize() + 4 for each in written) < META_BYTES_MAX - 64:
+                self._emit(stream, FEEDBACK, initial_fields=written)
+        return False
+
+    def _connect(self, stream: _Stream, reply: Frame) -> None:
+        settings = RpcMeta(stream_settings=stream_settings(stream.id, stream.streams))
+        self._emit(stream, DATA, with_fields(reply, settings))
+        stream.connected = True
+        for data in stream.early:
+            self._emit(stream, DATA, data)
+        stream.early.clear()
+        if stream.ended:
+            self._release(stream)
+
+    def _send_data(self, stream: _Stream, data: bytes) -> None:
+        if stream.connected:
+            self._emit(stream, DATA, data)
+        else:
+            stream.early.append(data)
+
+    def _on_frame(self, stream: _Stream, meta: StreamFrameMeta, data: bytes) -> None:
+        if not stream.may_end:
+            self._allow_end(stream)
+        # A client answers CLOSE with CLOSE, as brpc does (Stream::OnFailed). A server does not: the
+        # client may have closed its socket, and a failed write would drop what is unread.
+        stream.peer_ended |= meta.frame_type == CLOSE
+        super()._on_frame(stream, meta, data)
+
+    def _emit_end(self, stream: _Stream) -> None:
+        # A brpc client queues a reply, but takes CLOSE and RST at once. It fails the call if they
+        # overtake the reply (HandleStreamConnection). Its first frame shows that it has the reply.
+        if stream.may_end:
+            super()._emit_end(stream)
+        else:
+            self._closing[stream.id], stream.end_held = stream, True
+            self._events.append(Later(HELD_END_S, partial(self._allow_end, stream)))
+
+    def _allow_end(self, stream: _Stream) -> None:
+        held, stream.end_held, stream.may_end = stream.end_held, False, True
+        if held:
+            self._emit_end(stream)
+            if stream.error is not None or not stream.unconfirmed_bytes:
+                self.settle(stream.id, None)
+
+    def _release(self, stream: _Stream) -> None:
+        # The end of a call is its reply, or is known to the client: a reset would hide the status.
+        overflowed = stream.error is not None and stream.error.code is StatusCode.RESOURCE_EXHAUSTED
+        stream.peer_ended |= stream.streams != UNARY and not overflowed
+        super()._release(stream)
+        for stream_id in list(self._closing)[:-CLOSING_MAX]:
+            self.settle(stream_id, None)

@@ -1,0 +1,514 @@
+"""`CallTable`: admits the requests of one connection as calls, and finishes each call once.
+
+Each rule about which calls run and how they end is written here, for all protocols and executors.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextvars import Context
+from dataclasses import dataclass, field
+from math import inf
+from time import monotonic
+from typing import Any, Protocol
+
+from libevrpc.call.deadlines import Deadlines
+from libevrpc.call.scope import CallScope
+from libevrpc.config.settings import ServerSettings
+from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
+from libevrpc.native import replaceable
+from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.poller import Poller
+from libevrpc.net.timers import Timer
+from libevrpc.observe.call_log import ServerCallLog
+from libevrpc.observe.failures import get_logger, log_failure
+from libevrpc.protocols.engine import EXPIRED, MissingMethod, Outcome
+from libevrpc.protocols.events import Request
+from libevrpc.server.calls.authentication import PeerCredentials
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.controller import EndHooks
+from libevrpc.server.calls.history import CallHistory
+from libevrpc.server.calls.internal import check_internal
+from libevrpc.server.calls.methods import MethodEntry, MethodTable
+from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.calls.stream import ServerStream
+from libevrpc.server.executors.executors import Executors
+
+__all__ = ["STOPPING", "CallHost", "CallTable", "Interruption"]
+
+log = get_logger(__name__)
+
+STOPPING = "server is stopping"
+_CLASSES = ServerCall, CallScope
+_REPLY_ROOM_BYTES_MAX = 4096
+"""No protocol's `reply_room_bytes` is larger."""
+
+
+class TableOwner(Protocol):
+    """The connection of a table."""
+
+    def respond(self, request: Request, outcome: Outcome, /) -> bool:
+        """Send an answer; return False if there is no room for it. Thread-safe."""
+
+    def open_stream(self, request: Request) -> ServerStream:
+        """Return the stream that a request offers."""
+
+    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+        """See `ServerEngine.send_headers`. Thread-safe."""
+
+    def expect_heartbeats(self) -> None:
+        """Note that the peer has sent a heartbeat."""
+
+    def send_goaway(self) -> None:
+        """Ask the peer to call on a new connection."""
+
+    def close(self, reason: str) -> None:
+        """Close the connection."""
+
+
+@dataclass(slots=True)
+class CallHost:
+    """What the tables of one pool thread share.
+
+    Attributes:
+        methods: the current table, which the server replaces as a whole.
+        stopping: new calls are refused.
+        calls: admitted so far.
+    """
+
+    settings: ServerSettings
+    methods: MethodTable
+    policy: CallPolicy
+    loop: EventLoop
+    executors: Executors
+    history: CallHistory
+    stopping: bool = False
+    calls: int = 0
+    limits: tuple[int, int, float, float] = field(init=False)  # see `TableCore`
+
+    def __post_init__(self) -> None:
+        own = self.settings
+        sizes = own.calls_per_connection_max, own.body_bytes_max - _REPLY_ROOM_BYTES_MAX
+        self.limits = *sizes, own.call_timeout_max_s, own.slow_call_s
+
+
+class Interruption(RpcError):  # noqa: N818 - it is never raised
+    """Ends a call whose handler has not: its deadline, its caller, its token or a stop.
+
+    Attributes:
+        answered: it is sent to the caller; otherwise it is only the reason in the log of calls.
+    """
+
+    answered = True
+
+    def on_ended(self) -> None:
+        """Decide what is sent, now that no thread can start the call any more."""
+
+    @classmethod
+    def silent(cls, reason: str) -> Interruption:
+        """Return the end of a call whose caller reads no answer."""
+        made = cls(StatusCode.CANCELLED, reason)
+        made.answered = False
+        return made
+
+
+@replaceable
+class TableCore:
+    """What a table does for every call. Loop thread only, except for `finish`.
+
+    Args:
+        classes: of calls and their scopes.
+        limits: `calls_per_connection_max`, a length up to which every reply fits,
+            `call_timeout_max_s` and `slow_call_s`.
+
+    Attributes:
+        in_flight: the calls that have not ended, oldest first. Removing a key is atomic, and the
+            thread that removes a call ends it.
+        last_number: of the newest call.
+        next_deadline_s: no call expires before.
+        screens: a rule of the connection may apply to any request.
+    """
+
+    __slots__ = (
+        "_classes",
+        "_finishing",
+        "_limits",
+        "context",
+        "host",
+        "in_flight",
+        "last_number",
+        "next_deadline_s",
+        "owner",
+        "poller",
+        "screens",
+    )
+
+    # What the subclass does for the other cases:
+    screen: Callable[[Request], None]
+    set_timer: Callable[[float], None]
+    record: Callable[[ServerCall, Outcome], Outcome | None]
+    replace_answer: Callable[[ServerCall, Outcome], None]
+    fail_connection: Callable[[BaseException], None]
+
+    def __init__(
+        self,
+        owner: TableOwner,
+        host: CallHost,
+        poller: Poller,
+        context: Context,
+        classes: tuple[type[ServerCall], type[CallScope]],
+        limits: tuple[int, int, float, float],
+    ) -> None:
+        self.owner, self.host, self.poller, self.context = owner, host, poller, context
+        self.in_flight: dict[int, ServerCall] = {}
+        self.last_number, self.next_deadline_s, self.screens = 0, inf, True
+        self._classes, self._limits = classes, limits
+        self._finishing: list[None] = []  # a counter that needs no lock
+
+    def count_unanswered(self) -> int:
+        """Count the calls whose answer the transport does not have yet. Thread-safe.
+
+        One that is being finished may count twice, and none is missed: its thread enters
+        `_finishing` before it removes the call, and the two are read here in the other order.
+        """
+        return len(self.in_flight) + len(self._finishing)
+
+    def admit(self, request: Request, /) -> None:
+        """Start a call, or refuse its request.
+
+        It skips `screen` only if no rule can apply and the call needs no place in a queue.
+        """
+        entry, poller = self.host.methods.by_name.get(request.head.name), self.poller
+        if (
+            entry is None
+            or entry.screened
+            or self.screens
+            or not request.plain
+            or len(self.in_flight) >= self._limits[0]
+        ):
+            self.screen(request)
+        elif entry.inline and poller.at_home:
+            self.enter(request, entry).run()
+        elif entry.fast and poller.takes_jobs:
+            poller.jobs.append(self.enter(request, entry))
+        elif entry.is_async:
+            self.host.executors.start(self.enter(request, entry))
+        else:
+            self.screen(request)
+
+    def enter(self, request: Request, entry: MethodEntry, /) -> ServerCall:
+        """Count a call, give it its deadline, and enter it among those in flight."""
+        call, scope = self._classes[0](), self._classes[1]()
+        limit_s, longest_s = request.timeout_ms / 1000.0, self._limits[2]
+        call.owner, call.request, call.entry = self, request, entry  # type: ignore[assignment]
+        call.scope, scope.call, call.controller, call.screened = scope, call, None, False
+        call.arrived_s = now_s = self.poller.now_s
+        call.deadline_s = now_s + (limit_s if 0.0 < limit_s < longest_s else longest_s)
+        call.started_s = call.returned_s = 0.0
+        call.number = self.last_number = self.last_number + 1
+        self.host.calls += 1
+        entry.calls += 1
+        self.in_flight[call.number] = call
+        if call.deadline_s < self.next_deadline_s:
+            self.set_timer(call.deadline_s)
+        return call
+
+    def finish(self, call: ServerCall, outcome: Outcome, /) -> bool:
+        """End a call with its outcome; return False if it has ended before. Thread-safe."""
+        self._finishing.append(None)  # before the call is removed: see `count_unanswered`
+        try:
+            if self.in_flight.pop(call.number, None) is None:
+                return False
+            call.entry.latency.add(took_s := monotonic() - call.arrived_s)
+            answer: Outcome | None = outcome
+            if (
+                type(outcome) is bytes
+                and len(outcome) <= self._limits[1]
+                and took_s <= self._limits[3]
+                and call.returned_s
+                and not call.screened
+            ):
+                call.scope.call = call.controller = None  # all that `release` has to do
+            else:
+                answer = self.record(call, outcome)
+            if answer is not None and not self.owner.respond(call.request, answer):
+                self.replace_answer(call, answer)
+        except BaseException as exc:  # noqa: BLE001 - it is logged
+            self.fail_connection(exc)
+        finally:
+            self._finishing.pop()
+        return True
+
+
+class CallTable(TableCore):
+    """The calls of one connection; see `CallOwner`. Loop thread only, unless marked otherwise."""
+
+    __slots__ = ("_end_hooks", "_index", "_timer", "abandoned", "credentials", "peer", "settings")
+
+    def __init__(
+        self, owner: TableOwner, host: CallHost, peer: str, credentials: PeerCredentials
+    ) -> None:
+        super().__init__(owner, host, host.loop.poller, host.policy.context, _CLASSES, host.limits)
+        self.settings = host.settings
+        self.peer, self.credentials, self.abandoned = peer, credentials, False
+        self._timer: Timer | None = None
+        self._index: _CallIndex | None = None
+        self._end_hooks: EndHooks | None = None
+
+    # -- admission ----------------------------------------------------------------------
+
+    def screen(self, request: Request) -> None:
+        """Apply all rules to a request; then refuse it, or `enter` and start its call."""
+        host, credentials = self.host, self.credentials
+        token_name = credentials.check(request, self.peer, self.poller.now_s)
+        self.screens = not credentials.settled or host.stopping or self.settings.log_calls
+        entry = host.methods.find(*request.head.name)
+        if isinstance(token_name, RpcError):
+            self.refuse(request, token_name)
+        elif isinstance(entry, MissingMethod):
+            self.refuse(request, RpcError.from_errno(entry.errno, entry.text))
+        elif entry.internal:
+            self._answer_internal(request, entry)
+        elif error := self._limit_error(request, entry) or host.policy.admit(
+            request, entry, credentials.identities(token_name), self.owner.close
+        ):
+            self.refuse(request, error)
+        else:
+            call = self.enter(request, entry)
+            self._equip(call, token_name)
+            host.executors.start(call)
+
+    def _limit_error(self, request: Request, entry: MethodEntry) -> RpcError | None:
+        # Other protocols are still served, since their clients do not repeat a refused call.
+        # A refused one-way call would be lost, since its client gets no answer.
+        if self.host.stopping and request.engine.features.repeats_refusals and not request.oneway:
+            return RpcError.from_errno(Errno.STOPPING, STOPPING)
+        in_flight, calls_max = len(self.in_flight), self.settings.calls_per_connection_max
+        if request.streams is not None:
+            in_flight = max(in_flight, request.engine.stream_counts()[0])
+        if in_flight - self.host.executors.count_postponed(self) >= calls_max:
+            text = f"{calls_max} calls are in flight on this connection already"
+            return RpcError.from_errno(Errno.LIMIT, text)
+        if not self.host.executors.has_room(entry, request):
+            return RpcError.from_errno(Errno.LIMIT, "too many calls wait for a worker")
+        return None
+
+    def _equip(self, call: ServerCall, token_name: str) -> None:
+        """Give a call what its request and its rules require beside the core's attributes."""
+        request, entry = call.request, call.entry
+        if token_name:
+            call.token_name = token_name
+        if self.settings.log_calls:
+            call.call_log, call.screened = self._log_request(request), True
+        if entry.limiter is not None:
+            call.on_release, call.screened = self.host.policy.release, True
+        if request.streams is not None:
+            call.stream = self.owner.open_stream(request)
+            if any(entry.streams):
+                ended = Interruption.silent("cancelled by the caller")
+                call.stream.on_end.append(lambda _: self.finish(call, ended))
+
+    def _answer_internal(self, request: Request, entry: MethodEntry) -> None:
+        """Answer a heartbeat, a cancel or a question about the services. They are no calls."""
+        try:
+            check_internal(request)
+            result = entry.handler(entry.decode(request.payload, request.head.content_type), self)
+            body = entry.encode(result, request.head.content_type)
+            self.owner.respond(request, self._within_limit(request, body))
+        except RpcError as error:
+            self.refuse(request, error.with_traceback(None))
+
+    def reject(self, request: Request, error: RpcError, answered: bool) -> None:
+        """Refuse a request that its engine has rejected; without a valid token, for that reason."""
+        checked = "" if answered else self.credentials.check(request, self.peer, self.poller.now_s)
+        self.refuse(request, checked if isinstance(checked, RpcError) else error, answered)
+
+    def refuse(self, request: Request, error: RpcError, answered: bool = False) -> None:
+        """Count and answer a request whose method is not called."""
+        entry = self.host.methods.find(*request.head.name)
+        self.host.history.add_error("refused", entry, self.peer, error)
+        if not getattr(entry, "internal", False) and (call_log := self._log_request(request)):
+            call_log.on_reply(error)
+        if error.code is StatusCode.UNAUTHENTICATED and error.errno == Errno.STOPPING:
+            self.owner.send_goaway()  # see `PeerCredentials.check`
+        if not answered:
+            self.owner.respond(request, error)
+
+    def _log_request(self, request: Request) -> ServerCallLog | None:
+        if not self.settings.log_calls:
+            return None
+        call_log = ServerCallLog(*request.head.name)
+        request_bytes = len(request.payload) + len(request.attachment)
+        call_log.on_request(self.peer, request_bytes, request.log_id, request.timeout_ms)
+        return call_log
+
+    # -- the end of a call: thread-safe -------------------------------------------------
+
+    def record(self, call: ServerCall, outcome: Outcome) -> Outcome | None:
+        """Check, count, log and release a call that has ended; return what to send, if anything."""
+        history, entry, now_s = self.host.history, call.entry, monotonic()
+        started_s, returned_s = call.started_s or now_s, call.returned_s or now_s
+        stages_s = started_s - call.arrived_s, returned_s - started_s, now_s - returned_s
+        outcome = self._within_limit(call.request, outcome)
+        if isinstance(outcome, Interruption):
+            outcome.on_ended()
+            reason = call.cancel_error()
+            expired = reason.code is StatusCode.DEADLINE_EXCEEDED
+            history.add_error(
+                "expired" if expired else "cancelled", entry, self.peer, reason, stages_s
+            )
+            call.cancel(reason)
+        elif isinstance(outcome, RpcError):
+            call.failed = True
+            history.add_error("failed", entry, self.peer, outcome, stages_s)
+        elif now_s - call.arrived_s > self.settings.slow_call_s and not any(entry.streams):
+            history.add_slow(entry, self.peer, stages_s)
+        call.release()  # before the answer: the caller's next request must find its place free
+        if isinstance(outcome, Interruption) and not outcome.answered:
+            if call.call_log is not None:
+                call.call_log.on_no_reply(outcome.text)
+            return None
+        if call.call_log is not None and isinstance(outcome, RpcError):
+            call.call_log.on_reply(outcome)
+        elif call.call_log is not None:  # the length is that of payload and attachment
+            has_length = call.request.engine.features.attachments
+            call.call_log.on_reply(len(outcome) if has_length else None)  # type: ignore[arg-type]
+        return outcome
+
+    def _within_limit(self, request: Request, outcome: Outcome) -> Outcome:
+        """Return the outcome, or an error in place of a reply that is longer than peers accept."""
+        limit = self.settings.body_bytes_max - request.engine.features.reply_room_bytes
+        if isinstance(outcome, RpcError) or len(outcome) <= limit:
+            return outcome
+        text = f"reply of {len(outcome)} bytes, limit {limit} (body_bytes_max)"
+        return RpcError.from_errno(Errno.BAD_RESPONSE, text)
+
+    def replace_answer(self, call: ServerCall, answer: Outcome) -> None:
+        """Send an error in place of an answer for which the connection has no room.
+
+        The number is not 1011: brpc's servers send that before they call a method, so its clients
+        repeat the call.
+        """
+        code = StatusCode.RESOURCE_EXHAUSTED
+        text = "the method was executed, its reply dropped: too many replies wait for the peer to"
+        error = RpcError(code, f"{text} read (unsent_bytes_max)", errno=STATUS_ERRNO_BASE + code)
+        self.host.history.add_error("failed", call.entry, self.peer, error)
+        self.owner.respond(call.request, error)
+
+    def fail_connection(self, error: BaseException) -> None:
+        """Close the connection after a failure such as MemoryError, which may cost an answer."""
+        self.owner.close("a call could not be answered")
+        log_failure(log, "call cannot be answered peer=%s", self.peer, error=error)
+
+    # -- for calls: thread-safe ---------------------------------------------------------
+
+    @property
+    def end_hooks(self) -> EndHooks:
+        """See `CallOwner`."""
+        with self.host.policy.lock:
+            self._end_hooks = self._end_hooks or EndHooks()
+            return self._end_hooks
+
+    def identities(self, call: ServerCall) -> tuple[str, ...]:
+        """See `CallOwner`."""
+        return self.credentials.identities(call.token_name)
+
+    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+        """See `CallOwner`."""
+        return self.owner.send_headers(request, fields)
+
+    # -- interruptions ------------------------------------------------------------------
+
+    def expect_heartbeats(self) -> None:
+        """See `TableOwner`."""
+        self.owner.expect_heartbeats()
+
+    def cancel(self, correlation_id: int) -> bool:
+        """End the calls with this id for their caller; return False if there are none."""
+        ended = Interruption.silent("cancelled by the caller")
+        calls = self._indexed().pop_id(correlation_id)
+        return sum(self.finish(call, ended) for call in calls) > 0
+
+    def interrupt(self, reason_for: Callable[[ServerCall], Interruption | None]) -> None:
+        """End the calls for which the function returns a reason, the newest first.
+
+        The end of a running call frees a worker, which must not find a newer one still waiting.
+        """
+        for call in reversed(list(self.in_flight.values())):
+            if (reason := reason_for(call)) is not None:
+                self.finish(call, reason)
+
+    def on_closed(self, reason: str) -> None:
+        """Cancel the calls of a connection that has ended.
+
+        One-way calls go on: their callers do not wait, and may close the connection. A stream
+        cannot go on without it. Their deadline ends only those that may hold a task or a limit.
+        """
+        ended = Interruption.silent(reason)
+        self.interrupt(lambda call: None if call.request.oneway and not call.stream else ended)
+        left = [call.entry for call in list(self.in_flight.values())]
+        if self._timer is not None and not any(each.around or each.limiter for each in left):
+            self.host.loop.cancel(self._timer)
+
+    def abandon(self) -> None:
+        """Leave the calls to the parent process. In a forked child."""
+        self.abandoned = True
+        self.in_flight.clear()
+
+    def set_timer(self, deadline_s: float) -> None:
+        """Look for expired calls at this instant."""
+        if self._timer is not None:
+            self.host.loop.cancel(self._timer)
+        self.next_deadline_s = deadline_s
+        self._timer = self.host.loop.call_at(deadline_s, self._expire)
+
+    def _expire(self) -> None:
+        self.next_deadline_s, self._timer = inf, None
+        deadlines = self._indexed().deadlines
+        for call in deadlines.pop_due(self.poller.now_s):
+            self.finish(call, Interruption.from_errno(Errno.TIMED_OUT, EXPIRED))
+        if (earliest_s := deadlines.earliest_s()) < self.next_deadline_s:
+            self.set_timer(earliest_s)
+        self.free_memory()
+
+    def free_memory(self) -> None:
+        """Drop what earlier calls have left behind, if none is in flight."""
+        if not self.in_flight:
+            self.in_flight.clear()  # a dict keeps the size that it has had
+            if self._timer is not None:
+                self.host.loop.cancel(self._timer)
+            self.next_deadline_s, self._timer, self._index = inf, None, None
+
+    def _indexed(self) -> _CallIndex:
+        self._index = self._index or _CallIndex(self.in_flight)
+        self._index.update(self.last_number)
+        return self._index
+
+
+class _CallIndex:
+    """Finds calls by deadline and by id. A call is entered only if it is in flight at a search."""
+
+    __slots__ = ("_by_id", "_entries", "_in_flight", "_last_number", "deadlines")
+
+    def __init__(self, in_flight: dict[int, ServerCall]) -> None:
+        self._in_flight, self.deadlines = in_flight, Deadlines(in_flight)
+        self._by_id: dict[Any, list[int]] = {}
+        self._entries = self._last_number = 0
+
+    def update(self, last_number: int) -> None:
+        """Enter the calls that have come since the last update."""
+        in_flight, first = self._in_flight, self._last_number + 1
+        if self._entries > 2 * len(in_flight) + 64:  # most have ended
+            self._by_id, self._entries, self.deadlines, first = {}, 0, Deadlines(in_flight), 1
+        few = last_number - first < len(in_flight)
+        for number in range(first, last_number + 1) if few else list(in_flight):
+            if number >= first and (call := in_flight.get(number)) is not None:
+                self.deadlines.add(number, call.deadline_s)
+                self._by_id.setdefault(call.request.correlation_id, []).append(number)
+                self._entries += 1
+        self._last_number = last_number
+
+    def pop_id(self, correlation_id: int) -> list[ServerCall]:
+        """Return the calls with this id."""
+        numbers = self._by_id.pop(correlation_id, ())
+        return [call for number in numbers if (call := self._in_flight.get(number)) is not None]

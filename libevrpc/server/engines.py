@@ -1,0 +1,96 @@
+"""`Engines`: finds the protocol of each message on a connection, and keeps an engine for each."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from libevrpc.call.link import Link, LinkOwner
+from libevrpc.net.transport import Transport
+from libevrpc.protocols.detection import ProtocolAdapter, detect
+from libevrpc.protocols.engine import ServerEngine
+
+__all__ = ["Engines"]
+
+
+class Engines:
+    """The engines of one connection, each with its link. Loop thread only, but for `link_of`.
+
+    Attributes:
+        current: reads the next bytes; None while their protocol is not known.
+        links: in the order of their first messages.
+        names: of their protocols; one that HTTP's CONNECT has led to is not listed.
+        undecided: the first bytes of a message whose protocol is not known yet.
+    """
+
+    __slots__ = ("_adapters", "_owner", "_transport", "current", "links", "names", "undecided")
+
+    def __init__(
+        self, adapters: Sequence[ProtocolAdapter], transport: Transport, owner: LinkOwner
+    ) -> None:
+        self._adapters, self._transport, self._owner = adapters, transport, owner
+        self.undecided = b""
+        self.current: Link[ServerEngine] | None = None
+        self.links: tuple[Link[ServerEngine], ...] = ()
+        self.names: tuple[str, ...] = ()
+
+    @property
+    def partial(self) -> bool:
+        """True in the middle of a message."""
+        return bool(self.undecided) if self.current is None else self.current.engine.partial
+
+    @property
+    def greeted(self) -> bool:
+        """True if the peer has sent a hello."""
+        return any(link.engine.greeted for link in self.links)
+
+    @property
+    def lack_heartbeats(self) -> bool:
+        """True if the peer has used a protocol without hello and heartbeats."""
+        return any(not link.engine.features.heartbeats for link in self.links)
+
+    @property
+    def unsent_bytes(self) -> int:
+        """What waits in the engines for the peer's window."""
+        return sum(link.engine.unsent_bytes for link in self.links)
+
+    @property
+    def end_may_be_answer(self) -> bool:
+        """True while the peer may be one that takes the end of the connection for an answer."""
+        return not self.links and any(adapter.resets for adapter in self._adapters)
+
+    def link_of(self, engine: ServerEngine) -> Link[ServerEngine]:
+        """Return the link of an engine. Thread-safe."""
+        for link in self.links:
+            if link.engine is engine:
+                return link
+        raise AssertionError("the engine is of another connection")
+
+    def choose(self, data: bytes) -> bytes:
+        """Detect the protocol of the next message, and set `current` to its engine.
+
+        Returns:
+            The bytes of the message so far, or none if more are needed to decide.
+
+        Raises:
+            ProtocolError: the message belongs to no protocol of this port.
+        """
+        data, self.undecided = self.undecided + data, b""
+        adapter = detect(self._adapters, data, not self.links)
+        if adapter is None:
+            self.undecided = data
+            return b""
+        if adapter.resets:
+            self._transport.reset_at_end()
+        elif self.end_may_be_answer:
+            self._transport.end_plainly()
+        if adapter.name not in self.names:
+            self.links += (Link(adapter.open(), self._transport, self._owner),)
+            self.names += (adapter.name,)
+        self.current = self.links[self.names.index(adapter.name)]
+        return data
+
+    def switch_to(self, engine: ServerEngine | None) -> None:
+        """Let an engine read to the end of the connection; None: detect the next protocol."""
+        if engine is not None and all(link.engine is not engine for link in self.links):
+            self.links += (Link(engine, self._transport, self._owner),)
+        self.current = None if engine is None else self.link_of(engine)

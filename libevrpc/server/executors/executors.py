@@ -1,0 +1,221 @@
+"""`Executors`: chooses the thread of each call of one pool thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import Context
+from dataclasses import dataclass
+from itertools import chain
+from time import monotonic
+
+from libevrpc.errors import Errno, RpcError
+from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.transport import Transport
+from libevrpc.observe.failures import get_logger, log_failure
+from libevrpc.protocols.events import Request
+from libevrpc.server.calls.call import CallOwner, ServerCall
+from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.executors.workers import WorkerPool
+
+__all__ = ["Executors"]
+
+log = get_logger(__name__)
+
+CHECK_WAITING_S = 0.001
+"""How often a loop checks for calls that wait for a worker."""
+TAKEOVER_S = 0.002
+"""The pool thread takes its loop over from a worker whose handler runs for one or two of these."""
+_INLINE_BYTES_MAX = 64 * 1024
+"""Longest payload that is decoded on the pool thread where it may be JSON, which is slow."""
+
+
+class Executors:
+    """Starts calls inline, on workers, on the asyncio loop, or on a worker that runs this loop.
+
+    Two thread switches cost more than a fast handler. So for such calls the pool thread hands its
+    loop over to a worker, which then reads the requests and runs their handlers itself. The pool
+    thread stands by: it takes the loop over if a handler blocks, and gets it back for an inline
+    handler. Either way, inline handlers run on the pool thread and all others on a worker.
+
+    For the thread that runs the loop.
+
+    Args:
+        start_tasks: starts the calls of async handlers; returns False if their loop is closed.
+        after_turn: further work after each turn; see `EventLoop.call_after_turns`.
+    """
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        workers: WorkerPool,
+        start_tasks: Callable[[list[ServerCall]], bool],
+        after_turn: Callable[[], float | None],
+    ) -> None:
+        self._loop, self._workers = loop, workers
+        self._start_tasks, self._after_turn = start_tasks, after_turn
+        self._handover: _Handover | None = None
+        self._batch: list[ServerCall] = []  # for the workers, at the end of this turn
+        self._coroutines: list[ServerCall] = []
+        self._inline: dict[CallOwner, list[ServerCall]] = {}  # until the loop is given back
+
+    def has_room(self, entry: MethodEntry, request: Request) -> bool:
+        """Return False if the call would have to wait for a worker, and too many do."""
+        if self._workers.has_room(len(self._batch)) or entry.is_async:
+            return True
+        return _runs_inline(entry, request) or (entry.fast and self._loop.poller.takes_jobs)
+
+    def count_postponed(self, owner: CallOwner) -> int:
+        """Count the inline calls of a connection that wait until the loop is given back."""
+        return len(self._inline.get(owner, ()))
+
+    def start(self, call: ServerCall) -> None:
+        """Run the call now, or after this turn of the loop."""
+        entry, poller = call.entry, self._loop.poller
+        if entry.fast and poller.takes_jobs:
+            poller.jobs.append(call)
+            return
+        if entry.is_async:
+            self._coroutines.append(call)
+        elif not _runs_inline(entry, call.request):
+            poller.takes_jobs = False  # later calls must not start before this one
+            self._batch.append(call)
+        elif self._handover is None:
+            call.run()
+            return
+        else:
+            poller.takes_jobs = False
+            self._inline.setdefault(call.owner, []).append(call)
+            self._handover.recall()
+        self._loop.call_after_turns(self.end_turn)
+
+    def uncork_after_calls(self, transport: Transport) -> None:
+        """Uncork a transport once the calls have run that this thread runs next."""
+        if self._loop.poller.jobs:
+            self._loop.poller.jobs.append(_Uncork(transport))
+        else:
+            transport.uncork()
+
+    def end_turn(self) -> float | None:
+        """Start the calls of this turn; return when to be called again at the latest."""
+        if self._inline:  # an inline call ends before any later request of its connection starts
+            return 0.0
+        if self._coroutines:
+            calls, self._coroutines = self._coroutines, []
+            _submit(self._start_tasks, calls, "the server's asyncio loop is closed")
+        if self._batch:
+            calls, self._batch = self._batch, []
+            _submit(self._start_on_workers, calls, "the server's workers have stopped")
+            self._loop.poller.takes_jobs = self._handover is not None
+        else:
+            self._workers.wake_if_stalled()
+        again_s = self._after_turn()
+        if self._batch or self._coroutines:  # they have come since this method began
+            return 0.0
+        return CHECK_WAITING_S if self._workers.may_stall() else again_s
+
+    def abandon(self) -> None:
+        """Drop the calls that have not started. In a forked child."""
+        self._batch, self._coroutines, self._inline = [], [], {}
+
+    def _start_on_workers(self, calls: list[ServerCall]) -> bool:
+        may_hand_over = self._handover is None and all(call.entry.fast for call in calls)
+        if may_hand_over and self._workers.can_run_loop(len(calls)):
+            self._hand_over(calls)
+        return not calls or self._workers.submit(calls)
+
+    def _hand_over(self, calls: list[ServerCall]) -> None:
+        """Let a worker run the loop with `calls`, and wait; the list then has those that wait."""
+        poller = self._loop.poller
+        handover = _Handover(self._loop, self._workers, poller.ticket + 1)
+        poller.jobs.extend(calls)
+        calls.clear()
+        self._handover, poller.at_home, poller.takes_jobs = handover, False, True
+        try:
+            poller.leave()
+            self._workers.submit([handover])
+        except Exception:  # noqa: BLE001 - the loop is taken over, as from a worker that is late
+            log_failure(log, "loop cannot be handed over loop=%s", self._loop.name)
+        while True:
+            try:
+                if not self._loop.on_loop():
+                    poller.stand_by(TAKEOVER_S)
+                break
+            except MemoryError:  # leaving now would give the loop a second owner
+                continue
+        poller.at_home, poller.takes_jobs, self._handover = True, False, None
+        overdue = poller.running if isinstance(poller.running, ServerCall) else None
+        poller.running = None
+        if overdue is not None:
+            overdue.entry.note_overdue()
+        self._workers.end_handover(handover, overdue)
+        while poller.jobs:
+            if isinstance(job := poller.jobs.popleft(), ServerCall):
+                calls.append(job)
+            else:
+                job.run()
+        inline, self._inline = self._inline, {}
+        for call in chain.from_iterable(inline.values()):
+            call.run()
+
+
+class _Handover:
+    """A job for a worker: run a loop until it is recalled, stops, or is taken over."""
+
+    fast = False
+
+    def __init__(self, loop: EventLoop, workers: WorkerPool, ticket: int) -> None:
+        self._loop, self._workers, self._ticket = loop, workers, ticket
+        self._recalled_at: int | None = None  # the poller's ticket at the recall
+        self.returned_s = 0.0
+
+    def recall(self) -> None:
+        """Have the worker give the loop back after its turn. Any thread."""
+        if self._recalled_at is None:
+            self._recalled_at = self._loop.poller.ticket
+            self._loop.wake()
+
+    def run(self) -> None:
+        """See `workers.Job`."""
+        poller = self._loop.poller
+        if not poller.claim(self._ticket):
+            return  # this worker was too late
+        try:
+            self._workers.begin_handover(self)
+            if Context().run(self._loop.run_until, lambda: self._recalled_at is not None):
+                self.returned_s = monotonic()
+                if self._recalled_at not in (None, poller.ticket):  # calls have run since then
+                    self._workers.note_overlap()
+            self._workers.end_handover(self, None)
+        finally:
+            if self._loop.on_loop():
+                poller.give_back()
+
+
+@dataclass(slots=True)
+class _Uncork:
+    transport: Transport
+
+    def run(self) -> None:
+        self.transport.uncork()
+
+
+def _runs_inline(entry: MethodEntry, request: Request) -> bool:
+    """Return True for an inline method, unless decoding may take long."""
+    if not entry.inline or request.compress_type:  # a few bytes may inflate to the limit
+        return False
+    return len(request.payload) <= _INLINE_BYTES_MAX or not request.engine.features.slow_bodies
+
+
+def _submit(start: Callable[[list[ServerCall]], bool], calls: list[ServerCall], text: str) -> None:
+    """Start calls; if no thread takes them, fail them with `text`, so that clients repeat them."""
+    try:
+        if start(calls):
+            return
+    except BaseException as exc:  # such as MemoryError: it is unknown which calls will run
+        for call in calls:
+            call.owner.fail_connection(exc)
+        raise
+    for call in calls:
+        call.returned_s = monotonic()
+        if not call.owner.finish(call, RpcError.from_errno(Errno.LIMIT, text)):
+            call.release()

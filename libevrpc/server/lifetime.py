@@ -1,0 +1,210 @@
+"""`Lifetime`: when and how a server ends a connection: by its timers, or because it stops."""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable
+from math import inf
+
+from libevrpc.errors import STATUS_ERRNO_BASE, Errno, StatusCode
+from libevrpc.net.timers import Timer
+from libevrpc.net.transport import Transport
+from libevrpc.protocols import engine
+from libevrpc.protocols.engine import IDLE
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.table import STOPPING, CallTable, Interruption
+from libevrpc.server.connection_timers import TIMEOUT_NOTICE_S, ConnectionTimers, TimerLimits
+from libevrpc.server.engines import Engines
+
+__all__ = ["STOP_NOTICE_S", "Lifetime"]
+
+log = logging.getLogger(__name__)
+
+STOP_NOTICE_S = 0.5
+"""How long a peer may take to close its connection after the notice that the server stops."""
+_NEVER_S = -inf
+_NEXT_BYTES_S = 0.1
+"""How long the rest of a message, or the first message after a connect, is waited for before the
+connection counts as idle."""
+
+
+class Lifetime:
+    """Ends one connection. Loop thread only, except for `close`.
+
+    Args:
+        on_timed_out: counts a connection that its timers end.
+
+    Attributes:
+        handshake_s: when the peer last sent a message that is no call.
+    """
+
+    __slots__ = (
+        "_calls",
+        "_engines",
+        "_goaway_sent_s",
+        "_on_timed_out",
+        "_timer",
+        "_transport",
+        "handshake_s",
+        "timers",
+    )
+
+    def __init__(
+        self,
+        transport: Transport,
+        engines: Engines,
+        calls: CallTable,
+        limits: TimerLimits,
+        on_timed_out: Callable[[], object],
+    ) -> None:
+        self._transport, self._engines, self._calls = transport, engines, calls
+        self._on_timed_out = on_timed_out
+        self.timers = ConnectionTimers(limits, transport.loop.now_s, random.random())
+        self.handshake_s = _NEVER_S
+        self._goaway_sent_s: float | None = None
+        self._timer: Timer | None = None
+
+    # -- timers -------------------------------------------------------------------------
+
+    def check_timers(self) -> None:
+        """Close the connection if one of its time limits is over; else check again later."""
+        timers, transport, now_s = self.timers, self._transport, self._transport.loop.now_s
+        self._calls.free_memory()
+        if transport.paused:
+            timers.skip_pause(now_s)
+        # A peer is only asked to replace an old connection. Closing it could cut off a request, and
+        # brpc's clients then fail all calls until their health check (Socket::OnFailed).
+        if now_s >= timers.old_at_s:
+            if timers.heartbeats or self._engines.lack_heartbeats:
+                self.send_goaway(IDLE)
+            elif not timers.message_received and self.is_idle():
+                transport.finish("it is too old")
+        # Clients of 0.1.0 never confirm the end of a stream, and must become idle all the same.
+        busy = self._unanswered(closed_streams=False) or (
+            self._unanswered(closed_streams=True) and transport.is_delivering()
+        )
+        if now_s - timers.last_read_s < self._calls.settings.call_timeout_max_s:
+            busy = busy or self._engines.unsent_bytes  # the peer may take its time to open a window
+        due_s, reason = timers.due(busy, transport.stalled_since_s)
+        if timers.may_close(now_s) and due_s <= now_s:
+            if not self._send_timeout_notice(reason):
+                self.close(reason)
+                return
+            due_s = now_s + TIMEOUT_NOTICE_S
+        self._timer = transport.loop.call_at(timers.check_at_s(due_s, now_s), self.check_timers)
+
+    def stop_timers(self) -> None:
+        """Check no more: the connection has ended."""
+        if self._timer is not None:
+            self._transport.loop.cancel(self._timer)
+
+    def _send_timeout_notice(self, reason: str) -> bool:
+        """Notify a peer that its time is over; return False if it was notified before or cannot be.
+
+        An idle peer that supports it closes the connection itself. If the server closed first,
+        a request could be on its way, which the client must not repeat.
+        """
+        if self._transport.closed or self.timers.goaway_sent_s is not None:
+            return False
+        log.info("closing peer=%s: %s", self._transport.peer, reason)
+        self._on_timed_out()
+        if reason == IDLE and self.send_goaway(IDLE):
+            self.timers.goaway_sent_s = self._transport.loop.now_s
+            return True
+        link = self._engines.current
+        return link is not None and link.act(link.engine.time_out)
+
+    # -- idleness -----------------------------------------------------------------------
+
+    def is_idle(self, except_call: ServerCall | None = None) -> bool:
+        """Return True if no call but `except_call` is in flight, no reply waits, and no request
+        is arriving.
+
+        A request may be arriving if part of a message is there, and shortly after a connect or a
+        handshake.
+        """
+        excepted = except_call is not None and except_call in self._calls.in_flight.copy().values()
+        unsent = self._transport.unsent_bytes or self._engines.unsent_bytes
+        if self._unanswered(closed_streams=True) > excepted or unsent:
+            return False
+        timers, now_s = self.timers, self._transport.loop.now_s
+        begun = timers.message_received and now_s - self.handshake_s >= _NEXT_BYTES_S
+        if begun and not self._engines.partial:
+            return True
+        return now_s - timers.last_read_s >= _NEXT_BYTES_S
+
+    def _unanswered(self, closed_streams: bool) -> int:
+        """Count the calls, pages and streams that the connection still has to serve."""
+        count = self._calls.count_unanswered()  # first: a link gets busy before its call is done
+        streams = 0
+        for link in self._engines.links:
+            opened, closed = link.engine.stream_counts()
+            streams += opened + (closed if closed_streams else 0)
+            count += link.is_busy
+        return max(count, streams)
+
+    # -- the end ------------------------------------------------------------------------
+
+    @property
+    def notified(self) -> bool:
+        """True if the peer closes the connection itself after a GOAWAY, or has been sent one."""
+        return self._goaway_sent_s is not None or self._engines.greeted
+
+    def send_goaway(self, reason: str = engine.STOPPING) -> bool:
+        """Ask the peer to close the connection and to call elsewhere; return False if it cannot."""
+        sent = [link.act(link.engine.go_away, reason) for link in self._engines.links]
+        if any(sent) and self._goaway_sent_s is None:
+            self._goaway_sent_s = self._transport.loop.now_s
+        return any(sent)
+
+    def close_between_calls(self) -> None:
+        """Close the idle connection of a stopping server if its protocol has no hello.
+
+        brpc's servers do the same (StopAccept in acceptor.cpp). Where there is a GOAWAY, our
+        clients close the connection, and others ignore it: they have `STOP_NOTICE_S`.
+        """
+        if self._engines.greeted or not self._engines.lack_heartbeats:
+            return
+        self.send_goaway()  # that may not have been possible before, since a handshake was not over
+        sent_s, now_s = self._goaway_sent_s, self._transport.loop.now_s
+        waits = sent_s is not None and now_s - sent_s < STOP_NOTICE_S
+        if not waits and self.is_idle() and not self._engines.partial:
+            self._transport.finish("its protocol closes here")
+
+    def abort(self) -> None:
+        """Answer all calls with an error and close the connection: the server stops.
+
+        Calls that no worker has started are refused. The others are answered with a number that
+        no client repeats: brpc's clients repeat a call whose connection broke. Our clients find
+        the connection broken, and repeat what is idempotent.
+        """
+        unknown_peer = not self.notified or (self._engines.greeted and not self.timers.heartbeats)
+
+        def reason_for(call: ServerCall) -> Interruption:
+            return _Stop(call, answers_started=unknown_peer)
+
+        self._calls.interrupt(reason_for)
+        self.close(STOPPING)
+
+    def close(self, reason: str, *, reset: bool = False) -> None:
+        """Close the connection, by a `reset` if that loses no reply. Thread-safe."""
+        if self._engines.end_may_be_answer or (reset and not self._transport.is_delivering()):
+            self._transport.reset_at_end()
+        self._transport.close(reason)
+
+
+class _Stop(Interruption):
+    """Ends a call at a stop. Whether it had started is certain only once it has ended."""
+
+    def __init__(self, call: ServerCall, answers_started: bool) -> None:
+        super().__init__(StatusCode.UNAVAILABLE, STOPPING, errno=Errno.STOPPING)
+        self._call, self._answers_started = call, answers_started
+
+    def on_ended(self) -> None:
+        """See `Interruption`."""
+        if self._call.started_s and self._answers_started:
+            self.errno = STATUS_ERRNO_BASE + StatusCode.UNAVAILABLE
+            self.text = "the server stopped while the method was executed"
+        elif self._call.started_s:
+            self.answered = False

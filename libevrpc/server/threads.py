@@ -1,0 +1,173 @@
+"""`ServerThreads`: starts, counts and stops the threads that serve in one process."""
+
+from __future__ import annotations
+
+import resource
+import sys
+import threading
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from libevrpc.clock import monotonic_s
+from libevrpc.config.settings import ServerSettings
+from libevrpc.protocols.detection import ProtocolAdapter
+from libevrpc.server.calls.authentication import Authenticator
+from libevrpc.server.calls.call import ServerCall, running_call
+from libevrpc.server.calls.methods import MethodTable
+from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
+from libevrpc.server.executors.workers import WorkerPool
+from libevrpc.server.monitoring.statistics import ServerStatistics
+from libevrpc.server.ports import Sockets
+from libevrpc.server.thread_pool import PoolThread
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from libevrpc.net.tls import ServerTls
+    from libevrpc.server.executors.coroutines import CoroutineRunner
+
+__all__ = ["ServerThreads"]
+
+_SPARE_DESCRIPTORS = 64
+"""Descriptors kept for files, pipes and the program itself."""
+_INTERPRETER_SWITCH_S = 0.005
+"""CPython's default switch interval. It is lowered; a program that has set another keeps it."""
+_JOIN_S = 5.0
+"""How long a stop waits for a thread that should end at once."""
+_LEAVE_S = 1.0
+"""How long a drained server waits for its peers to close their connections."""
+
+
+class ServerThreads:
+    """The dispatch thread, the thread pool, the workers and the asyncio loop of a server.
+
+    Attributes:
+        pool: empty before `start`.
+        runner: of async handlers; there is one before a call for them can come.
+    """
+
+    def __init__(
+        self,
+        settings: ServerSettings,
+        policy: CallPolicy,
+        authenticator: Authenticator | None,
+        tls: ServerTls | None,
+    ) -> None:
+        self.pool: tuple[PoolThread, ...] = ()
+        self.runner: CoroutineRunner | None = None
+        self._settings, self._policy = settings, policy
+        self._authenticator, self._tls = authenticator, tls
+        self._workers = WorkerPool(settings.workers, settings.queue_max)
+        self._dispatch_thread: DispatchThread | None = None
+
+    def start(
+        self,
+        sockets: Sockets,
+        common: SharedPort | None,
+        methods: MethodTable,
+        adapters: Sequence[ProtocolAdapter],
+    ) -> None:
+        """Serve the connections of these sockets. Once."""
+        settings = self._settings
+        self._policy.start(methods.by_name.values())
+        if any(entry.is_async for entry in methods.by_name.values()):
+            self.start_runner()
+        self.pool = tuple(
+            PoolThread(
+                f"libevrpc-loop-{number}",
+                settings,
+                self._workers,
+                self._start_tasks,
+                methods,
+                self._authenticator,
+                adapters,
+                self._policy,
+                self._tls,
+            )
+            for number in range(settings.threads)
+        )
+        if settings.switch_interval_s and sys.getswitchinterval() == _INTERPRETER_SWITCH_S:
+            sys.setswitchinterval(settings.switch_interval_s)
+        for thread in self.pool:
+            thread.loop.start()
+        connections_max = _connections_max(settings)
+        self._dispatch_thread = DispatchThread(sockets, self.pool, connections_max, common)
+        self._dispatch_thread.start()
+
+    def start_runner(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
+        """Run async handlers on this loop, or on a new one, unless they have one already."""
+        if self.runner is None:
+            from libevrpc.server.executors.coroutines import CoroutineRunner  # loads asyncio
+
+            self.runner = CoroutineRunner(loop)
+
+    def _start_tasks(self, calls: list[ServerCall]) -> bool:
+        return self.runner is not None and self.runner.submit(calls)
+
+    def stop(self, drain_s: float, hurry: threading.Event) -> None:
+        """Finish the running calls, until `drain_s` is over or `hurry` is set; end all threads."""
+        if self._dispatch_thread is not None:
+            self._dispatch_thread.stop(_JOIN_S)
+        own_call = running_call()  # if a handler stops the server
+        drained = [thread.drain(own_call) for thread in self.pool]
+        until_s = monotonic_s() + drain_s
+        _wait_for_all(drained, until_s, hurry)
+        closed = [thread.close_connections() for thread in self.pool]
+        _wait_for_all(closed, min(until_s, monotonic_s() + _LEAVE_S), hurry)
+        _wait_for_all(drained, until_s, hurry)  # a further call may have begun in the meantime
+        for thread in self.pool:
+            thread.stop(_JOIN_S)
+        self._workers.stop(0.0 if hurry.is_set() else _JOIN_S)
+        if self.runner is not None:
+            self.runner.stop(0.0 if hurry.is_set() else _JOIN_S)
+
+    def abandon(self) -> None:
+        """Leave ports, connections and calls to the parent process. In a forked child."""
+        dispatch_thread, self._dispatch_thread = self._dispatch_thread, None
+        if dispatch_thread is not None:
+            dispatch_thread.abandon()
+        for thread in self.pool:
+            thread.abandon()
+        self._workers.abandon()
+
+    def statistics(self, methods: MethodTable) -> ServerStatistics:
+        """Return a snapshot of the counters. Thread-safe."""
+        pool, dispatch_thread = self.pool, self._dispatch_thread
+        per_loop = tuple(len(thread.sessions) for thread in pool)
+        endings = [thread.calls.history.endings for thread in pool]
+        return ServerStatistics(
+            connections=sum(per_loop),
+            accepted=sum(thread.accepted for thread in pool),
+            overflowed=dispatch_thread.overflowed if dispatch_thread is not None else 0,
+            timed_out=sum(thread.timed_out for thread in pool),
+            in_flight=sum(
+                len(each.calls.in_flight) for thread in pool for each in list(thread.sessions)
+            ),
+            waiting=self._workers.backlog,
+            calls=sum(thread.calls.calls for thread in pool),
+            failed=sum(each["failed"] for each in endings),
+            refused=sum(each["refused"] for each in endings),
+            expired=sum(each["expired"] for each in endings),
+            cancelled=sum(each["cancelled"] for each in endings),
+            connections_per_loop=per_loop,
+            worker_threads=self._workers.threads,
+            worker_busy_s=self._workers.busy_s + sum(each.loop.poller.busy_s for each in pool),
+            methods=methods.statistics(),
+        )
+
+
+def _wait_for_all(events: list[threading.Event], until_s: float, hurry: threading.Event) -> None:
+    """Wait until all `events` are set together, `until_s` comes, or `hurry` is set."""
+    while unset := [event for event in events if not event.is_set()]:
+        if hurry.is_set() or monotonic_s() >= until_s:
+            return
+        unset[0].wait(min(until_s - monotonic_s(), 0.1))
+
+
+def _connections_max(settings: ServerSettings) -> int:
+    """Return the setting, or less if the process may not open as many descriptors."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY:
+        return settings.connections_max
+    return max(1, min(settings.connections_max, soft - _SPARE_DESCRIPTORS))

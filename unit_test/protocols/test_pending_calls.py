@@ -1,0 +1,138 @@
+"""The deadlines of the futures of a connection: their order, and what each expiry costs."""
+
+import sys
+from math import inf
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from libevrpc.call.deadlines import Deadlines
+from libevrpc.channel import pending as module
+from libevrpc.channel.pending import ClientCall, PendingCalls
+from libevrpc.protocols.events import Reply
+
+
+class Scene:
+    """The connection, the loop and the clock of some pending calls, all in the test's thread."""
+
+    peer = "peer"
+
+    def __init__(self, monkeypatch):
+        self.now_s, self.timers, self.expired = 0.0, {}, []
+        self.pending, self._ids = PendingCalls(self, self, 10**6), iter(range(1, 10**6))
+        monkeypatch.setattr(module, "monotonic", lambda: self.now_s)
+
+    def start(self, deadline_s):
+        call = ClientCall(next(self._ids), deadline_s, lambda _: None)
+        assert self.pending.start(call, b"")
+        return call
+
+    def advance_to(self, now_s):
+        self.now_s = now_s
+        while due := [timer for timer in self.timers if timer[0] <= now_s]:
+            self.timers.pop(due[0])()
+
+    def send(self, call, frame):
+        return True
+
+    def expire(self, call):
+        self.expired.append(call.deadline_s)
+
+    def on_loop(self):
+        return True
+
+    def post(self, job):
+        job()
+        return True
+
+    def call_at(self, at_s, job):
+        self.timers[timer := (at_s, object())] = job
+        return timer
+
+    def cancel(self, timer):
+        self.timers.pop(timer, None)
+
+
+def lines_run_by(work):
+    """Count the lines of Python that `work` executes."""
+    lines = []
+
+    def trace(frame, event, argument):
+        lines.append(event)
+        return trace
+
+    before = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        work()
+    finally:
+        sys.settrace(before)
+    return lines.count("line")
+
+
+@pytest.mark.untraced
+@pytest.mark.parametrize("late", [False, True], ids=["started before", "started beside them"])
+def test_an_expiry_costs_the_same_beside_any_number_of_calls(monkeypatch, late):
+    def cost_beside(others):
+        def expire_some():
+            for second in range(2, 52):
+                if late:
+                    scene.start(second)
+                scene.advance_to(second)
+
+        scene = Scene(monkeypatch)
+        for second in range(1, 2 if late else 52):
+            scene.start(second)
+        for number in range(others):
+            scene.start(1000.0 + number)
+        scene.advance_to(1)  # each call is entered once, by the first expiry that it outlives
+        cost = lines_run_by(expire_some)
+        assert scene.expired == list(range(1, 52))
+        assert len(scene.pending.calls) == others
+        return cost
+
+    assert 0 < cost_beside(10_000) == cost_beside(100)
+
+
+def test_one_timer_expires_the_unanswered_calls_in_order(monkeypatch):
+    scene = Scene(monkeypatch)
+    calls = [scene.start(deadline_s) for deadline_s in (5, 1, 4, 2, inf, 3)]
+    assert len(scene.timers) == 1
+    scene.pending.answer(Reply(calls[3].correlation_id, 0, "", b""))
+    scene.advance_to(4.5)
+    assert scene.expired == [1, 3, 4]
+    scene.advance_to(10**9)
+    assert (scene.expired, scene.timers) == ([1, 3, 4, 5], {})
+    assert list(scene.pending.futures.values()) == [calls[4]]
+
+
+@given(st.lists(st.tuples(st.sampled_from(["add", "end", "expire"]), st.integers(0, 20))))
+def test_deadlines_agree_with_a_search_of_all_calls(steps):
+    in_flight = {}
+    deadlines = Deadlines(in_flight)
+    for key, (step, number) in enumerate(steps):
+        if step == "add":
+            in_flight[key] = (number, key)
+            deadlines.add(key, number)
+        elif step == "end":
+            in_flight.pop(number, None)
+        else:
+            due = deadlines.pop_due(number)
+            assert due == sorted(each for each in in_flight.values() if each[0] <= number)
+            for _, expired in due:
+                del in_flight[expired]
+        assert deadlines.earliest_s() == min(in_flight.values(), default=[inf])[0]
+
+
+def test_calls_that_have_ended_take_bounded_memory_and_do_not_expire():
+    deadlines = Deadlines(in_flight := {0: "first"})
+    deadlines.add(0, 1.0)
+    for key in range(1, 1000):
+        in_flight[key] = "answered"
+        deadlines.add(key, 2.0)
+        del in_flight[key]
+    assert len(deadlines._heap) < 100  # noqa: SLF001
+    assert deadlines.pop_due(2.0) == ["first"]
+    deadlines.add(1000, 3.0)
+    assert deadlines.earliest_s() == inf
