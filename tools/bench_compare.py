@@ -9,7 +9,7 @@ processor time per call is steadier than calls per second.
 
 Servers that speak PRPC are loaded by a client in C, so that no client in Python limits them; the
 others by their own clients. --against adds server and client of another checkout of libevrpc,
---brpc the `echo_server` of brpc's example echo_c++, built in that folder.
+--brpc `echo_server` and `echo_client` of brpc's example multi_threaded_echo_c++, built there.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import argparse
 import contextlib
 import json
 import os
+import re
 import resource
 import socket
 import struct
@@ -30,7 +31,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict, astuple, dataclass, replace
 from html import escape
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 from typing import Any
 
 import psutil
@@ -42,6 +43,7 @@ FIRST_ID = 1 << 21
 """As in load.c: the smallest correlation id whose varint has four bytes."""
 START_S = 20.0
 OTHER = " (other checkout)"
+BRPC, OWN = "C++ brpc", ", its own client"
 ROW, GAP, LEFT, WIDTH = 18, 34, 230, 420
 """Sizes in the picture, in pixels."""
 OURS, OTHERS = "#2563eb", "#9ca3af"
@@ -77,13 +79,12 @@ CELLS = {
 
 @dataclass(frozen=True, slots=True)
 class Peer:
-    """A server, and what loads it: the program in C, or a client of clients.py.
+    """A server, and what loads it: the program in C, a client of clients.py, or brpc's.
 
     Attributes:
         only: letters of its cells.
         path: another checkout of libevrpc.
         processes: how many serve; more than one share all processors with the client.
-        pure: without the data plane in C.
     """
 
     server: Sequence[str]
@@ -92,12 +93,10 @@ class Peer:
     only: str = "abcdefgh"
     path: str = ""
     processes: int = 1
-    pure: bool = False
 
     @property
     def environment(self) -> dict[str, str] | None:
-        own = {"PYTHONPATH": self.path, "LIBEVRPC_PURE": "1" * self.pure}
-        return {**os.environ, **{name: value for name, value in own.items() if value}}
+        return {**os.environ, "PYTHONPATH": self.path} if self.path else None
 
 
 def python(name: str) -> tuple[str, ...]:
@@ -113,14 +112,8 @@ PEERS = {
     "libevrpc inline, 2 processes": Peer(python("libevrpc-inline-2"), only="fk", processes=2),
     "libevrpc workers, 2 processes": Peer(python("libevrpc-workers-2"), only="fk", processes=2),
     "libevrpc, its own client": Peer(python("libevrpc-inline"), "libevrpc", only="abcde"),
-    "libevrpc inline, Python only": Peer(python("libevrpc-inline"), only="abcde", pure=True),
-    "libevrpc workers, Python only": Peer(python("libevrpc-workers"), only="abcde", pure=True),
-    "libevrpc, its own client, Python only": Peer(
-        python("libevrpc-inline"), "libevrpc", only="abcde", pure=True
-    ),
     "thriftpy2": Peer(python("thriftpy2"), "thriftpy2", only="acdefg"),
     "grpcio": Peer(python("grpcio"), "grpcio", only="abcdefg"),
-    "grpcio at our port": Peer(python("libevrpc-workers"), "grpcio", only="abcde"),
     "grpc.aio": Peer(python("grpc.aio"), "grpc.aio", only="abcdefg"),
 }
 
@@ -187,6 +180,7 @@ def serving(peer: Peer, cell: Cell, load: str) -> Iterator[tuple[psutil.Process,
         stderr=subprocess.DEVNULL if port else None,
         text=True,
         env=peer.environment,
+        cwd=Path(command[0]).parent if port else None,  # brpc's example reads cert.pem there
         preexec_fn=lambda: pin(peer, 0),
     ) as server:
         try:
@@ -227,6 +221,8 @@ def measure(peer: Peer, cell: Cell, seconds: float, folder: Path) -> Figures:
             return measure_idle(
                 [load, "hold", str(port), str(cell.connections)], server, frame, id_at
             )
+        if peer.client.endswith("echo_client"):
+            return measure_brpc(peer, cell, seconds, server, port)
         numbers = [str(cell.connections), str(cell.depth), str(max(seconds, cell.seconds_min))]
         if peer.client == "C":
             command = [load, "call", str(port), *numbers, str(frame), str(id_at)]
@@ -255,6 +251,32 @@ def measure(peer: Peer, cell: Cell, seconds: float, folder: Path) -> Figures:
             result["cpu_s"] / result["total"] * 1e6,
             sum(each.memory_info().rss for each in processes) / 2**20,
         )
+
+
+def measure_brpc(
+    peer: Peer, cell: Cell, seconds: float, server: psutil.Process, port: int
+) -> Figures:
+    """Run brpc's example client. It logs its rate each second, and knows no percentiles."""
+    command = [peer.client, f"-server=127.0.0.1:{port}", "-use_bthread", "-timeout_ms=30000"]
+    command += [f"-thread_num={cell.connections * cell.depth}", f"-request_size={cell.characters}"]
+    command += ["-connection_type=" + ("pooled" if cell.connections > 1 else "single")]
+    with subprocess.Popen(
+        command, stderr=subprocess.PIPE, text=True, preexec_fn=lambda: pin(peer, 1)
+    ) as client:
+        assert client.stderr is not None
+        rates = (
+            int(found[1]) for line in client.stderr if (found := re.search(r"qps=(\d+)", line))
+        )
+        try:
+            next(rates), next(rates)  # the warm-up
+            both = server, psutil.Process(client.pid)
+            before_s = [cpu_s([each]) for each in both]
+            counts = [next(rates) for _ in range(max(1, round(seconds)))]
+            spent_s = [cpu_s([each]) - then for each, then in zip(both, before_s, strict=True)]
+        finally:
+            client.kill()
+    server_us, client_us = (each / sum(counts) * 1e6 for each in spent_s)
+    return Figures(mean(counts), 0.0, 0.0, server_us, client_us, server.memory_info().rss / 2**20)
 
 
 def measure_idle(command: list[str], server: psutil.Process, frame: Path, id_at: int) -> Figures:
@@ -286,14 +308,20 @@ def shares(rounds: dict[str, list[Figures]]) -> Iterator[str]:
             ratios = [getattr(a, column) / getattr(b, column) for a, b in pairs]
             spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
             yield f"share of {column} of {base}, {name}: {median(ratios):.2f} ({spread})"
+    for name, rival in (("libevrpc inline", BRPC), ("libevrpc" + OWN, BRPC + OWN)):
+        if name in rounds and rival in rounds and rounds[rival][0].calls_per_s:
+            pairs = zip(rounds[name], rounds[rival], strict=True)
+            share = median(ours.calls_per_s / theirs.calls_per_s for ours, theirs in pairs)
+            yield f"share of calls/s of {rival}, {name}: {share:.2f}"
 
 
 def row(name: str, figures: Figures) -> str:
     """Return one line of the table."""
     if not figures.calls_per_s:
         return f"| {name} | | | | | | {figures.server_mib:.0f} |"
+    latencies = f"{figures.p50_us:,.0f} | {figures.p99_us:,.0f}" if figures.p50_us else "|"
     return (
-        f"| {name} | {figures.calls_per_s:,.0f} | {figures.p50_us:,.0f} | {figures.p99_us:,.0f}"
+        f"| {name} | {figures.calls_per_s:,.0f} | {latencies}"
         f" | {figures.server_us:.1f} | {figures.client_us:.1f} | {figures.server_mib:.0f} |"
     )
 
@@ -337,8 +365,10 @@ def chosen_peers(arguments: argparse.Namespace) -> dict[str, Peer]:
             if name.startswith("libevrpc") and peer.processes == 1:
                 peers[name + OTHER] = replace(peer, path=path)
     if arguments.brpc:
-        program = str(Path(arguments.brpc).resolve() / "echo_server")
-        peers["C++ brpc"] = Peer((program, "-port"), service="example.EchoService", only="abcdeh")
+        folder = Path(arguments.brpc).resolve()
+        brpc = Peer((str(folder / "echo_server"), "-port"), "C", "example.EchoService", "abcdeh")
+        peers[BRPC] = brpc
+        peers[BRPC + OWN] = replace(brpc, client=str(folder / "echo_client"), only="abcd")
     if not arguments.peers:
         return peers
     wanted = [name.strip() for name in arguments.peers.split(",")]

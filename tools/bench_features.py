@@ -235,15 +235,13 @@ def tls() -> None:
             "libevrpc": [partial(each.call, "Bench.echo") for each in ours],
             "grpcio": [each.unary_unary("/Bench/echo") for each in theirs],
         }
-        for size in (32, MIB):
-            for name, pair in pairs.items():
-                rounds = [[rate(each, bytes(size)) for each in pair] for _ in range(9)]
-                rates = "{:,.0f} calls/s, with TLS {:,.0f}".format(
-                    *map(median, zip(*rounds, strict=True))
-                )
-                print(
-                    f"{name}, {size} bytes: {rates}; ratio {median(b / a for a, b in rounds):.2f}"
-                )
+        for name, pair in pairs.items():  # ladder.py has the short calls
+            rounds = [[rate(each, bytes(MIB)) for each in pair] for _ in range(9)]
+            plain, secured = map(median, zip(*rounds, strict=True))
+            ratio = median(b / a for a, b in rounds)
+            print(
+                f"{name}, 1 MiB: {plain:,.0f} calls/s, with TLS {secured:,.0f}; ratio {ratio:.2f}"
+            )
 
 
 def streams() -> None:

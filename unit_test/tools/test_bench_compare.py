@@ -12,7 +12,6 @@ import pytest
 
 TOOLS = Path(__file__).resolve().parent.parent.parent / "tools"
 PEERS = ["C epoll echo", "libevrpc inline", "libevrpc workers", "libevrpc, its own client"]
-PEERS += [f"{each}, Python only" for each in PEERS[1:]]
 
 
 @pytest.mark.live
@@ -30,3 +29,14 @@ def test_peers_are_measured_and_drawn(tmp_path) -> None:
     picture = ElementTree.parse(tmp_path / "calls.svg")
     texts = [text.text for text in picture.iter("{http://www.w3.org/2000/svg}text")]
     assert set(PEERS) < set(texts)
+
+
+@pytest.mark.live
+@pytest.mark.slow
+def test_the_ladder_compares_a_rung_with_grpcio() -> None:
+    command = [sys.executable, str(TOOLS / "bench" / "ladder.py"), "--rounds", "1"]
+    run = subprocess.run([*command, "--rungs", "production-one"], capture_output=True, timeout=55)
+    assert run.returncode == 0, run.stderr
+    rungs = json.loads(run.stdout.splitlines()[-1])["rungs"]
+    assert set(rungs) == {"bare", "production-one", "grpcio", "grpcio-production"}
+    assert all(each[side]["cost"] > 0 for each in rungs.values() for side in ("server", "client"))
