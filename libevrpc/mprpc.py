@@ -39,8 +39,9 @@ from typing import Any, ClassVar
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 
-from libevrpc.client.client import RpcClient, Stub
+from libevrpc.client.client import RpcClient
 from libevrpc.client.future import CallFuture
+from libevrpc.client.stubs import Stub
 from libevrpc.config.inifile import plain_value, unquoted
 from libevrpc.config.loading import parse_value
 from libevrpc.config.settings import ClientSettings, ServerSettings, rules_of

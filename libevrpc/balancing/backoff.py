@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Protocol
 
-__all__ = ["Backoff", "BackoffPolicy", "Randomness"]
-
 DOUBLINGS_MAX = 64
 """Above this many doublings the delay is its maximum in any case."""
 

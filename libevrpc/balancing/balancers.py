@@ -29,19 +29,6 @@ from libevrpc.balancing.slots import SlotTable
 from libevrpc.config.settings import AgentSettings
 from libevrpc.errors import ConfigError, StatusCode, UsageError
 
-__all__ = [
-    "BALANCERS",
-    "Balancer",
-    "EndpointState",
-    "LarsBalancer",
-    "P2cBalancer",
-    "RandomBalancer",
-    "RoundRobinBalancer",
-    "VnodeBalancer",
-    "WeightedBalancer",
-    "balancer_named",
-]
-
 LATENCY_TAU_S = 2.0
 """Time constant with which a latency peak fades."""
 LATENCY_SLACK_S = 0.003

@@ -14,16 +14,6 @@ from dataclasses import dataclass, field, replace
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.errors import ConfigError
 
-__all__ = [
-    "Endpoint",
-    "EndpointSet",
-    "format_address",
-    "is_canonical_ipv4",
-    "is_host_name",
-    "parse_endpoint",
-    "second_transports",
-]
-
 PORT_MAX = 65535
 HOST_CHARS_MAX = 253
 """Longest host name (RFC 1035)."""

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Container
 from math import inf
 
-__all__ = ["HangDetector"]
-
 NEARLY_ALL = 0.9
 """A call that has had this share of its own time-out counts as if it had had all of it."""
 SLOW_FACTOR, SLOW_SLACK_S = 1.5, 0.003

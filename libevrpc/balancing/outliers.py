@@ -10,8 +10,6 @@ from collections import deque
 from collections.abc import Sequence
 from math import inf
 
-__all__ = ["FAILED", "Outliers", "Results"]
-
 FAILED = -1.0
 """In place of a latency."""
 CHECK_S = 0.2

@@ -9,8 +9,6 @@ from typing import Generic, TypeVar
 
 from libevrpc.config.settings import AgentSettings
 
-__all__ = ["HostQueues", "HostState"]
-
 Key = TypeVar("Key", bound=Hashable)
 
 

@@ -25,8 +25,6 @@ from enum import Enum, auto
 from libevrpc.balancing.backoff import BackoffPolicy, Randomness
 from libevrpc.errors import Errno, RpcError, StatusCode
 
-__all__ = ["FailureKind", "GiveUp", "Retry", "RetryBudget", "RetryPolicy", "kind_of"]
-
 BUDGET_WINDOW_S = 10
 """How long a credit lives."""
 RETRY_BACKOFF = BackoffPolicy(first_s=0.005, max_s=0.2)

@@ -17,16 +17,6 @@ from itertools import chain, repeat
 from typing import Generic, Protocol, TypeVar
 from zlib import crc32
 
-__all__ = [
-    "MEMBERS_MAX",
-    "SLOTS_MAX",
-    "Member",
-    "SlotRing",
-    "SlotTable",
-    "slot_ring",
-    "slots_of_client",
-]
-
 SLOTS_MAX = 1 << 16
 """Largest slot table; a slot takes two bytes of every cluster map."""
 MEMBERS_MAX = 1 << 14

@@ -7,8 +7,6 @@ from heapq import heapify, heappop, heappush
 from math import inf
 from typing import Generic, TypeVar
 
-__all__ = ["Deadlines"]
-
 _STALE_MAX = 64
 """Entries of calls that have ended are removed once they outnumber the others by so many."""
 

@@ -24,8 +24,6 @@ from typing import Any, Literal
 
 from libevrpc.errors import UsageError
 
-__all__ = ["Call", "Chain", "Interceptor", "has_replaced", "is_async"]
-
 Interceptor = Callable[["Call"], object]
 REPEATS_MAX = 16
 """How often the interceptors may repeat one call."""

@@ -10,8 +10,6 @@ from libevrpc.net.transport import Transport
 from libevrpc.protocols.engine import ClientEngine, Engine, Sender
 from libevrpc.protocols.events import Event, Later, StreamEvent, Writable
 
-__all__ = ["Link"]
-
 CROWDED_BYTES = 2**20
 """While more bytes than this wait for the kernel, streams pause, so that calls get through."""
 CROWDED_CHECK_S = 0.002

@@ -9,8 +9,6 @@ from typing import Any
 
 from libevrpc.errors import RpcError
 
-__all__ = ["SCOPE", "CallScope", "current_scope", "detached"]
-
 SCOPE: ContextVar[CallScope | None] = ContextVar("libevrpc_scope", default=None)
 """Set in the context of each call that a server runs."""
 current_scope = SCOPE.get

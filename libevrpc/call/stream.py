@@ -20,8 +20,6 @@ from libevrpc.protocols.events import Message, StreamClosed, StreamEnd, StreamEv
 if TYPE_CHECKING:
     from libevrpc.net.asyncio_bridge import Waiter
 
-__all__ = ["Stream"]
-
 STEPS_PER_TURN = 64
 """Messages after which a coroutine lets others run, although it need not wait."""
 

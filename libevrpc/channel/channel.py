@@ -14,8 +14,6 @@ from libevrpc.errors import Errno
 from libevrpc.net.dialer import DialTimes
 from libevrpc.net.eventloop import EventLoop
 
-__all__ = ["Channel"]
-
 _PROBE_S = 10.0
 """How long a second connection, beside a silent one, may take to connect and answer."""
 

@@ -16,8 +16,6 @@ from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.engine import ClientEngine
 
-__all__ = ["deliver", "wait_for", "wait_while_sending", "warn_unread"]
-
 log = logging.getLogger(__name__)
 
 STALL_S = 5.0

@@ -44,8 +44,6 @@ from libevrpc.protocols.events import (
 )
 from libevrpc.protocols.prpc.client import PrpcClient
 
-__all__ = ["Connection", "MakeEngine"]
-
 MakeEngine = Callable[[Endpoint, ConnectionOptions], ClientEngine]
 
 

@@ -10,8 +10,6 @@ from libevrpc.errors import Errno
 from libevrpc.protocols.engine import ClientEngine
 from libevrpc.protocols.events import Broken
 
-__all__ = ["shake_hands"]
-
 _READ_BYTES = 4096
 
 

@@ -13,8 +13,6 @@ from libevrpc.errors import Errno
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
 
-__all__ = ["IDLE_S", "HeartbeatClient", "HeartbeatStep", "Heartbeats"]
-
 ANSWER_S = 1.0
 """How long a server that left a call unanswered may take to answer a heartbeat."""
 IDLE_S = 0.05

@@ -14,8 +14,6 @@ from libevrpc.net.dialer import DialTimes
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.events import MessageLimits
 
-__all__ = ["ClientConnection", "ConnectionFactory", "ConnectionOptions"]
-
 
 @dataclass(frozen=True, slots=True)
 class ConnectionOptions:

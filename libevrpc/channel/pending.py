@@ -19,16 +19,6 @@ from libevrpc.net.timers import Timer
 from libevrpc.net.transport import UNSENT, Transport
 from libevrpc.protocols.events import Reply
 
-__all__ = [
-    "CallFailure",
-    "CallLoop",
-    "CallStage",
-    "ClientCall",
-    "PendingCalls",
-    "dial_failure",
-    "send_failure",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class CallFailure:

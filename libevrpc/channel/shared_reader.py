@@ -43,8 +43,6 @@ from libevrpc.net.transport import Transport
 from libevrpc.protocols.engine import PlainFrames
 from libevrpc.protocols.events import Reply
 
-__all__ = ["SharedReader"]
-
 _FRESH_S = 0.001
 """A connection that was read this recently is not read again before a request is sent."""
 _WAKE_S = 0.5

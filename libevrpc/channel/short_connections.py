@@ -31,8 +31,6 @@ from libevrpc.protocols.events import Broken, Reply
 from libevrpc.protocols.mprpc.client import MprpcClient
 from libevrpc.protocols.mprpc.codec import Order
 
-__all__ = ["ShortConnections"]
-
 _HINT = " (our mprpc servers report an error in this way: the reason is in their log)"
 
 

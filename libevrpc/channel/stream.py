@@ -12,8 +12,6 @@ from libevrpc.errors import RpcError
 from libevrpc.protocols.engine import ClientEngine
 from libevrpc.protocols.events import Headers, Message, StreamEvent, StreamOpened, Streams
 
-__all__ = ["ClientStream"]
-
 log = logging.getLogger(__name__)
 
 

@@ -17,8 +17,6 @@ from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.protocols.engine import ClientEngine, Oneway
 from libevrpc.protocols.events import UNARY
 
-__all__ = ["Unanswered"]
-
 log = logging.getLogger(__name__)
 
 

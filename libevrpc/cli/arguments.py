@@ -9,17 +9,6 @@ from typing import NoReturn
 from libevrpc import RpcClient
 from libevrpc.errors import UsageError
 
-__all__ = [
-    "Parser",
-    "add_client_arguments",
-    "add_log_level",
-    "add_method_arguments",
-    "add_target",
-    "open_client",
-    "positive_count",
-    "seconds",
-]
-
 
 class Parser(argparse.ArgumentParser):
     """Raises `UsageError` for a wrong command line instead of ending the program."""

@@ -26,8 +26,6 @@ from libevrpc.cli.progress import progress
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import EvrpcError, RpcError, UsageError
 
-__all__ = ["Latencies", "add_arguments", "run"]
-
 SPAN_S = 5.0
 """Duration of the measurement if neither -n nor -z is given."""
 CALLERS_MAX = 10_000

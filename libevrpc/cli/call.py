@@ -35,8 +35,6 @@ from libevrpc.encoding.objects import BASE64_KEY
 from libevrpc.encoding.protobufs import check_parsed, message_class
 from libevrpc.errors import Errno, RpcError, UsageError, with_article
 
-__all__ = ["BoundCall", "ObjectCall", "ProtobufCall", "add_arguments", "prepare", "run"]
-
 _OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type", "result")
 """Keywords that `RpcClient.call` takes for itself: no argument of the method can be named so."""
 _BYTES_NOTE = "libevrpc: bytes are shown in base64, which -d reads only where `bytes` is annotated"

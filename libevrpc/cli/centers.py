@@ -17,8 +17,6 @@ from libevrpc.gen import center_pb2
 from libevrpc.registry.center_link import hint_of
 from libevrpc.registry.targets import Target
 
-__all__ = ["ask_map", "ask_others", "ask_status", "services_of", "unknown_service"]
-
 OTHERS_S = 1.0
 """Longest wait for the other centers, which only complete the answer of the first."""
 _CENTER = center_pb2.DESCRIPTOR.services_by_name["Center"]

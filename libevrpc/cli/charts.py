@@ -7,8 +7,6 @@ from html import escape
 
 from libevrpc.observe.oneline import visible
 
-__all__ = ["duration", "histogram_lines", "histogram_svg"]
-
 Bins = Sequence[Mapping[str, int]]
 
 

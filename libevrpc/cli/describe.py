@@ -20,8 +20,6 @@ from libevrpc.gen.internal_pb2 import DescribeResponse, ServiceDescription
 from libevrpc.registry.base import list_services
 from libevrpc.registry.targets import parse_target
 
-__all__ = ["add_arguments", "run"]
-
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments."""

@@ -20,18 +20,6 @@ from libevrpc.client.method import split_method
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.gen import internal_pb2
 
-__all__ = [
-    "compiled_service",
-    "describe",
-    "described_service",
-    "method_of",
-    "named",
-    "pool_of",
-    "refuse_service",
-    "run_protoc",
-    "unknown_method",
-]
-
 _INTERNAL = internal_pb2.DESCRIPTOR.services_by_name["Internal"]
 _COMPILE_S = 60.0
 """Longest run of the protobuf compiler."""

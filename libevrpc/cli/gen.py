@@ -12,8 +12,6 @@ from libevrpc.cli.output import ExitStatus, print_json, print_line
 from libevrpc.cli.stub_writer import StubWriter, import_line, stem_of
 from libevrpc.errors import UsageError
 
-__all__ = ["add_arguments", "plugin_main", "run"]
-
 _IMPORT = re.compile(r"^(?:from ([\w.]+) )?import (\w+_pb2) as (\w+)$", re.MULTILINE)
 _PUBLIC_IMPORT = re.compile(r"^from ([\w.]+_pb2) import ", re.MULTILINE)
 _FOR_MYPY = '# mypy: disable-error-code="type-arg"\n'

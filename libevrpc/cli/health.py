@@ -14,8 +14,6 @@ from libevrpc.cli.survey import ask_all
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.registry.targets import parse_target
 
-__all__ = ["add_arguments", "run"]
-
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments."""

@@ -11,8 +11,6 @@ from libevrpc.cli.output import ExitStatus, print_json
 from libevrpc.config.credentials import NOTES, read_secrets, write_secret
 from libevrpc.errors import ConfigError
 
-__all__ = ["add_arguments", "run"]
-
 TOKEN_BYTES = 32
 
 

@@ -19,8 +19,6 @@ from libevrpc.config.settings import KINDS, rules_of
 if TYPE_CHECKING:
     from libevrpc.lars.service import Service
 
-__all__ = ["AGENT", "REPORTER", "ROUTES"]
-
 log = logging.getLogger("libevrpc.lars")
 
 SWITCH_INTERVAL_S = 0.0005

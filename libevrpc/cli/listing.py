@@ -16,8 +16,6 @@ from libevrpc.errors import ConfigError, RpcError
 from libevrpc.gen import internal_pb2
 from libevrpc.registry.targets import Target, parse_target
 
-__all__ = ["add_arguments", "run"]
-
 
 @dataclass(frozen=True, slots=True)
 class ListedService:

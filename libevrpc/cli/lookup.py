@@ -20,8 +20,6 @@ from libevrpc.registry.base import open_resolver
 from libevrpc.registry.targets import Target, parse_target
 from libevrpc.registry.watcher import SessionResolver
 
-__all__ = ["FoundService", "find_servers", "find_service"]
-
 LOOKUP_S = 2.0
 """Longest wait for a registry. Without its answer the call may succeed with cached endpoints."""
 

@@ -27,8 +27,6 @@ from libevrpc.cli.arguments import Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
 from libevrpc.errors import ConfigError, EvrpcError
 
-__all__ = ["main"]
-
 
 class Command(Protocol):
     """A module or an object that implements one command."""

@@ -15,17 +15,6 @@ from libevrpc.encoding.byte_places import to_base64
 from libevrpc.errors import Errno, EvrpcError, RpcError, StatusCode, UsageError, errno_of
 from libevrpc.observe.oneline import visible
 
-__all__ = [
-    "ExitStatus",
-    "can_redraw",
-    "print_error",
-    "print_json",
-    "print_line",
-    "print_table",
-    "replace_unencodable",
-    "status_of_error",
-]
-
 _SYSTEM_ERRNO_MAX = 133
 """Numbers up to this are the operating system's, such as 111, connection refused."""
 

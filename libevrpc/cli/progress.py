@@ -10,8 +10,6 @@ from contextlib import contextmanager
 
 from libevrpc.cli.output import can_redraw
 
-__all__ = ["progress"]
-
 REDRAW_S = 0.25
 """Also the delay of the first bar, so that short work shows none."""
 _WIDTH = 30

@@ -11,8 +11,6 @@ from libevrpc.cli.output import ExitStatus
 from libevrpc.server.http_registry import EXPIRY_S, SERVERS_MAX, HttpRegistry
 from libevrpc.server.server import RpcServer
 
-__all__ = ["add_arguments", "run"]
-
 LISTEN = "127.0.0.1:9999"
 
 

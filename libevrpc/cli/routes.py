@@ -22,8 +22,6 @@ from libevrpc.protocols.lars.client import LarsClient
 if TYPE_CHECKING:
     from libevrpc.lars.database import Database, Row
 
-__all__ = ["add_arguments", "run"]
-
 ACTIONS = {
     "serve": "run a route service",
     "list": "list the hosts in the database",

@@ -18,8 +18,6 @@ from google.protobuf.text_encoding import CEscape
 
 from libevrpc.cli.descriptions import pool_of
 
-__all__ = ["Schema"]
-
 _GOOGLE = "google.protobuf."
 _EXAMPLES: dict[str, Any] = {
     "string": "",

@@ -25,8 +25,6 @@ from libevrpc.errors import ConfigError, RpcError
 from libevrpc.gen import center_pb2
 from libevrpc.registry.targets import Target, parse_target
 
-__all__ = ["add_arguments", "problems_of", "run"]
-
 INTERVAL_S = 2.0
 SILENT_S = 10.0
 """A center without a message for this long is a problem: without a leader, centers send to each

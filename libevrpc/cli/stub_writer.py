@@ -13,8 +13,6 @@ from libevrpc.observe.oneline import visible
 if TYPE_CHECKING:
     from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto
 
-__all__ = ["StubWriter", "import_line", "stem_of"]
-
 # Every import has an underscore, so that no service or method can hide it.
 _MODULE = '''\
 """Written by libevrpc from {name}; do not edit."""

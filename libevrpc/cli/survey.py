@@ -18,8 +18,6 @@ from libevrpc.errors import RpcError
 from libevrpc.registry.dns import identity_of
 from libevrpc.registry.targets import parse_target
 
-__all__ = ["ask_all"]
-
 Answer = TypeVar("Answer")
 
 

@@ -24,8 +24,6 @@ from libevrpc.observe.call_log import ClientCallLog
 from libevrpc.protocols.engine import RequestExtras
 from libevrpc.protocols.events import Reply
 
-__all__ = ["Attempts", "Step", "Wait", "no_server_error"]
-
 _EARLY_S = 0.01
 """A call that ends this near its deadline ends because of it: peers round time-outs down."""
 _INHERITED = (

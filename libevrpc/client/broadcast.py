@@ -18,8 +18,6 @@ from libevrpc.client.options import CallOptions
 from libevrpc.client.router import Router
 from libevrpc.errors import RpcError, UsageError
 
-__all__ = ["AT_ONCE_MAX", "Mode", "broadcast", "refuse_key"]
-
 AT_ONCE_MAX = 256
 """Most servers that are called at the same time; the next is called when one of them is done."""
 

@@ -56,8 +56,6 @@ if TYPE_CHECKING:
 
     from libevrpc.gen.arguments import ClientArguments
 
-__all__ = ["ClientBase", "RpcClient", "Stub"]
-
 _SPECS_KEPT_MAX = 1024
 """Methods whose encoded constants, and whose default options, a client keeps."""
 _WOULD_BLOCK = (

@@ -14,16 +14,6 @@ from libevrpc.native import accelerated
 from libevrpc.protocols.engine import Features
 from libevrpc.protocols.events import Reply
 
-__all__ = [
-    "TIMEOUT_S_MAX",
-    "ClientController",
-    "check_controller",
-    "check_metadata",
-    "key_bytes",
-    "unknown_argument",
-    "wrong_timeout",
-]
-
 TIMEOUT_S_MAX = 2_000_000.0
 """Longest time-out of a call, 23 days: the message header and system calls cannot count further."""
 LOG_ID_MAX = (1 << 63) - 1

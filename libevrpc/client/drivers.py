@@ -21,8 +21,6 @@ from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.events import Reply
 
-__all__ = ["LoopDriver", "run_blocking", "send_oneway", "start_future"]
-
 log = get_logger(__name__)
 
 _DECODED_ON_LOOP_BYTES = 4096

@@ -25,8 +25,6 @@ if TYPE_CHECKING:  # with defaults, which Python 3.11 lacks, the types may be le
 else:
     Request, Response = typing.TypeVar("Request"), typing.TypeVar("Response")
 
-__all__ = ["CallFuture", "Request", "Response", "cancel_error", "is_orphaned", "settle", "waited"]
-
 log = get_logger(__name__)
 
 _BY_CALLER = "cancelled_by_caller"

@@ -30,15 +30,6 @@ if TYPE_CHECKING:
     from libevrpc.protocols.mprpc.codec import Order
     from libevrpc.protocols.tinyrpc.bodies import Body
 
-__all__ = [
-    "ClientProtocol",
-    "MethodSpec",
-    "object_method",
-    "open_protocol",
-    "protobuf_method",
-    "split_method",
-]
-
 _NS = 1_000_000_000
 _LABEL_BYTES_MAX = 1024
 """Longest ``Service.Method`` of TinyRPC."""

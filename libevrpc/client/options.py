@@ -27,8 +27,6 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.events import UNARY
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
 
-__all__ = ["CallOptions", "CallSettings", "parse_options"]
-
 
 class CallSettings:
     """What all calls of one client have in common. Immutable, any thread.

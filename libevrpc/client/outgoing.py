@@ -18,8 +18,6 @@ from libevrpc.client.future import CallFuture, cancel_error, settle
 from libevrpc.client.options import CallOptions
 from libevrpc.errors import UsageError
 
-__all__ = ["new_call", "run", "run_async", "start", "start_intercepted"]
-
 Action = Callable[[CallOptions, Any], Any]
 
 

@@ -22,8 +22,6 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.failures import Throttle, get_logger
 from libevrpc.observe.oneline import one_line
 
-__all__ = ["Router"]
-
 log = get_logger(__name__)
 
 _LOST_LOGGED_EVERY_S = 1.0

@@ -25,8 +25,6 @@ from libevrpc.client.outgoing import new_call, start_intercepted
 from libevrpc.errors import RpcError, UsageError
 from libevrpc.protocols.events import UNARY
 
-__all__ = ["Exchange", "StreamCall", "StreamHandle", "new_stream", "offer_stream"]
-
 
 def new_stream(options: CallOptions) -> ClientStream:
     """Return the stream for a call.

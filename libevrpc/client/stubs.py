@@ -23,17 +23,6 @@ from libevrpc.client.streaming import Exchange, StreamCall
 from libevrpc.errors import UsageError, with_article
 from libevrpc.native import accelerated
 
-__all__ = [
-    "BidiStreamingMethod",
-    "CallArguments",
-    "ClientStreamingMethod",
-    "MethodBase",
-    "ServerStreamingMethod",
-    "StreamArguments",
-    "Stub",
-    "StubMethod",
-]
-
 
 class StubOwner(Protocol):
     """The client of a stub; see `ClientBase`."""

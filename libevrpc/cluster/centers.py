@@ -8,17 +8,6 @@ from dataclasses import dataclass
 from libevrpc.balancing.backoff import BackoffPolicy, Randomness
 from libevrpc.errors import ConfigError
 
-__all__ = [
-    "CENTERS_MAX",
-    "CENTER_BACKOFF",
-    "CenterList",
-    "Failed",
-    "NotReady",
-    "Note",
-    "PersistRecord",
-    "shuffled",
-]
-
 CENTERS_MAX = 64
 """Most centers kept; further ones that a center names are ignored."""
 CENTER_BACKOFF = BackoffPolicy(first_s=0.1, max_s=2.0)

@@ -27,15 +27,6 @@ from libevrpc.balancing.endpoints import (
 from libevrpc.balancing.slots import MEMBERS_MAX, SLOTS_MAX, SlotTable, slots_of_client
 from libevrpc.errors import ConfigError, ProtocolError, UsageError
 
-__all__ = [
-    "ClusterMap",
-    "ServerEntry",
-    "ServerState",
-    "ServiceTable",
-    "tags_and_limit",
-    "tags_with_limit",
-]
-
 FORMAT = 1
 """First element of an encoded map; any other format is refused."""
 MAP_BYTES_MAX = 4 << 20

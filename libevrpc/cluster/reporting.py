@@ -32,21 +32,6 @@ from libevrpc.cluster.centers import (
 )
 from libevrpc.gen import center_pb2
 
-__all__ = [
-    "Accepted",
-    "AskPlaces",
-    "GoodbyeDone",
-    "Registered",
-    "ReportAction",
-    "ReportAnswer",
-    "ReportPolicy",
-    "Reporter",
-    "SendGoodbye",
-    "SendReport",
-    "Unregistered",
-    "report_answer",
-]
-
 NEVER_S = float("inf")
 RECORD_FORMAT = 1
 ABSENT_S = 0.1

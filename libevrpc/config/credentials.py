@@ -20,16 +20,6 @@ from typing import Generic, TypeVar
 from libevrpc.config.textfile import decode_text
 from libevrpc.errors import ConfigError
 
-__all__ = [
-    "NOTES",
-    "Reloading",
-    "ShownToken",
-    "Tokens",
-    "read_secrets",
-    "read_tokens",
-    "write_secret",
-]
-
 log = logging.getLogger(__name__)
 
 FILE_BYTES_MAX = 64 * 1024

@@ -15,8 +15,6 @@ from pathlib import Path
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
 
-__all__ = ["IniFile", "IniValue", "nearest", "parse_ini", "plain_value", "read_ini", "unquoted"]
-
 _OTHER_WORDS_FOR_LISTEN = ("addr", "address", "bind", "host", "port")
 """Other frameworks use these, and their spelling gives no hint."""
 _QUOTED = "\"[^\"]*\"|'[^']*'|\u201c[^\u201c\u201d]*\u201d|\u2018[^\u2018\u2019]*\u2019"

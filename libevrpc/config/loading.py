@@ -22,8 +22,6 @@ from libevrpc.config.rules import KIB, MIB, MisfitError, require
 from libevrpc.config.settings import KINDS, Settings, rules_of
 from libevrpc.errors import ConfigError
 
-__all__ = ["adjusted", "load_settings", "parse_value", "warn_of_unknown_variables"]
-
 log = logging.getLogger(__name__)
 
 PREFIX = "LIBEVRPC_"

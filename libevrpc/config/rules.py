@@ -8,32 +8,6 @@ from typing import Any
 
 from libevrpc.errors import ConfigError
 
-__all__ = [
-    "BODY_BYTES_LEAST",
-    "CENTER_SPAN_MAX_S",
-    "FRAME_BYTES_MAX",
-    "KIB",
-    "MIB",
-    "SPAN_MAX_S",
-    "MisfitError",
-    "Rule",
-    "center_span",
-    "count",
-    "log_level",
-    "registry_tls",
-    "require",
-    "security",
-    "setting",
-    "size",
-    "span",
-    "stream_buffer",
-    "tls",
-    "tls_cert_file",
-    "tls_client_cert",
-    "tls_key_file",
-    "token_file",
-]
-
 KIB = 1024
 MIB = 1024 * KIB
 FRAME_BYTES_MAX = 2**31 - 1

@@ -18,21 +18,6 @@ from libevrpc.config import rules
 from libevrpc.config.rules import BODY_BYTES_LEAST, KIB, MIB, Rule, require
 from libevrpc.errors import ConfigError
 
-__all__ = [
-    "KINDS",
-    "WORKERS_MAX",
-    "AgentSettings",
-    "CenterSettings",
-    "ClientSettings",
-    "ReporterSettings",
-    "RoutesSettings",
-    "ServerSettings",
-    "Settings",
-    "rules_of",
-    "spelled_tags",
-    "tls_mode",
-]
-
 WORKERS_MAX = 4096
 
 VOTE_RETRY_MIN_S = 0.1

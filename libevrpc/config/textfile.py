@@ -7,8 +7,6 @@ from pathlib import Path
 
 from libevrpc.errors import ConfigError
 
-__all__ = ["decode_text", "read_text"]
-
 _MARKS = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),  # before UTF-16, whose mark is the start of this one

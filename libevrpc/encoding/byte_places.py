@@ -15,8 +15,6 @@ from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints, 
 
 from libevrpc.errors import ProtocolError
 
-__all__ = ["BytePlaces", "from_base64", "places_in_class", "places_of", "to_base64"]
-
 _BYTES = (bytes, bytearray, memoryview)
 _NO_TEXT = (NoneType, bool, int, float)
 """Beside these members of a union, a text or a container still has only one meaning."""

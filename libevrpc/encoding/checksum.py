@@ -10,8 +10,6 @@ from collections.abc import Callable
 from functools import cache
 from typing import Final
 
-__all__ = ["CRC32C", "SLOW_BYTES_MAX", "checksum_fault", "crc32c", "fast_crc32c", "masked_crc32c"]
-
 CRC32C: Final = 1
 """RpcMeta.checksum_type."""
 SLOW_BYTES_MAX: Final = 1024 * 1024

@@ -12,8 +12,6 @@ from typing import Any
 
 from libevrpc.errors import Errno, RpcError
 
-__all__ = ["CompressType", "compress", "decompress"]
-
 _STEP_BYTES = 256 * 1024
 """Decompressed at a time, so that at most this much is beyond the limit."""
 _TAKE_BYTES = 64 * 1024

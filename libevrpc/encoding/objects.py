@@ -28,17 +28,6 @@ from libevrpc.encoding.protobufs import ContentType
 from libevrpc.encoding.values import BoundError, load_json, load_msgpack
 from libevrpc.errors import Errno, ProtocolError, RpcError, with_article
 
-__all__ = [
-    "BASE64_KEY",
-    "KEYWORDS_KEY",
-    "ByteArguments",
-    "ContentType",
-    "decode_arguments",
-    "decode_value",
-    "encode_arguments",
-    "encode_value",
-]
-
 KEYWORDS_KEY = "**"
 """Key of the map that carries keywords after positional arguments."""
 BASE64_KEY = "**base64"

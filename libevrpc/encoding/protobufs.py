@@ -18,16 +18,6 @@ from google.protobuf.message import DecodeError, Message
 
 from libevrpc.errors import Errno, RpcError, with_article
 
-__all__ = [
-    "ContentType",
-    "JsonRules",
-    "check_parsed",
-    "format_text",
-    "message_class",
-    "parse_text",
-    "parser_of",
-]
-
 
 class ContentType(IntEnum):
     """RpcMeta.content_type: how a body is written."""

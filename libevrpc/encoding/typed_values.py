@@ -18,8 +18,6 @@ from libevrpc.encoding.gob.schema import SELF_ENCODED, Kind, Schema, Typed
 from libevrpc.encoding.values import VALUES_MAX
 from libevrpc.errors import ProtocolError, with_article
 
-__all__ = ["to_plain", "to_plain_json", "to_type"]
-
 _UINT64_MAX = 0xFFFFFFFFFFFFFFFF
 _TYPES: dict[Kind, tuple[type, ...]] = {
     Kind.BOOL: (bool,),

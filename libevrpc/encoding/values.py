@@ -15,8 +15,6 @@ from typing import Any, Final
 
 import msgpack
 
-__all__ = ["VALUES_MAX", "BoundError", "check_json", "load_json", "load_msgpack"]
-
 VALUES_MAX: Final = 4 * 1024 * 1024
 """Values in one message of any codec; each key and each container is one. Sixteen megabytes of
 JSON as people send it, records or numbers, have up to three million. They take at most 100 bytes

@@ -28,8 +28,6 @@ from libevrpc.net.timers import Timer
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import Module
 
-__all__ = ["Agent"]
-
 WAITING_MAX = 64
 """Requests that wait for the first route of a module; further ones are answered at once."""
 HEARTBEATS = 3

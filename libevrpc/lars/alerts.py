@@ -9,8 +9,6 @@ from libevrpc.config.settings import ReporterSettings
 from libevrpc.errors import ConfigError
 from libevrpc.protocols.lars.codec import Module, parse_module
 
-__all__ = ["Alerts"]
-
 MODULES_MAX = 100_000
 """Modules of one window, and episodes; further modules raise no alert."""
 _THRESHOLDS = re.compile(r"([0-9.]+):(0?\.[0-9]+|0|1(?:\.0*)?):([0-9]{1,9})")

@@ -29,8 +29,6 @@ try:
 except ImportError:
     raise ConfigError(_INSTALL.format("SQLAlchemy")) from None
 
-__all__ = ["Database", "DatabaseError", "Row"]
-
 log = logging.getLogger(__name__)
 
 CONNECT_S = 2

@@ -23,15 +23,14 @@ from libevrpc.balancing.endpoints import Endpoint, format_address, parse_endpoin
 from libevrpc.errors import ConfigError, ProtocolError, UsageError
 from libevrpc.lars.service import JOIN_S, Counters, Service, check_security
 from libevrpc.net.dialer import DialTimes, LoopDialer, Outcome
-from libevrpc.net.eventloop import READ, EventLoop
+from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import FREE_PORTS_TRIED_MAX, bind_endpoints, listen_error
+from libevrpc.net.poller import READ
 from libevrpc.net.transport import Transport
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.client import udp_address
 from libevrpc.server.dispatch_thread import DispatchThread
-
-__all__ = ["Connection", "Peer", "TcpClient", "TcpServer", "UdpServer"]
 
 log = get_logger(__name__)
 

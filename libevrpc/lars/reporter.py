@@ -24,8 +24,6 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import CallCounts
 
-__all__ = ["Reporter"]
-
 log = get_logger(__name__)
 
 BATCH_ROWS_MAX = 5000

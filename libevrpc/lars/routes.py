@@ -27,8 +27,6 @@ from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import Module, Route
 from libevrpc.registry.targets import parse_targets
 
-__all__ = ["RouteService"]
-
 log = get_logger(__name__)
 
 REGISTRY_CHECK_S = 0.05

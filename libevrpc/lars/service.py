@@ -16,8 +16,6 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
 from libevrpc.server.processes.signals import StopSignals
 
-__all__ = ["JOIN_S", "Counters", "Service", "check_security", "start_thread"]
-
 log = get_logger("libevrpc.lars")
 
 JOIN_S = 5.0

@@ -19,8 +19,6 @@ from libevrpc.registry.center import CenterResolver
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver
 
-__all__ = ["TaggedServers"]
-
 TAG = "lars="
 NO_SERVICE = "evrpc.NoService"
 """Followed only for the registry's list of its other services."""

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import os
 
-__all__ = ["keep_freed_memory"]
-
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD = -1, -2, -3
 _MMAP_THRESHOLD_MAX = 32 * 1024 * 1024
 """DEFAULT_MMAP_THRESHOLD_MAX; older versions of glibc refuse more."""

@@ -13,8 +13,6 @@ from contextvars import Context
 from time import monotonic
 from typing import Any, Protocol
 
-__all__ = ["AsyncioLoop", "Waiter", "running_loop"]
-
 _READY_MAX = 64
 """Sockets read at a time; the others are still readable in the next turn of the loop."""
 _get_running_loop = asyncio._get_running_loop  # noqa: SLF001 - exported; it returns None outside

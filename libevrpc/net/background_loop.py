@@ -13,8 +13,6 @@ from typing import Protocol
 
 from libevrpc.net.eventloop import EventLoop
 
-__all__ = ["Forkable", "acquire_loop", "release_loop", "watch_forks"]
-
 _JOIN_S = 5.0
 
 process = os.getpid()

@@ -23,11 +23,10 @@ from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.errors import Errno
-from libevrpc.net.eventloop import WRITE, EventLoop
+from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.poller import WRITE
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import tune_socket
-
-__all__ = ["DialTimes", "LoopDialer", "Outcome", "Secure", "dial", "dial_in_background", "resolve"]
 
 _ADDRESSES_MAX = 16
 """Addresses tried for one name."""

@@ -15,11 +15,9 @@ from collections.abc import Callable
 from contextvars import Context
 from threading import get_ident
 
-from libevrpc.net.poller import READ, WRITE, Poller, Watched
+from libevrpc.net.poller import READ, Poller, Watched
 from libevrpc.net.timers import Timer, TimerHeap
 from libevrpc.observe.failures import get_logger, log_failure
-
-__all__ = ["READ", "WRITE", "EventLoop", "Watched", "on_any_loop"]
 
 log = get_logger(__name__)
 

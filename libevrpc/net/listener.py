@@ -14,10 +14,9 @@ from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint, format_address, is_host_name
 from libevrpc.errors import ConfigError
-from libevrpc.net.eventloop import READ, EventLoop
+from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.poller import READ
 from libevrpc.net.transport import tune_socket
-
-__all__ = ["Listener", "bind_endpoints", "is_loopback", "listen_error", "unbind"]
 
 log = logging.getLogger(__name__)
 

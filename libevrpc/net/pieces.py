@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["LONG_BYTES", "Frame", "Pieces"]
-
 LONG_BYTES = 64 * 1024
 """From this length on, copying a message costs more than handling its parts one by one."""
 

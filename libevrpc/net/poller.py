@@ -17,8 +17,6 @@ from typing import Any, Protocol
 
 from libevrpc.native import replaceable
 
-__all__ = ["READ", "WRITE", "Job", "Poller", "Watched"]
-
 READ = select.EPOLLIN
 WRITE = select.EPOLLOUT
 _EVENTS_MAX = 256

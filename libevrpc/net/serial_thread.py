@@ -8,8 +8,6 @@ from collections.abc import Callable
 
 from libevrpc.observe.failures import get_logger, log_failure
 
-__all__ = ["SerialThread"]
-
 log = get_logger(__name__)
 
 

@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterator
 from heapq import heapify, heappop, heappush
 from math import inf
 
-__all__ = ["Timer", "TimerHeap"]
-
 _COMPACT_AT = 64
 """Cancelled timers are removed once there are this many and they are the majority."""
 

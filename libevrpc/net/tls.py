@@ -23,8 +23,6 @@ from libevrpc.native import Lock, accelerated
 from libevrpc.observe.failures import Throttle
 from libevrpc.observe.oneline import one_line
 
-__all__ = ["ClientTls", "ServerTls", "TlsSocket"]
-
 log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 256 * 1024

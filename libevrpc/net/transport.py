@@ -19,11 +19,10 @@ from typing import Protocol
 
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.allocator import keep_freed_memory
-from libevrpc.net.eventloop import READ, WRITE, EventLoop
+from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.pieces import LONG_BYTES, Frame
+from libevrpc.net.poller import READ, WRITE
 from libevrpc.net.timers import Timer
-
-__all__ = ["UNSENT", "HasOffset", "Transport", "TransportOwner", "reset_at_end", "tune_socket"]
 
 _KEEPALIVE = (
     (socket.TCP_KEEPIDLE, 60),

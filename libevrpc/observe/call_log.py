@@ -14,8 +14,6 @@ from typing import ClassVar
 from libevrpc.errors import RpcError
 from libevrpc.observe.oneline import one_line
 
-__all__ = ["ClientCallLog", "ServerCallLog"]
-
 
 class _CallLog:
     """The lines that clients and servers have in common. Any thread, one at a time."""

@@ -11,8 +11,6 @@ from unicodedata import category
 
 from libevrpc.observe.oneline import visible
 
-__all__ = ["Throttle", "escape_traceback", "get_logger", "log_failure"]
-
 
 def log_failure(
     log: logging.Logger, text: str, *values: object, error: BaseException | None = None

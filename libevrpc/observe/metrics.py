@@ -7,8 +7,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Any, Literal, NamedTuple
 
-__all__ = ["BUCKETS_S", "Histogram", "Metric", "exposition", "single"]
-
 BUCKETS_S = (*(step / 10**power for power in (4, 3, 2, 1, 0) for step in (1, 2.5, 5)), 10.0, 60.0)
 
 

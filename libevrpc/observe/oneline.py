@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["one_line", "visible"]
-
 CHARS_MAX = 1024
 """Longest text that is not cut."""
 

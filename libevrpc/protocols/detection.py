@@ -13,8 +13,6 @@ from libevrpc.protocols.engine import Callee, MissingMethod, ServerEngine
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.http.pages import Pages
 
-__all__ = ["PROBE_BYTES_MAX", "AdapterContext", "Probe", "ProtocolAdapter", "detect"]
-
 PROBE_BYTES_MIN: Final = 4
 PROBE_BYTES_MAX: Final = 64
 """Most bytes that an adapter gets to recognize its protocol."""

@@ -21,28 +21,6 @@ if TYPE_CHECKING:
     from libevrpc.encoding.gob.schema import Schema
     from libevrpc.encoding.objects import ByteArguments
 
-__all__ = [
-    "EXPIRED",
-    "IDLE",
-    "STOPPING",
-    "Callee",
-    "ClientEngine",
-    "Engine",
-    "Features",
-    "MissingMethod",
-    "ObjectShape",
-    "Oneway",
-    "Outcome",
-    "PlainFrames",
-    "ReplyExtras",
-    "RequestEncoder",
-    "RequestExtras",
-    "Response",
-    "Sender",
-    "ServerEngine",
-    "TokenPlace",
-]
-
 EXPIRED = "deadline reached before the handler finished"
 """Text of the error that the server itself sends for a call whose deadline has passed."""
 IDLE, STOPPING = "idle", "stopping"

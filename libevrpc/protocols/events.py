@@ -8,37 +8,6 @@ from typing import Any
 
 from libevrpc.errors import ProtocolError, RpcError
 
-__all__ = [
-    "UNARY",
-    "Broken",
-    "Cancelled",
-    "Close",
-    "Dropped",
-    "Event",
-    "GoAway",
-    "Handshake",
-    "Head",
-    "Headers",
-    "Hello",
-    "Later",
-    "Message",
-    "MessageLimits",
-    "MessagesLost",
-    "PageRequest",
-    "Rejected",
-    "Reply",
-    "Request",
-    "Returned",
-    "StreamClosed",
-    "StreamEnd",
-    "StreamEvent",
-    "StreamOpened",
-    "Streams",
-    "Switch",
-    "Unauthenticated",
-    "Writable",
-]
-
 Streams = tuple[bool, bool]
 """Whether a method streams its requests, and its responses."""
 UNARY: Streams = (False, False)

@@ -27,8 +27,6 @@ from libevrpc.registry.session import (
     SessionLost,
 )
 
-__all__ = ["AnnounceMachine", "AnnounceStep", "Change", "SessionRegistrar"]
-
 log = get_logger(__name__)
 
 ANNOUNCE_BACKOFF = BackoffPolicy(first_s=0.1, max_s=3.0)

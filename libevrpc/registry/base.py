@@ -25,20 +25,6 @@ if TYPE_CHECKING:
     from libevrpc.balancing.balancers import Balancer
     from libevrpc.balancing.breaker import BreakerPolicy
 
-__all__ = [
-    "ANNOUNCING",
-    "Announcement",
-    "ChoosingResolver",
-    "FixedResolver",
-    "LoadSample",
-    "Registrar",
-    "Resolver",
-    "list_services",
-    "open_registrar",
-    "open_resolver",
-    "require_adapter",
-]
-
 _PACKAGE = "libevrpc.registry."
 _ADAPTERS: Mapping[str, str] = MappingProxyType(
     {

@@ -56,14 +56,6 @@ from libevrpc.registry.center_link import AuthErrorText, CenterLink
 from libevrpc.registry.state_file import StateFile, state_folder
 from libevrpc.registry.targets import Target
 
-__all__ = [
-    "CenterRegistrar",
-    "CenterResolver",
-    "error_state_of",
-    "registrar",
-    "resolver",
-]
-
 log = get_logger(__name__)
 
 CLIENT_VNODES = 8

@@ -25,8 +25,6 @@ from libevrpc.net.dialer import DialTimes, Outcome, Secure, dial_in_background
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.prpc.codec import encode_request
 
-__all__ = ["AuthErrorText", "CenterLink", "hint_of"]
-
 SERVICE = center_pb2.DESCRIPTOR.services_by_name["Center"].full_name
 CALLS_MAX = 64
 UNSENT_BYTES_MAX = 1 << 20

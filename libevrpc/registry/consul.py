@@ -26,8 +26,6 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver
 
-__all__ = ["ConsulAnnounceSession", "ConsulWatchSession", "registrar", "resolver"]
-
 log = get_logger(__name__)
 
 EXPIRY_S = 10.0

@@ -24,8 +24,6 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
 
-__all__ = ["DnsWatchSession", "identity_of", "resolver"]
-
 EVERY_S = 30.0
 """How often the name is looked up."""
 ANSWER_S = 5.0

@@ -70,18 +70,6 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver
 
-__all__ = [
-    "EtcdAnnounceSession",
-    "EtcdWatchSession",
-    "Layout",
-    "OwnLayout",
-    "TinyRpcLayout",
-    "layout_of",
-    "options_of",
-    "registrar",
-    "resolver",
-]
-
 log = get_logger(__name__)
 
 KEYS_MAX = 10_000

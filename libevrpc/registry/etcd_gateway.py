@@ -26,25 +26,6 @@ from libevrpc.config.credentials import read_secrets
 from libevrpc.errors import ConfigError, ProtocolError
 from libevrpc.registry.session import DeadlineSocket, RegistryError, dial_by
 
-__all__ = [
-    "Change",
-    "EtcdGateway",
-    "EtcdOptions",
-    "EtcdStream",
-    "KeyValue",
-    "RefusedError",
-    "StreamDecoder",
-    "WatchMessage",
-    "base64_of",
-    "credentials_of",
-    "end_of",
-    "integer",
-    "key_values",
-    "previous_values",
-    "range_of",
-    "revision_of",
-]
-
 CONNECT_S = 1.0
 ASK_S = 4.0
 """How long a request may take, all members together."""

@@ -34,8 +34,6 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
 
-__all__ = ["FileWatchSession", "parse_servers", "resolver"]
-
 EVERY_S = 1.0
 """How often the file is checked for a change."""
 FILE_BYTES_MAX = 4 << 20

@@ -41,8 +41,6 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
 
-__all__ = ["HttpAnnounceSession", "HttpLink", "HttpWatchSession", "registrar", "resolver"]
-
 log = get_logger(__name__)
 
 EVERY_S = 10.0

@@ -19,25 +19,6 @@ from typing import Any, Final
 
 from libevrpc.errors import ConfigError, Errno, ProtocolError, RpcError, StatusCode
 
-__all__ = [
-    "DIALECTS",
-    "EXPIRY_HEADER",
-    "RECORD_BYTES_MAX",
-    "SEQUENCE_HEADER",
-    "STATE_MAGIC",
-    "VERSION_HEADER",
-    "WAIT_HEADER",
-    "Dialect",
-    "ListedServer",
-    "RegisteredServer",
-    "SequenceNumbers",
-    "ServerTable",
-    "check_record",
-    "read_list",
-    "seconds_of",
-    "write_list",
-]
-
 EXPIRY_HEADER: Final = "X-Libevrpc-Expiry"
 """Seconds. Of a POST: when the server's entry should expire without another POST. Of its answer:
 when it will; 0: never."""

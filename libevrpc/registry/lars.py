@@ -15,8 +15,6 @@ from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
 
-__all__ = ["LarsResolver", "resolver"]
-
 EVERY_S = 1.0
 """How often the agent is asked for the list."""
 ANSWER_S = 0.02

@@ -16,15 +16,6 @@ from libevrpc.errors import ConfigError
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError
 
-__all__ = [
-    "announcement_of",
-    "decode_list",
-    "decode_record",
-    "encode_list",
-    "encode_record",
-    "endpoint_of",
-]
-
 VERSION = 1
 RECORD_BYTES_MAX = 256 << 10
 """Longest record of one server."""

@@ -24,18 +24,6 @@ from libevrpc.errors import EvrpcError
 from libevrpc.net.dialer import DialTimes, dial
 from libevrpc.registry.base import Announcement
 
-__all__ = [
-    "AnnounceSession",
-    "DeadlineSocket",
-    "EntryRefusedError",
-    "RegistryError",
-    "RetryDelay",
-    "SessionLost",
-    "WatchSession",
-    "attempt_all",
-    "dial_by",
-]
-
 
 class RegistryError(EvrpcError):
     """The registry failed a request; the text gives the reason in one line."""

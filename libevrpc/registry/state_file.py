@@ -18,8 +18,6 @@ from pathlib import Path
 
 from libevrpc.clock import monotonic_s
 
-__all__ = ["StateFile", "state_folder"]
-
 log = logging.getLogger(__name__)
 
 RECORD_BYTES_MAX = 16 << 20

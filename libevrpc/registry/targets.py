@@ -16,15 +16,6 @@ from types import MappingProxyType
 from libevrpc.balancing.endpoints import UNIX_PREFIX, Endpoint, parse_endpoint
 from libevrpc.errors import ConfigError
 
-__all__ = [
-    "TARGET_PARSERS",
-    "Target",
-    "TargetParser",
-    "parse_endpoints",
-    "parse_target",
-    "parse_targets",
-]
-
 DIRECT = "direct"
 """Scheme of a target that is one address."""
 TARGET_ENDPOINTS_MAX = 10_000

@@ -25,8 +25,6 @@ from libevrpc.registry.record import decode_list, encode_list
 from libevrpc.registry.session import RegistryError, RetryDelay, SessionLost, WatchSession
 from libevrpc.registry.state_file import StateFile
 
-__all__ = ["ENDPOINTS_MAX", "SessionResolver", "WatchMachine", "WatchPolicy", "WatchStep"]
-
 log = get_logger(__name__)
 
 WATCH_BACKOFF = BackoffPolicy(first_s=0.1, max_s=3.0)

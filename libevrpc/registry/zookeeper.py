@@ -55,20 +55,6 @@ from libevrpc.registry.zookeeper_session import (
     release_session,
 )
 
-__all__ = [
-    "Layout",
-    "Location",
-    "MprpcLayout",
-    "OwnLayout",
-    "ZooKeeperAnnounceSession",
-    "ZooKeeperWatchSession",
-    "escaped",
-    "layout_of",
-    "options_of",
-    "registrar",
-    "resolver",
-]
-
 log = get_logger(__name__)
 
 NODES_MAX = 10_000

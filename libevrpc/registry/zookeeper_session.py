@@ -33,16 +33,6 @@ from libevrpc.errors import ConfigError
 from libevrpc.observe.failures import get_logger
 from libevrpc.registry.session import EntryRefusedError, RegistryError
 
-__all__ = [
-    "Listener",
-    "Node",
-    "SessionOptions",
-    "SharedSession",
-    "acquire_session",
-    "credentials_of",
-    "release_session",
-]
-
 log = get_logger(__name__)
 
 RECONNECT = {"max_tries": -1, "delay": 0.1, "backoff": 2, "max_jitter": 0.4, "max_delay": 1.0}

@@ -17,8 +17,6 @@ from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import ServerEngine
 from libevrpc.protocols.prpc.server import prpc_adapter
 
-__all__ = ["ADAPTERS", "ALL", "AdapterEntry", "open_adapters", "prepare_listener"]
-
 log = logging.getLogger(__name__)
 
 ALL = "all"

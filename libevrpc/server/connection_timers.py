@@ -11,8 +11,6 @@ from dataclasses import dataclass
 
 from libevrpc.protocols.engine import IDLE
 
-__all__ = ["TIMEOUT_NOTICE_S", "ConnectionTimers", "TimerLimits"]
-
 TIMEOUT_NOTICE_S = 2.0
 """How long a peer may take to read why its connection ends, and to close it."""
 _CHECKS_PER_LIMIT = 4

@@ -19,8 +19,6 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener
 from libevrpc.observe.failures import Throttle
 
-__all__ = ["DispatchThread", "SharedPort"]
-
 log = logging.getLogger(__name__)
 
 _PUBLISH_S = 0.25

@@ -9,8 +9,6 @@ from libevrpc.net.transport import Transport
 from libevrpc.protocols.detection import ProtocolAdapter, detect
 from libevrpc.protocols.engine import ServerEngine
 
-__all__ = ["Engines"]
-
 
 class Engines:
     """The engines of one connection, each with its link. Loop thread only, but for `link_of`.

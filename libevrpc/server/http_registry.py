@@ -39,8 +39,6 @@ if TYPE_CHECKING:
     from libevrpc.server.calls.controller import Deferred, ServerController
     from libevrpc.server.server import RpcServer
 
-__all__ = ["SERVICE", "HttpRegistry"]
-
 log = get_logger(__name__)
 
 SERVICE: Final = "libevrpc.HttpRegistry"

@@ -17,8 +17,6 @@ from libevrpc.server.calls.table import STOPPING, CallTable, Interruption
 from libevrpc.server.connection_timers import TIMEOUT_NOTICE_S, ConnectionTimers, TimerLimits
 from libevrpc.server.engines import Engines
 
-__all__ = ["STOP_NOTICE_S", "Lifetime"]
-
 log = logging.getLogger(__name__)
 
 STOP_NOTICE_S = 0.5

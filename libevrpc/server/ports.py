@@ -12,8 +12,6 @@ from libevrpc.net.listener import bind_endpoints, is_loopback
 from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server.adapters import prepare_listener
 
-__all__ = ["Ports", "Sockets", "bound_addresses", "bound_host"]
-
 _PORT_MAX = 65535
 
 Sockets = Sequence[tuple[socket.socket, Endpoint]]

@@ -16,8 +16,6 @@ from libevrpc.registry.targets import Target, parse_targets
 from libevrpc.server.calls.internal import Offer
 from libevrpc.server.monitoring.statistics import LoadSampler, ServerStatistics
 
-__all__ = ["Registration", "advertised_address"]
-
 log = logging.getLogger(__name__)
 
 _WITHDRAW_S = 2.0

@@ -15,8 +15,6 @@ from libevrpc.server.calls.table import Interruption
 from libevrpc.server.lifetime import STOP_NOTICE_S
 from libevrpc.server.session import Session
 
-__all__ = ["TokenWatch"]
-
 log = logging.getLogger(__name__)
 
 CHECK_EVERY_S = 0.25

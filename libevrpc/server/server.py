@@ -50,8 +50,6 @@ if TYPE_CHECKING:
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
     from libevrpc.server.processes.group import ProcessGroup
 
-__all__ = ["RpcServer"]
-
 log = logging.getLogger(__name__)
 
 _TOKENS = "list of tokens, with any that you have removed,"

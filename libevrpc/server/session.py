@@ -39,8 +39,6 @@ from libevrpc.server.connection_timers import ConnectionTimers, TimerLimits
 from libevrpc.server.engines import Engines
 from libevrpc.server.lifetime import Lifetime
 
-__all__ = ["HELD_BYTES_MAX", "Session", "SessionHost"]
-
 log = get_logger(__name__)
 
 HELD_BYTES_MAX = 64 * 1024

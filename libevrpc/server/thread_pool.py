@@ -28,8 +28,6 @@ from libevrpc.server.tls_check import TlsCheck
 if TYPE_CHECKING:
     from libevrpc.net.tls import ServerTls
 
-__all__ = ["PoolThread"]
-
 log = logging.getLogger(__name__)
 
 _CHECK_DRAINED_S = 0.005

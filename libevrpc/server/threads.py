@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from libevrpc.net.tls import ServerTls
     from libevrpc.server.executors.coroutines import CoroutineRunner
 
-__all__ = ["ServerThreads"]
-
 _SPARE_DESCRIPTORS = 64
 """Descriptors kept for files, pipes and the program itself."""
 _INTERPRETER_SWITCH_S = 0.005

@@ -10,8 +10,6 @@ from libevrpc.server.session import Session
 if TYPE_CHECKING:
     from libevrpc.net.tls import AcceptedSocket, ServerTls
 
-__all__ = ["TlsCheck"]
-
 
 class TlsCheck:
     """Owns a transport until its first message: refuses plaintext, or notes the certificate."""

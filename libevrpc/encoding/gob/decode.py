@@ -14,8 +14,6 @@ from libevrpc.encoding.gob.schema import ANYTHING, SELF_ENCODED, Kind, Schema
 from libevrpc.encoding.gob.stream_types import StreamType, TypeTable
 from libevrpc.errors import with_article
 
-__all__ = ["read_definition", "read_value"]
-
 _Read = Callable[[Cursor], Any]
 
 _SKIPPED = Schema(Kind.INTERFACE, "nothing", 0)

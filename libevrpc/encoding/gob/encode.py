@@ -27,8 +27,6 @@ from libevrpc.encoding.gob.schema import (
 from libevrpc.encoding.gob.stream_types import StreamType, TypeTable
 from libevrpc.errors import with_article
 
-__all__ = ["EncodedValue", "GobWriter", "encode_value", "natural_schema"]
-
 _Put = Callable[["_Output", Schema, Any], None]
 
 _GO_NAMES = {

@@ -14,35 +14,6 @@ from typing import Final
 from libevrpc.encoding.values import VALUES_MAX
 from libevrpc.errors import ProtocolError
 
-__all__ = [
-    "BOOL",
-    "BYTES",
-    "COMPLEX",
-    "DEFINITIONS_BYTES_MAX",
-    "DEFINITIONS_MAX",
-    "DEPTH_MAX",
-    "FIRST_USER_ID",
-    "FLOAT",
-    "INT",
-    "INTERFACE",
-    "MESSAGE_BYTES_MAX",
-    "NAME_BYTES_MAX",
-    "OPEN_BYTES_MAX",
-    "STRING",
-    "TYPES_MAX",
-    "UINT",
-    "VALUES_MAX",
-    "WIRE_TYPE",
-    "Cursor",
-    "GobError",
-    "GobTooLongError",
-    "put_float",
-    "put_int",
-    "put_uint",
-    "short_repr",
-    "uint_at",
-]
-
 MESSAGE_BYTES_MAX: Final = 64 * 1024 * 1024
 """Longest message: a definition or a value."""
 DEFINITIONS_MAX: Final = 1000

@@ -26,22 +26,6 @@ from libevrpc.encoding.gob import primitives
 from libevrpc.encoding.gob.primitives import put_int, put_uint
 from libevrpc.errors import UsageError
 
-__all__ = [
-    "ANYTHING",
-    "SELF_ENCODED",
-    "BinaryMarshaled",
-    "Field",
-    "GobEncoded",
-    "Kind",
-    "Schema",
-    "TextMarshaled",
-    "Typed",
-    "Uint",
-    "record_schema",
-    "refitted",
-    "schema_of",
-]
-
 Uint = Annotated[int, "uint"]
 """Hint of an unsigned number, which gob distinguishes from a signed one."""
 GobEncoded = Annotated[bytes, "GobEncoder"]

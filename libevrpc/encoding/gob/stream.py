@@ -28,8 +28,6 @@ from libevrpc.encoding.gob.primitives import (
 from libevrpc.encoding.gob.schema import ANYTHING, SELF_ENCODED, Kind, schema_of
 from libevrpc.encoding.gob.stream_types import StreamType, TypeTable
 
-__all__ = ["GobReader", "RawValue", "Walk"]
-
 _COMPACT_BYTES = 64 * 1024
 """Bytes that were read are deleted from the buffer once there are so many, or no others."""
 _Steps = Generator[None, None, None]

@@ -10,8 +10,6 @@ from libevrpc.encoding.gob import primitives
 from libevrpc.encoding.gob.primitives import Cursor, GobError
 from libevrpc.encoding.gob.schema import SELF_ENCODED, Kind, Schema
 
-__all__ = ["StreamType", "TypeTable"]
-
 
 @dataclass(frozen=True, slots=True)
 class StreamType:

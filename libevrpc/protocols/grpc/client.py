@@ -29,8 +29,6 @@ from libevrpc.protocols.http.call_mapping import compression_of
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 
-__all__ = ["GrpcClient", "GrpcEncoder"]
-
 _ENCODINGS: Mapping[int, str] = {
     0: "identity",
     CompressType.GZIP: "gzip",

@@ -54,8 +54,6 @@ from libevrpc.protocols.grpc.http2 import (
 from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, timeout_ms_of
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
 
-__all__ = ["GrpcServer"]
-
 WATCH_EVERY_S = 0.5
 """How often the health of watched services is compared with what was sent."""
 QUERIES_AT_ONCE_MAX = 1024

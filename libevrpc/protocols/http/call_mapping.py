@@ -13,25 +13,6 @@ from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 
-__all__ = [
-    "ERROR_HEADER",
-    "META_PREFIX",
-    "TIMEOUT_HEADER",
-    "bearer_of",
-    "compression_of",
-    "content_type_of",
-    "error_body",
-    "is_from_brpc",
-    "json_type_of",
-    "log_id_of",
-    "media_type_of",
-    "metadata_of",
-    "password_of",
-    "status_of_error",
-    "timeout_ms_of",
-    "utf8_json",
-]
-
 TIMEOUT_HEADER: Final = "x-timeout-ms"
 ERROR_HEADER: Final = "X-Bd-Error-Code"
 """Has an error's number. brpc's servers send it, its clients read it if use_http_error_code is set

@@ -24,8 +24,6 @@ from libevrpc.protocols.http.messages import (
     HttpRequest,
 )
 
-__all__ = ["HttpAnswerReader", "HttpConnection", "probe_http"]
-
 METHOD_CHARS_MAX: Final = 20
 """Longest name of an HTTP method."""
 BLANK_BYTES_MAX: Final = PROBE_BYTES_MAX

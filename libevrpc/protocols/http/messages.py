@@ -6,15 +6,6 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
-__all__ = [
-    "HttpAnswer",
-    "HttpFault",
-    "HttpHead",
-    "HttpLimits",
-    "HttpReply",
-    "HttpRequest",
-]
-
 
 @dataclass(frozen=True, slots=True)
 class HttpLimits:

@@ -9,8 +9,6 @@ from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Page
 
-__all__ = ["PageMaker"]
-
 SHARE = 0.002
 """A page that has taken more of the last `SPAN_S` is sent again as it is, for up to `AGE_MAX_S`."""
 SPAN_S = 30.0

@@ -17,8 +17,6 @@ from libevrpc.protocols.engine import ServerEngine
 if TYPE_CHECKING:  # not needed by a server without HTTP
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 
-__all__ = ["MethodPage", "MonitorPage", "Page", "Pages", "Route", "Upgrade"]
-
 PAGES_MAX: Final = 1000
 """Most paths of one server."""
 

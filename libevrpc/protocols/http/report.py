@@ -15,8 +15,6 @@ from urllib.parse import parse_qsl
 from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 
-__all__ = ["Report", "Table", "render"]
-
 ROWS_MAX = 300
 """Of each table in HTML; the filter finds the others."""
 PADDED_MAX = 80

@@ -59,8 +59,6 @@ from libevrpc.protocols.http.messages import HttpFault, HttpHead, HttpLimits, Ht
 from libevrpc.protocols.http.page_maker import PageMaker
 from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
 
-__all__ = ["HttpServer", "http_adapter"]
-
 log = get_logger(__name__)
 
 DEBUG_PATHS: Final = ("/debug/services", "/debug/tinyrpc", "/debug/geerpc")

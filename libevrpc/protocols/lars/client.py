@@ -18,8 +18,6 @@ from libevrpc.gen import lars_pb2
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.protocols.lars import codec
 
-__all__ = ["LarsClient", "udp_address"]
-
 _Response = TypeVar("_Response", lars_pb2.GetHostResponse, lars_pb2.GetRouteResponse)
 _ERRORS = {
     codec.OVERLOADED: (StatusCode.RESOURCE_EXHAUSTED, "all hosts are overloaded"),

@@ -11,8 +11,6 @@ from libevrpc.protocols.engine import ClientEngine, RequestExtras, Sender
 from libevrpc.protocols.events import Broken, MessageLimits, Reply
 from libevrpc.protocols.mprpc.codec import FEATURES, SIZE_BYTES, Order, encode_request
 
-__all__ = ["MprpcClient", "MprpcEncoder"]
-
 
 @dataclass(frozen=True, slots=True)
 class MprpcEncoder:

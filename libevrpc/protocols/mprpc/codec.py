@@ -28,16 +28,6 @@ from libevrpc.errors import Errno, ProtocolError, RpcError
 from libevrpc.gen.mprpc_pb2 import MprpcHeader
 from libevrpc.protocols.engine import Features
 
-__all__ = [
-    "FEATURES",
-    "HEADER_BYTES_MAX",
-    "HEADER_BYTES_MIN",
-    "SIZE_BYTES",
-    "Order",
-    "decode_header",
-    "encode_request",
-]
-
 FEATURES: Final = Features(ordered=True, resets=True)
 SIZE_BYTES: Final = 4
 HEADER_BYTES_MIN: Final = 4

@@ -31,8 +31,6 @@ from libevrpc.protocols.mprpc.codec import (
     decode_header,
 )
 
-__all__ = ["mprpc_adapter"]
-
 log = logging.getLogger(__name__)
 
 _SERVICE_TAG: Final = 0x0A

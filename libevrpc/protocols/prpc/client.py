@@ -42,8 +42,6 @@ from libevrpc.protocols.prpc.extensions import (
 )
 from libevrpc.protocols.prpc.streams import DATA, RST, PrpcEngine, StreamState
 
-__all__ = ["PrpcClient"]
-
 CANCELS_MAX = 64
 """Cancelled calls remembered until the server's hello, which shows that it supports cancels. The
 server runs further ones to their end."""

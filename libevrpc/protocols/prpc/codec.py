@@ -57,25 +57,6 @@ from libevrpc.protocols.events import (
     Switch,
 )
 
-__all__ = [
-    "META_ROOM_BYTES",
-    "ONEWAY_FIELD",
-    "Offer",
-    "PrpcDecoder",
-    "PrpcEncoder",
-    "StreamFrame",
-    "decode_wrapped",
-    "encode_error",
-    "encode_reply",
-    "encode_request",
-    "encode_signed",
-    "encode_stream_frame",
-    "read_fields",
-    "stream_settings",
-    "with_fields",
-    "write_fields",
-]
-
 MAGIC: Final = b"PRPC"
 STREAM_MAGIC: Final = b"STRM"
 MAGICS: Final = (MAGIC, STREAM_MAGIC)

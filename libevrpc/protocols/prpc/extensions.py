@@ -17,19 +17,6 @@ from libevrpc.protocols.engine import Features, Oneway, TokenPlace
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, ONEWAY_FIELD
 
-__all__ = [
-    "FEATURES",
-    "GOAWAY_FIELD",
-    "HELLO_FIELD",
-    "INTERNAL_SERVICE",
-    "NOTICE_ID",
-    "OWN_PREFIX",
-    "PING_ID",
-    "hello_field",
-    "is_oneway",
-    "read_hello",
-]
-
 FEATURES = Features(
     metadata=True,
     compression=True,

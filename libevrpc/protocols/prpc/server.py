@@ -43,8 +43,6 @@ from libevrpc.protocols.prpc.extensions import (
 )
 from libevrpc.protocols.prpc.streams import CLOSE, DATA, FEEDBACK, PrpcEngine, StreamState
 
-__all__ = ["PrpcServer", "connection_refusal", "prpc_adapter"]
-
 HELD_END_S = 0.1
 """See `PrpcServer._emit_end`."""
 CLOSING_MAX = 64

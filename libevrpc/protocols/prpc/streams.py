@@ -36,8 +36,6 @@ from libevrpc.protocols.prpc.codec import (
 )
 from libevrpc.protocols.prpc.extensions import FEATURES
 
-__all__ = ["CLOSE", "DATA", "FEEDBACK", "RST", "PrpcEngine", "StreamState"]
-
 RST, CLOSE, DATA, FEEDBACK = range(1, 5)
 WINDOW_BYTES = 2**20
 """A sender waits while the peer has not consumed this much."""

@@ -38,21 +38,6 @@ from libevrpc.encoding.typed_values import to_plain, to_plain_json, to_type
 from libevrpc.encoding.values import BoundError, load_json, load_msgpack
 from libevrpc.errors import ProtocolError
 
-__all__ = [
-    "CODECS",
-    "GOB",
-    "JSON",
-    "MSGPACK",
-    "Body",
-    "Header",
-    "JsonUnits",
-    "PlainBody",
-    "TooLongError",
-    "UnitReader",
-    "UnitWriter",
-    "open_codec",
-]
-
 GOB: Final = "application/gob"
 JSON: Final = "application/json"
 MSGPACK: Final = "application/msgpack"

@@ -21,8 +21,6 @@ from libevrpc.protocols.tinyrpc.codec import (
     go_duration,
 )
 
-__all__ = ["TinyClient", "TinyEncoder"]
-
 _HEAD_BYTES_MAX = 8192
 """Longest answer to an HTTP CONNECT."""
 _UNKNOWN = {"grpc-status": str(int(StatusCode.UNKNOWN))}

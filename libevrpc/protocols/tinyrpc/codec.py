@@ -33,23 +33,6 @@ from libevrpc.protocols.tinyrpc.bodies import (
     open_codec,
 )
 
-__all__ = [
-    "DIALECTS",
-    "FEATURES",
-    "FILLED_OPTION_BYTES",
-    "HEADER_BYTES_MAX",
-    "MAGIC_NUMBER",
-    "OPTION_BYTES_MAX",
-    "STOPPING",
-    "ClientCodec",
-    "Dialect",
-    "Message",
-    "Option",
-    "ServerCodec",
-    "TooLongMessageError",
-    "go_duration",
-]
-
 MAGIC_NUMBER: Final = 3927900
 OPTION_BYTES_MAX: Final = 4096
 """Longest option; a typical one has about a hundred bytes."""

@@ -36,8 +36,6 @@ from libevrpc.protocols.tinyrpc.codec import (
     go_duration,
 )
 
-__all__ = ["tinyrpc_adapter"]
-
 _NS_PER_MS = 1_000_000
 
 

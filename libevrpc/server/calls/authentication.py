@@ -14,8 +14,6 @@ from libevrpc.protocols.engine import TokenPlace
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 
-__all__ = ["MISSING", "ONEWAY_GRACE_S", "REVOKED", "WRONG", "Authenticator", "PeerCredentials"]
-
 log = logging.getLogger(__name__)
 
 MISSING = (

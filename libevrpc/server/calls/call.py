@@ -22,8 +22,6 @@ from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.processes.forks import end_child
 
-__all__ = ["DEFERRED", "CallOwner", "ServerCall", "running_call"]
-
 log = get_logger(__name__)
 
 DEFERRED = object()

@@ -18,8 +18,6 @@ from libevrpc.server.calls.call import DEFERRED, ServerCall
 from libevrpc.server.calls.methods import END_OF_STREAM, MethodEntry
 from libevrpc.server.calls.stream import ServerStream
 
-__all__ = ["compose"]
-
 
 def compose(entry: MethodEntry, chain: Chain) -> Callable[[ServerCall, Any], Any] | None:
     """Return what runs around the handler of a method; None if that is nothing."""

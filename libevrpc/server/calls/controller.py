@@ -18,8 +18,6 @@ from libevrpc.protocols.events import Request
 from libevrpc.server.calls.grpcio_context import GrpcioContext, Pairs
 from libevrpc.server.calls.stream import ServerStream
 
-__all__ = ["Deferred", "EndHooks", "ServerController"]
-
 log = get_logger(__name__)
 
 _END_HOOKS_MAX = 64

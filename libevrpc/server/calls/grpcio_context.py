@@ -9,8 +9,6 @@ from typing import Any, NamedTuple, NoReturn
 
 from libevrpc.errors import RpcError, StatusCode
 
-__all__ = ["GrpcioContext"]
-
 Pairs = Iterable[tuple[str, str | bytes]]
 
 

@@ -13,8 +13,6 @@ from typing import Any
 
 from libevrpc.config.settings import WORKERS_MAX
 
-__all__ = ["HandlerTimes", "MethodStatistics", "advised_workers", "merged"]
-
 SAMPLE_EVERY_S = 0.01
 """Shortest time between two measured runs of a method: a measurement is four system calls."""
 _SAMPLES_REMEMBERED = 256

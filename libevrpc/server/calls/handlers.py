@@ -18,8 +18,6 @@ from google.protobuf.descriptor import MethodDescriptor
 from libevrpc.config.inifile import nearest
 from libevrpc.errors import UsageError, with_article
 
-__all__ = ["protobuf_handler", "public_methods", "signatures_behind", "with_controller"]
-
 log = logging.getLogger(__name__)
 
 Function = Callable[..., Any]

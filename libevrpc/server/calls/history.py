@@ -10,8 +10,6 @@ from typing import Literal, NamedTuple
 from libevrpc.errors import RpcError
 from libevrpc.server.calls.methods import MethodEntry
 
-__all__ = ["CallHistory", "Ending", "PastCall"]
-
 KEPT = 50
 TEXT_CHARS_MAX = 300
 

@@ -14,8 +14,6 @@ from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.services import service_entries, shown_signature
 
-__all__ = ["Offer", "check_internal", "internal_entries"]
-
 _INTERNAL_BYTES_MAX = 4096
 """Longest request of the internal service, whose messages hold a number or a name."""
 

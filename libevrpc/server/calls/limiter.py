@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from math import ceil, inf, sqrt
 
-__all__ = ["AutoLimiter", "Limiter"]
-
 FIRST_LIMIT = 40
 """The limit before the first measurement, as in brpc."""
 ALPHA = 0.3

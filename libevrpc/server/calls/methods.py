@@ -15,8 +15,6 @@ from libevrpc.protocols.events import UNARY, Streams
 from libevrpc.server.calls.handler_times import HandlerTimes, MethodStatistics
 from libevrpc.server.calls.limiter import Limiter
 
-__all__ = ["END_OF_STREAM", "MethodEntry", "MethodTable"]
-
 END_OF_STREAM = object()
 """The result of a call whose responses were streamed; it is encoded as nothing."""
 FAST_HANDLER_S = 0.0001

@@ -19,8 +19,6 @@ from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
 from libevrpc.server.calls.methods import MethodEntry
 
-__all__ = ["CallPolicy", "patterns_of"]
-
 log = logging.getLogger(__name__)
 
 ANY = "*"

@@ -34,8 +34,6 @@ from libevrpc.server.calls.methods import MethodEntry
 if TYPE_CHECKING:
     from libevrpc.encoding.gob import Schema
 
-__all__ = ["inline", "object_entries", "service_base", "service_entries", "shown_signature"]
-
 log = logging.getLogger(__name__)
 
 _Handler = TypeVar("_Handler", bound=Callable[..., Any])

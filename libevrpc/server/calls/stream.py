@@ -11,8 +11,6 @@ from libevrpc.errors import RpcError, StatusCode
 from libevrpc.protocols.engine import ServerEngine
 from libevrpc.protocols.events import UNARY, Request
 
-__all__ = ["ServerStream"]
-
 
 class ServerStream(Stream):
     """The stream that a request has offered."""

@@ -34,8 +34,6 @@ from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.executors.executors import Executors
 
-__all__ = ["STOPPING", "CallHost", "CallTable", "Interruption"]
-
 log = get_logger(__name__)
 
 STOPPING = "server is stopping"

@@ -12,8 +12,6 @@ from functools import partial
 from libevrpc.observe.failures import escape_traceback
 from libevrpc.server.calls.call import ServerCall
 
-__all__ = ["CoroutineRunner"]
-
 
 class CoroutineRunner:
     """Runs calls as tasks. Thread-safe.

@@ -17,8 +17,6 @@ from libevrpc.server.calls.call import CallOwner, ServerCall
 from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.executors.workers import WorkerPool
 
-__all__ = ["Executors"]
-
 log = get_logger(__name__)
 
 CHECK_WAITING_S = 0.001

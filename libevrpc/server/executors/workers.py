@@ -24,8 +24,6 @@ from typing import Protocol
 
 from libevrpc.observe.failures import get_logger, log_failure
 
-__all__ = ["WorkerPool"]
-
 log = get_logger(__name__)
 
 _HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()

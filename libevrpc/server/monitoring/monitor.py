@@ -19,8 +19,6 @@ from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.thread_pool import PoolThread
 
-__all__ = ["Monitor"]
-
 
 class Monitor:
     """Reads a running server for one page, without a lock."""

@@ -22,8 +22,6 @@ from libevrpc.clock import monotonic_s
 from libevrpc.registry.base import LoadSample
 from libevrpc.server.calls.handler_times import MethodStatistics, advised_workers, merged
 
-__all__ = ["CpuQuota", "LoadSampler", "ServerStatistics", "summed", "totals_of"]
-
 SPAN_MIN_S = 0.1
 """Shortest time that a load is measured over: processor times come in steps of 10 ms."""
 CGROUPS = Path("/sys/fs/cgroup")

@@ -23,8 +23,6 @@ from libevrpc.errors import UsageError
 from libevrpc.observe.failures import get_logger
 from libevrpc.server.processes.forks import exit_now, flush_output
 
-__all__ = ["ForkServer", "require_one_thread"]
-
 log = get_logger(__name__)
 
 _LOG_THREAD = "libevrpc-log"

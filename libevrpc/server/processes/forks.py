@@ -14,8 +14,6 @@ from libevrpc.call.scope import current_scope
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import visible
 
-__all__ = ["end_child", "exit_now", "flush_output", "reset_signals_in_children"]
-
 log = get_logger(__name__)
 
 _DEFAULTS = {signal.SIGTERM: signal.SIG_DFL, signal.SIGINT: signal.default_int_handler}

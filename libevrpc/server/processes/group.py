@@ -32,8 +32,6 @@ from libevrpc.server.monitoring.statistics import ServerStatistics, summed, tota
 from libevrpc.server.processes.fork_server import ForkServer
 from libevrpc.server.processes.forks import reset_signals_in_children
 
-__all__ = ["ChildServer", "ProcessGroup"]
-
 log = logging.getLogger(__name__)
 
 _START_S = 30.0

@@ -13,8 +13,6 @@ from typing import Any
 from libevrpc.errors import UsageError
 from libevrpc.server.processes.forks import reset_signals_in_children
 
-__all__ = ["StopSignals"]
-
 _CHECK_MS = 500
 
 
