@@ -73,23 +73,23 @@ $(VENV)/.collected: $(STAMP)
 test: $(VENV)/.collected
 	@$(if $(ARGS),,echo 'running the tests: about five minutes on two quiet cores' >&2)
 	@$(if $(COVERAGE),$(BIN)/coverage erase)
-	@$(if $(COVERAGE),LIBEVRPC_PURE=1 $(BIN)/coverage run,$(BIN)/python) -m pytest -p tools.coverage_gate \
+	@$(if $(COVERAGE),LIBEVRPC_PURE=1 $(BIN)/coverage run,$(BIN)/python) -m pytest -p tools.checks.coverage_gate \
 	  -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(or $(ARGS),--ignore=unit_test/faults)
 
 test-plane: $(STAMP)
-	@tools/test_plane.sh $(ARGS)
+	@tools/checks/test_plane.sh $(ARGS)
 
 # Not in parallel: their time limits hold only on an otherwise idle machine.
 test-faults: $(STAMP)
 	@$(BIN)/python -m pytest unit_test/faults $(ARGS)
 
 test-all: $(STAMP)
-	@set -e; for python in $(or $(PYTHONS),$$($(BIN)/python tools/find_pythons.py)); do \
-	  tools/test_on.sh "$$python" $(ARGS); done
+	@set -e; for python in $(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py)); do \
+	  tools/checks/test_on.sh "$$python" $(ARGS); done
 
 # Unlike test-all, this includes tests with sockets and processes: those use the dependencies.
 test-old: $(STAMP)
-	@RELEASES=oldest tools/test_on.sh '$(or $(PYTHONS),python3.11)' -m 'not sim and not slow' \
+	@RELEASES=oldest tools/checks/test_on.sh '$(or $(PYTHONS),python3.11)' -m 'not sim and not slow' \
 	  $(or $(ARGS),$(addprefix unit_test/,balancing calls center center_core cli client cluster config \
 	    grpc_wire lars observe protocols registry server trust))
 
@@ -100,11 +100,11 @@ check: $(STAMP)
 	@set -e; for sample in $(sort $(wildcard samples/*/)); do \
 	  echo "$(BIN)/mypy $$sample"; $(BIN)/mypy "$$sample"; done
 	$(BIN)/lint-imports --no-logo
-	$(BIN)/python tools/check_circles.py
-	@$(call need,tools/gen_proto.py)
-	$(BIN)/python tools/gen_proto.py --check
-	$(BIN)/python tools/gen_config.py --check
-	$(BIN)/python tools/check_docs.py
+	$(BIN)/python tools/checks/circles.py
+	@$(call need,tools/generate/messages.py)
+	$(BIN)/python tools/generate/messages.py --check
+	$(BIN)/python tools/generate/settings.py --check
+	$(BIN)/python tools/checks/docs.py
 
 fmt: $(STAMP)
 	$(BIN)/ruff format $(RUFF_PATHS)
@@ -120,14 +120,14 @@ ladder: .venv-bench/.installed
 
 # ARGS are for the comparison under load, which then runs alone.
 bench: .venv-bench/.installed $(if $(ARGS),,ladder)
-	@.venv-bench/bin/python tools/bench_compare.py $(ARGS)
+	@.venv-bench/bin/python tools/bench/frameworks.py $(ARGS)
 
 sim: $(STAMP)
 	@$(call need,center/sim/__main__.py)
 	@$(BIN)/python -m center.sim --seeds $(SEEDS) $(ARGS)
 
 services:
-	@tools/install_services.sh
+	@tools/launch/install_services.sh
 
 # A venv of its own: no file of the system's Python is touched.
 install: python

@@ -122,7 +122,7 @@ class LogQueue(logging.Handler):
     """The handler. Any thread may log. `logging` closes it when the process ends.
 
     It has the levels, formats and filters of `logging`. The standard library's `QueueHandler` and
-    `QueueListener` are slower (tools/bench_logqueue.py), print a traceback for each line that does
+    `QueueListener` are slower (tools/bench/logqueue.py), print a traceback for each line that does
     not fit into the queue, and wait without a limit for an output that is stuck.
 
     Args:

@@ -1,4 +1,4 @@
-"""Written by tools/gen_config.py: settings as keyword arguments, for type checkers."""
+"""Written by tools/generate/settings.py: the settings as typed keyword arguments."""
 
 from collections.abc import Mapping, Sequence
 from os import PathLike

@@ -1,4 +1,4 @@
-"""Generated from libevrpc/proto/internal.proto by tools/gen_proto.py; do not edit."""
+"""Generated from libevrpc/proto/internal.proto by tools/generate/messages.py; do not edit."""
 
 from google.protobuf import descriptor_pool, message_factory
 

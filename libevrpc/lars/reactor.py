@@ -1,7 +1,7 @@
 """Servers and a client for messages with an id, over TCP and UDP: the reactor of Lars.
 
 Handlers, hooks and tasks run on loop threads and must not block. There is no pool of receive
-buffers: `recv` is as fast as `recv_into` and the copy of the body (tools/bench_lars.py buffers).
+buffers: `recv` is as fast as `recv_into` and the copy of the body (tools/bench/lars.py buffers).
 """
 
 from __future__ import annotations

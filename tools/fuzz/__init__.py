@@ -1,1 +1,1 @@
-"""Bad streams for the protocols of a server; see `tools/fuzz_wires.py`."""
+"""Bad streams for the protocols of a server; see `tools/fuzz/wires.py`."""

@@ -22,7 +22,7 @@ from libevrpc.config.settings import (
 )
 from libevrpc.errors import ConfigError
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
-from tools.gen_config import CONFIG, lines_of, unit_of
+from tools.generate.settings import CONFIG, lines_of, unit_of
 
 SECTIONS = sorted(KINDS)
 NUMBERS_WITHOUT_UNIT = {"weight"}
@@ -239,7 +239,7 @@ def test_values_must_fit_together(kind: type, values: dict[str, object], word: s
 @pytest.mark.parametrize("section", SECTIONS)
 def test_config_file_holds_every_setting_with_its_default(section: str) -> None:
     text = (CONFIG / f"{section}.ini").read_text()
-    assert text == "\n".join(lines_of(section)) + "\n", "run: python tools/gen_config.py"
+    assert text == "\n".join(lines_of(section)) + "\n", "run: python tools/generate/settings.py"
     assert load_settings(KINDS[section], config=CONFIG / f"{section}.ini", environ={}) == (
         KINDS[section]()
     )

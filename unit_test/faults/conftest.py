@@ -8,8 +8,8 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from partitions.network import missing
-from partitions.stage import Stage
+from measure.partitions.network import missing
+from measure.partitions.stage import Stage
 
 from unit_test.fix_services import REQUIRED
 

@@ -8,7 +8,7 @@ import threading
 from pathlib import Path
 from types import TracebackType
 
-from partitions.network import Host
+from measure.partitions.network import Host
 
 PORT = 53
 HEADER_BYTES = 12

@@ -9,8 +9,8 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
-from partitions.history import faults_of, leaderships_of
-from partitions.stage import Stage
+from measure.partitions.history import faults_of, leaderships_of
+from measure.partitions.stage import Stage
 
 from libevrpc.clock import monotonic_s
 from unit_test.fix_services import REQUIRED, require

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from partitions.stage import Stage
-from partitions.trials import kill
+from measure.partitions.stage import Stage
+from measure.partitions.trials import kill
 
 from unit_test.faults.conftest import CALM
 

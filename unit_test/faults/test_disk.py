@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from partitions.stage import Stage
-from partitions.trials import DISK_TRIALS
+from measure.partitions.stage import Stage
+from measure.partitions.trials import DISK_TRIALS
 
 from unit_test.faults.conftest import CALM
 

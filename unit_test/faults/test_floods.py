@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 import pytest
-from partitions.history import faults_of, leaderships_of
-from partitions.stage import Stage
+from measure.partitions.history import faults_of, leaderships_of
+from measure.partitions.stage import Stage
 
 from libevrpc.clock import monotonic_s
 

@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from partitions.history import (
+from measure.partitions.history import (
     Call,
     Claim,
     History,

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from partitions.network import Network
-from partitions.stage import Stage, name_of
+from measure.partitions.network import Network
+from measure.partitions.stage import Stage, name_of
 
 from libevrpc.clock import monotonic_s
 from unit_test.faults.conftest import CALM

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import partitions.network
 import pytest
-from partitions.network import Network
+from measure.partitions.network import Network
 
 from libevrpc.clock import monotonic_s
 from unit_test.interop.clusters import ROOT, WAIT_S, wait_until
@@ -93,7 +93,7 @@ def test_the_thread_is_back_outside_after_a_visit(network: Network) -> None:
 
 BUILDER = """
 import sys
-from partitions.network import Network
+from measure.partitions.network import Network
 
 with Network(["a", "b"]) as network:
     words = [*network.hosts["a"].words, "cat"]

@@ -1,6 +1,6 @@
 """Cuts between centers that are hosts of their own, and centers that are killed or frozen.
 
-A few trials of each; `tools/measure_partitions.py` does each twenty times and prints figures.
+A few trials of each; `tools/measure/faults.py` does each twenty times and prints figures.
 """
 
 from __future__ import annotations
@@ -8,8 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from partitions.stage import Stage
-from partitions.trials import FIVE_TRIALS, RESETS, TRIALS
+from measure.partitions.stage import Stage
+from measure.partitions.trials import FIVE_TRIALS, RESETS, TRIALS
 
 from unit_test.faults.conftest import CALM
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 CALM_LEASE_MS = 1000.0
 SOON_MS = 5000.0
-"""Generous; tools/measure_partitions.py measures the real times."""
+"""Generous; tools/measure/faults.py measures the real times."""
 
 
 @pytest.mark.parametrize(

@@ -261,10 +261,10 @@ def test_the_tools_against_the_sample(site, tmp_path):
         words = [sys.executable, *line.split(), "--agent", address]
         return subprocess.check_output(words, cwd=ROOT / "tools", text=True).splitlines()
 
-    lines = tool(f"lars_simulator.py 1 1 8 255 --only {bad} --seed 1")
+    lines = tool(f"demo/lars_simulator.py 1 1 8 255 --only {bad} --seed 1")
     assert sum(bad in each for each in lines[201:256]) == 5
     assert lines[-1].endswith("; error: 0")
-    assert tool("lars_qps.py 1 --seconds 1")[-1].startswith("thread:[0] --> qps = [")
+    assert tool("bench/lars_qps.py 1 --seconds 1")[-1].startswith("thread:[0] --> qps = [")
     sample.ask_to_end()
     assert sample.wait() == 0
 

@@ -16,7 +16,7 @@ PEERS = ["C epoll echo", "libevrpc inline", "libevrpc workers", "libevrpc, its o
 
 @pytest.mark.live
 def test_peers_are_measured_and_drawn(tmp_path) -> None:
-    command = [sys.executable, str(TOOLS / "bench_compare.py"), "--json", "--rounds", "1"]
+    command = [sys.executable, str(TOOLS / "bench" / "frameworks.py"), "--json", "--rounds", "1"]
     command += ["--cells", "b", "--seconds", "0.2", "--peers", "C epoll,libevrpc"]
     command += ["--plot", str(tmp_path / "calls.svg")]
     run = subprocess.run(command, capture_output=True, check=True, timeout=50)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tools.check_circles import find_circle
+from tools.checks.circles import find_circle
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tools.coverage_gate import shortfalls
+from tools.checks.coverage_gate import shortfalls
 
 
 def summary(lines: tuple[int, int], branches: tuple[int, int] = (0, 0)) -> dict[str, object]:

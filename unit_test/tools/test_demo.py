@@ -8,13 +8,13 @@ from queue import SimpleQueue
 from typing import Any
 
 import pytest
+from demo.observer import Counts, Findings, Observer, judge
 
 from libevrpc import RpcError, RpcServer, StatusCode
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.gen import center_pb2
 from libevrpc.server.calls.services import service_base
-from tools.demo_observer import Counts, Findings, Observer, judge
 from unit_test.fix_rpc import wait_until
 
 Base: Any = service_base(center_pb2.DESCRIPTOR.services_by_name["Center"])

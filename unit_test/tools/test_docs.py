@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tools import check_docs, gen_config
+from tools.checks import docs as check_docs
+from tools.generate import settings as gen_config
 
 pytestmark = pytest.mark.untraced
 
@@ -21,7 +22,7 @@ def faults(text: str) -> list[str]:
     "text",
     [
         "[calls](#calls), [limits](protocol.md#limits), [other](https://example.org/x#y)",
-        "`tools/check_docs.py`, README.md, `unit_test/golden/`, /var/lib/libevrpc/center-1",
+        "`tools/checks/docs.py`, README.md, `unit_test/golden/`, /var/lib/libevrpc/center-1",
         "`drain_s = 2`, `drain_s`, LIBEVRPC_SERVER_THREADS, LIBEVRPC_SERVER_..., --log-level",
         "`make check`, which makes sure",
         "```ini\n[server]\nthreads = 2\n```",

@@ -13,7 +13,7 @@ from fuzz.plain_frames import compare_decoders
 from fuzz.readers import LIMITS, Readers
 from fuzz.seeds import SEEDS
 from fuzz.target import server_of
-from fuzz_wires import STREAM_BYTES_MAX, cuts, mutated
+from fuzz.wires import STREAM_BYTES_MAX, cuts, mutated
 
 from libevrpc import native
 from libevrpc.protocols.detection import Probe, ProtocolAdapter
@@ -28,7 +28,7 @@ SEED = "7"
 
 
 def test_a_short_run_finds_no_fault() -> None:
-    words = [str(ROOT / "tools" / "fuzz_wires.py"), "--seconds", "2", "--seed", SEED]
+    words = [str(ROOT / "tools" / "fuzz" / "wires.py"), "--seconds", "2", "--seed", SEED]
     done = subprocess.run(
         [sys.executable, *words], cwd=ROOT, capture_output=True, text=True, timeout=50, check=False
     )

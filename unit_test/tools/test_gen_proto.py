@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tools import gen_proto
+from tools.generate import messages as gen_proto
 
 TOOL = Path(gen_proto.__file__)
 SOURCE = gen_proto.Source("libevrpc/proto/rpc_meta.proto", "libevrpc/rpc_meta.proto", "out")

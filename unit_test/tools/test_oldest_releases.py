@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tools import oldest_releases
+from tools.checks import oldest_releases
 
 SETUP = """
 [options]

@@ -1,0 +1,33 @@
+#!/usr/bin/env bash
+# Run the tests of client, server and protocols on the data plane in C; then those of its frames and
+# threads on a build with AddressSanitizer and UndefinedBehaviorSanitizer, in a copy of the tree.
+# Usage: tools/checks/test_plane.sh [PYTHON ARGUMENTS]   (with arguments: only these, on that build)
+set -euo pipefail
+python=$PWD/.venv/bin/python
+pytest=(-m pytest -q -n 4 --dist loadgroup --no-loadscope-reorder)
+unset LIBEVRPC_PURE
+require_plane() { "$python" -m libevrpc.cli --version 2>&1 | grep -x 'data plane: C'; }
+
+if [ $# = 0 ]; then
+  require_plane
+  "$python" "${pytest[@]}" -m live unit_test/{calls,client,contract,protocols,server} \
+    --ignore unit_test/contract/test_run.py
+  "$python" "${pytest[@]}" unit_test/plane
+  set -- "${pytest[@]}" unit_test/plane unit_test/{client/test_stress,server/test_usual_requests,tools/test_fuzz_wires}.py
+fi
+
+copy=$(mktemp -d)
+trap 'rm -r "$copy"' EXIT
+cp -r libevrpc center samples tools unit_test setup.cfg "$copy"
+cd "$copy"
+folder=libevrpc/native
+rm -f "$folder"/_native.*.so
+cc -g -O1 -Wall -Wextra -Werror -fsanitize=address,undefined -fno-sanitize-recover=all -shared -fPIC \
+  -isystem "$("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')" \
+  "$folder"/*.c -lm -o "$folder/_native.so"
+# Python's own allocator would hide errors. The interpreter does not free all at its end.
+export PYTHONPATH=$copy PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0
+LD_PRELOAD=$(cc -print-file-name=libasan.so)
+export LD_PRELOAD
+require_plane
+"$python" "$@"

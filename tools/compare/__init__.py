@@ -1,1 +1,0 @@
-"""The systems that `tools/compare_coordination.py` compares, and its measurements."""

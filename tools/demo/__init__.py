@@ -1,0 +1,1 @@
+"""The parts of `make demo`, and a simulator of callers for Lars."""

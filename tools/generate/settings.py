@@ -1,0 +1,152 @@
+"""Write config/*.ini and the tables of docs/configuration.md from the rules of the settings.
+
+python tools/generate/settings.py           write the files
+python tools/generate/settings.py --check   exit 1 where a file differs
+"""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import re
+import sys
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+
+from libevrpc.config.loading import RULES_BY_METHOD
+from libevrpc.config.rules import CENTER_SPAN_MAX_S, FRAME_BYTES_MAX, KIB, MIB, SPAN_MAX_S, Rule
+from libevrpc.config.settings import KINDS, rules_of
+
+ROOT = Path(__file__).resolve().parents[2]
+CONFIG = ROOT / "config"
+PAGE = ROOT / "docs" / "configuration.md"
+TABLE = re.compile(r"(<!-- settings of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+"""A part of the page that is generated."""
+UNITS = {"_s": "seconds", "_bytes": "bytes", "_bytes_max": "bytes", "_percent": "percent"}
+SPANS = {SPAN_MAX_S: "a week", CENTER_SPAN_MAX_S: "an hour"}
+WIDTH = 98
+NAMED = {
+    "server": "listen threads workers client_timeout_s registry advertise processes",
+    "client": "wire balancer timeout_s",
+}
+"""Settings that have a parameter of their own."""
+
+
+def unit_of(name: str) -> str:
+    """Return the unit that a setting's name ends in; "" for a count or a word."""
+    return next((unit for suffix, unit in UNITS.items() if name.endswith(suffix)), "")
+
+
+def size_text(size: int) -> str:
+    for unit, factor in (("MiB", MIB), ("KiB", KIB)):
+        if size % factor == 0:
+            return f"{size // factor} {unit}"
+    return str(size)
+
+
+def value_text(name: str, value: object) -> str:
+    """Write a value as an ini file has it."""
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, int) and unit_of(name) == "bytes":
+        return size_text(value)
+    if isinstance(value, float):
+        return f"{value:g}"
+    return ", ".join(value) if isinstance(value, tuple) else str(value)
+
+
+def range_text(name: str, low: float | None, high: float | None) -> str:
+    if low is None or high is None:
+        return ""
+    if unit_of(name) == "bytes":
+        top = "2 GiB - 1" if high == FRAME_BYTES_MAX else size_text(int(high))
+        return f"{size_text(int(low))} to {top}"
+    top = SPANS.get(high, f"{high:.10g}")
+    return top if low == high else f"{low:g} to {top}"
+
+
+def values_text(name: str, rule: Rule) -> str:
+    """Return the unit and the range, or the choices, of a setting; "" if there are none."""
+    facts = [unit_of(name), range_text(name, rule.at_least, rule.at_most), " | ".join(rule.choices)]
+    return ", ".join(fact for fact in facts if fact)
+
+
+def lines_of(section: str) -> Iterator[str]:
+    """Yield the lines of one ini file."""
+    kind = KINDS[section]
+    yield f"# Every setting of [{section}], with its default. Arguments and environment variables"
+    yield f"# (LIBEVRPC_{section.upper()}_...) take precedence over this file."
+    yield "# A comment may follow a value; ~ at the beginning of a path is the home folder. Put a"
+    yield "# value that contains ` #` or ` ;` in quotes."
+    yield ""
+    yield f"[{section}]"
+    rules = rules_of(kind)
+    for each in dataclasses.fields(kind):
+        rule = rules[each.name]
+        yield ""
+        yield from textwrap.wrap(rule.about, WIDTH, initial_indent="# ", subsequent_indent="# ")
+        if values := values_text(each.name, rule):
+            yield f"# ({values})"
+        yield f"{each.name} = {value_text(each.name, each.default)}".rstrip()
+
+
+def table_of(section: str) -> str:
+    """Return the table of one section for the page."""
+    rows = ["| setting | default | values | meaning |", "| --- | --- | --- | --- |"]
+    rules = rules_of(KINDS[section])
+    for each in dataclasses.fields(KINDS[section]):
+        default = value_text(each.name, each.default)
+        shown = f"`{default}`" if default else ""
+        values = values_text(each.name, rules[each.name]).replace(" | ", ", ")
+        rows.append(f"| `{each.name}` | {shown} | {values} | {rules[each.name].about} |")
+    return "\n".join(rows) + "\n"
+
+
+def arguments_module() -> str:
+    """Return the settings of server and client as the types of keyword arguments."""
+    lines = [
+        '"""Written by tools/generate/settings.py: the settings as typed keyword arguments."""',
+        "",
+    ]
+    lines += ["from collections.abc import Mapping, Sequence", "from os import PathLike"]
+    lines += ["from typing import TypedDict"]
+    for section, named in NAMED.items():
+        lines += ["", "", f"class {section.title()}Arguments(TypedDict, total=False):"]
+        for each in dataclasses.fields(KINDS[section]):
+            kind = str(each.type).replace("tuple[str, ...]", "str | Sequence[str]")
+            kind += " | PathLike[str]" * each.name.endswith(("_file", "_dir"))
+            kind += " | int | Mapping[str, object]" * (each.name in RULES_BY_METHOD)
+            if each.name not in named.split():
+                lines += [
+                    f"    {each.name}: {kind} | None",
+                    f'    """{each.metadata["rule"].about}"""',
+                ]
+    return "\n".join(lines) + "\n"
+
+
+def wanted_files() -> Iterator[tuple[Path, str]]:
+    """Yield each generated file with the text that it must have."""
+    for section in KINDS:
+        yield CONFIG / f"{section}.ini", "\n".join(lines_of(section)) + "\n"
+    yield ROOT / "libevrpc/gen/arguments.py", arguments_module()
+    yield PAGE, TABLE.sub(lambda part: part[1] + table_of(part[2]) + part[3], PAGE.read_text())
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--check", action="store_true", help="only compare; exit 1 on a difference")
+    check = parser.parse_args().check
+    stale = [(path, text) for path, text in wanted_files() if path.read_text() != text]
+    for path, text in stale:
+        name = path.relative_to(ROOT)
+        if check:
+            print(f"{name} differs from the settings: run python tools/generate/settings.py")
+        else:
+            path.write_text(text)
+            print(f"written: {name}")
+    return 1 if check and stale else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

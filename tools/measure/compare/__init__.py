@@ -1,0 +1,1 @@
+"""The systems that `tools/measure/coordination.py` compares, and its measurements."""
