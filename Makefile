@@ -90,8 +90,8 @@ test-all: $(STAMP)
 # Unlike test-all, this includes tests with sockets and processes: those use the dependencies.
 test-old: $(STAMP)
 	@RELEASES=oldest tools/checks/test_on.sh '$(or $(PYTHONS),python3.11)' -m 'not sim and not slow' \
-	  $(or $(ARGS),$(addprefix unit_test/,balancing calls center center_core cli client cluster config \
-	    grpc_wire lars observe protocols registry server trust))
+	  $(or $(ARGS),$(addprefix unit_test/,balancing call center channel cli client cluster config \
+	    encoding lars observe protocols registry server net/test_tls.py net/test_tls_identities.py))
 
 check: $(STAMP)
 	$(BIN)/ruff format --check $(RUFF_PATHS)

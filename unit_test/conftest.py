@@ -7,16 +7,16 @@ import uvloop
 from hypothesis import HealthCheck, settings
 
 pytest_plugins = [
-    "unit_test.fix_clock",
-    "unit_test.fix_leak",
-    "unit_test.fix_loopback",
-    "unit_test.fix_net",
-    "unit_test.fix_parallel",
-    "unit_test.fix_rpc",
-    "unit_test.fix_channel",  # uses fix_rpc
-    "unit_test.fix_services",
-    "unit_test.fix_speed",
-    "unit_test.fix_zone",
+    "unit_test.support.clock",
+    "unit_test.support.leak",
+    "unit_test.support.loopback",
+    "unit_test.support.net",
+    "unit_test.support.parallel",
+    "unit_test.support.rpc",
+    "unit_test.support.channel",  # uses support.rpc
+    "unit_test.support.services",
+    "unit_test.support.speed",
+    "unit_test.support.zone",
 ]
 
 uvloop.new_event_loop().close()  # libuv keeps one pipe for the process, which is no test's leak

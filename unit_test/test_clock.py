@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from libevrpc.clock import boottime_s, monotonic_s
-from unit_test.fix_clock import FakeClock
+from unit_test.support.clock import FakeClock
 
 
 @pytest.mark.parametrize("read", [monotonic_s, boottime_s])

@@ -11,9 +11,9 @@ import pytest
 from launch import process as node
 from launch.process import PORTS, shuffled_share
 
-from unit_test import fix_loopback
-from unit_test.fix_leak import leaked_files, leaked_threads, open_files
-from unit_test.fix_net import MemoryPipe, dead_address, free_ports
+from unit_test.support import loopback as guard
+from unit_test.support.leak import leaked_files, leaked_threads, open_files
+from unit_test.support.net import MemoryPipe, dead_address, free_ports
 
 
 def test_a_thread_left_behind_is_named() -> None:
@@ -66,7 +66,7 @@ def test_a_connection_to_another_host_is_refused_and_fails_the_test(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     outside: list[str] = []
-    monkeypatch.setattr(fix_loopback, "_outside", outside)
+    monkeypatch.setattr(guard, "_outside", outside)
     host, port = dead_address().split(":")
     with socket.socket() as sock:
         assert sock.connect_ex((host, int(port))) == errno.ECONNREFUSED

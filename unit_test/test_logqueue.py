@@ -18,7 +18,7 @@ from signal import SIGTERM
 import pytest
 
 from libevrpc.logqueue import DailyFiles, LogLine, LogQueue, StreamSink, install
-from unit_test.fix_rpc import wait_until
+from unit_test.support.rpc import wait_until
 
 ROOT = Path(__file__).resolve().parent.parent
 END_S = 30.0

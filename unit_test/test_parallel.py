@@ -56,7 +56,7 @@ def test_of_a_service(number, etcd_kept):
 
 def test_tests_of_a_file_and_of_a_service_stay_together(tmp_path: Path) -> None:
     log = tmp_path / "log"
-    (tmp_path / "conftest.py").write_text('pytest_plugins = ["unit_test.fix_parallel"]\n')
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["unit_test.support.parallel"]\n')
     for name in ("a", "b", "c"):
         (tmp_path / f"test_{name}.py").write_text(TOGETHER.format(log=str(log), name=name))
     run_shared(tmp_path, "2")
@@ -83,6 +83,6 @@ def test_programs():
 
 
 def test_programs_keep_compiled_files_where_the_environment_forbids_it(tmp_path: Path) -> None:
-    (tmp_path / "conftest.py").write_text('pytest_plugins = ["unit_test.fix_parallel"]\n')
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["unit_test.support.parallel"]\n')
     (tmp_path / "test_compiling.py").write_text(COMPILING)
     run_shared(tmp_path, "0", PYTHONDONTWRITEBYTECODE="1")

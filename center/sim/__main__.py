@@ -27,7 +27,7 @@ CHUNK = 20
 SHOWN_MAX = 20
 """Most failing seeds that are printed."""
 ROOT = Path(__file__).resolve().parents[2]
-MUTATIONS = "unit_test/sim/mutations.py"
+MUTATIONS = "unit_test/center/sim/mutations.py"
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -134,7 +134,7 @@ def find_mutations(seeds: range, jobs: int) -> int:
     """Print the first of `seeds` that finds each planted bug; return 1 if one is not found."""
     if str(ROOT) not in sys.path:  # the tests are not installed
         sys.path.insert(0, str(ROOT))
-    mutations = importlib.import_module("unit_test.sim.mutations")
+    mutations = importlib.import_module("unit_test.center.sim.mutations")
     count = missed = 0
     print(f"{'mutation':36} {'seed':>5} {'by':>4}  planted bug", flush=True)
     for mutation, outcome in mutations.first_outcomes(seeds, jobs):

@@ -10,10 +10,11 @@ require_plane() { "$python" -m libevrpc.cli --version 2>&1 | grep -x 'data plane
 
 if [ $# = 0 ]; then
   require_plane
-  "$python" "${pytest[@]}" -m live unit_test/{calls,client,contract,protocols,server} \
+  "$python" "${pytest[@]}" -m live unit_test/{call,channel,client,contract,net,protocols,server} \
     --ignore unit_test/contract/test_run.py
-  "$python" "${pytest[@]}" unit_test/plane
-  set -- "${pytest[@]}" unit_test/plane unit_test/{client/test_stress,server/test_usual_requests,tools/test_fuzz_wires}.py
+  "$python" "${pytest[@]}" unit_test/native
+  set -- "${pytest[@]}" unit_test/native \
+    unit_test/{client/test_stress,net/test_tls,server/test_plain_requests,server/test_workers,tools/test_fuzz_wires}.py
 fi
 
 copy=$(mktemp -d)

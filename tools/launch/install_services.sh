@@ -6,7 +6,7 @@ set -euo pipefail
 # One line each: package, and what needs it. ZooKeeper is run from its library's jar, which
 # brings neither a daemon nor a desktop's Java.
 packages=(
-  libzookeeper-java     # ZooKeeper: unit_test/fix_services.py, tools/measure/coordination.py
+  libzookeeper-java     # ZooKeeper: unit_test/support/services.py, tools/measure/coordination.py
   default-jre-headless  # runs it
   etcd-server           # etcd: the same two
   g++                   # mprpc's peer in C++: unit_test/interop/mprpc

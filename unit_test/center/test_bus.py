@@ -32,8 +32,8 @@ from center.core.messages import (
 )
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, ProtocolError
-from unit_test.fix_net import free_port, free_ports
-from unit_test.fix_zone import Zone
+from unit_test.support.net import free_port, free_ports
+from unit_test.support.zone import Zone
 
 pytestmark = pytest.mark.live
 WAIT_S = 20.0

@@ -10,9 +10,9 @@ from launch.process import free_ports
 
 from center.embed import CenterNode
 from libevrpc import RpcClient
-from unit_test.fix_pages import get, report, samples
-from unit_test.fix_rpc import WAIT_S, wait_until
-from unit_test.fix_services import require
+from unit_test.support.pages import get, report, samples
+from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.services import require
 
 pytestmark = pytest.mark.live
 

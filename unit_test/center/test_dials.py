@@ -19,8 +19,8 @@ from center.core.events import DialOutcome, DialResult
 from center.dials import HOLD_S, Dials, dial
 from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.net.transport import reset_at_end
-from unit_test.fix_net import dead_address, free_port
-from unit_test.fix_zone import Zone
+from unit_test.support.net import dead_address, free_port
+from unit_test.support.zone import Zone
 
 pytestmark = pytest.mark.live
 HERE = "127.0.0.1"

@@ -18,8 +18,8 @@ from center import embed
 from center.core.messages import State
 from center.embed import CenterNode
 from libevrpc import ConfigError, RpcError, UsageError
-from unit_test.fix_net import free_ports
 from unit_test.interop.clusters import ROOT, wait_until
+from unit_test.support.net import free_ports
 
 pytestmark = pytest.mark.live
 ANSWER_S = 20.0

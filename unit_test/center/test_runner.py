@@ -27,9 +27,9 @@ from center.store import Store
 from libevrpc import ConfigError, RpcClient, RpcError, StatusCode
 from libevrpc.config.settings import VOTE_RETRY_MIN_S, CenterSettings, rules_of
 from libevrpc.gen import center_pb2
-from unit_test.fix_net import dead_address, free_ports
-from unit_test.fix_zone import Zone
 from unit_test.interop.clusters import wait_until
+from unit_test.support.net import dead_address, free_ports
+from unit_test.support.zone import Zone
 
 pytestmark = pytest.mark.live
 WAIT_S = 10.0

@@ -14,7 +14,7 @@ from center.bus import (
     RETRY_MIN_S,
     DialSchedule,
 )
-from unit_test.fix_clock import FakeClock
+from unit_test.support.clock import FakeClock
 
 REFUSED_S = 0.7
 

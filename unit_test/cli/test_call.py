@@ -17,7 +17,7 @@ from libevrpc.gen import internal_pb2
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.codec import encode_reply
 from unit_test.cli.foreign_peer import ForeignPeer
-from unit_test.fix_net import dead_address
+from unit_test.support.net import dead_address
 
 pytestmark = pytest.mark.live
 

@@ -12,7 +12,7 @@ import pytest
 from libevrpc.cli.descriptions import compiled_service
 from libevrpc.cli.main import main
 from libevrpc.gen.internal_pb2 import DescribeResponse
-from unit_test.fix_net import dead_address
+from unit_test.support.net import dead_address
 
 pytestmark = pytest.mark.live
 

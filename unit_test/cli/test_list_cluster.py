@@ -11,8 +11,8 @@ import pytest
 
 from libevrpc import RpcServer
 from libevrpc.cluster.clustermap import ServerState
-from unit_test.fix_net import dead_address
 from unit_test.registry.fake_center import FakeCenter, map_of
+from unit_test.support.net import dead_address
 
 pytestmark = pytest.mark.live
 

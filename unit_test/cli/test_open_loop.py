@@ -14,7 +14,7 @@ import pytest
 
 from libevrpc.cli import bench
 from libevrpc.cli.charts import histogram_lines, histogram_svg
-from unit_test.fix_rpc import WAIT_S, wait_until
+from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
 

@@ -15,9 +15,9 @@ import pytest
 
 from libevrpc.cli import describe, survey
 from unit_test.cli.foreign_peer import ForeignPeer, knows_nothing
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import WAIT_S
 from unit_test.registry.fake_center import FakeCenter, map_of
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
 

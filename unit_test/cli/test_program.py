@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from libevrpc import RpcServer
-from unit_test.fix_rpc import wait_until
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

@@ -14,8 +14,8 @@ from launch.etcd import EtcdCluster
 
 from libevrpc import RpcClient, RpcServer
 from libevrpc.server.http_registry import HttpRegistry
-from unit_test.fix_rpc import WAIT_S
 from unit_test.registry.etcd.plain import put
+from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
 

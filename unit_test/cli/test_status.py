@@ -13,8 +13,8 @@ import zmq
 from libevrpc import RpcServer
 from libevrpc.gen import center_pb2
 from libevrpc.server.calls.services import service_base
-from unit_test.fix_net import dead_address
 from unit_test.interop.clusters import Cluster, wait_until
+from unit_test.support.net import dead_address
 
 pytestmark = pytest.mark.live
 

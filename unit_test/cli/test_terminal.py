@@ -19,7 +19,7 @@ from libevrpc import RpcError, StatusCode
 from libevrpc.cli.progress import progress
 from libevrpc.gen.center_pb2 import StatusResponse
 from unit_test.cli.test_program import END_S, START_S, start
-from unit_test.fix_net import dead_address
+from unit_test.support.net import dead_address
 
 pytestmark = pytest.mark.live
 

@@ -11,7 +11,7 @@ import pytest
 
 from libevrpc import RpcClient, RpcError
 from libevrpc.encoding.objects import ContentType
-from unit_test.fix_streams import KINDS, Kinds
+from unit_test.support.streams import KINDS, Kinds
 
 pytestmark = pytest.mark.live
 RAW, TEXT = b"\x00\xff", "AP8="

@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable
 
 from libevrpc import RpcClient, RpcError, RpcServer
-from unit_test.fix_net import free_ports
-from unit_test.fix_rpc import WAIT_S, wait_until
+from unit_test.support.net import free_ports
+from unit_test.support.rpc import WAIT_S, wait_until
 
 SERVERS = 3
 CALLERS = 3

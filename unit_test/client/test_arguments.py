@@ -9,7 +9,7 @@ import pytest
 
 from libevrpc import ClientController, RpcClient, RpcError
 from libevrpc import UsageError as Misuse
-from unit_test.fix_rpc import Serving, request
+from unit_test.support.rpc import Serving, request
 
 pytestmark = pytest.mark.live
 

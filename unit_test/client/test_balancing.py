@@ -12,8 +12,8 @@ import pytest
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.balancing.balancers import Balancer, RandomBalancer
 from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
-from unit_test.fix_net import dead_address, free_port
-from unit_test.fix_rpc import WAIT_S, wait_until
+from unit_test.support.net import dead_address, free_port
+from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
 

@@ -15,8 +15,8 @@ from libevrpc import CallFuture, RpcClient, RpcError, RpcServer, StatusCode, inl
 from libevrpc import UsageError as Misuse
 from libevrpc.balancing.endpoints import EndpointSet, parse_endpoint
 from libevrpc.client import broadcast as broadcast_module
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import ECHO, WAIT_S, EchoHandler, echo_pb2, request, wait_until
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import ECHO, WAIT_S, EchoHandler, echo_pb2, request, wait_until
 
 pytestmark = pytest.mark.live
 

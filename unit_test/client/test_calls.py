@@ -20,9 +20,9 @@ from libevrpc import (
     UsageError,
 )
 from libevrpc.balancing.balancers import RandomBalancer
-from unit_test.fix_fork import result_in_child
-from unit_test.fix_net import dead_address, free_port
-from unit_test.fix_rpc import ECHO, WAIT_S, Foo, Serving, request, wait_until
+from unit_test.support.fork import result_in_child
+from unit_test.support.net import dead_address, free_port
+from unit_test.support.rpc import ECHO, WAIT_S, Foo, Serving, request, wait_until
 
 pytestmark = pytest.mark.live
 

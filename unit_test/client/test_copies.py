@@ -16,7 +16,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 
 from libevrpc import RpcClient, UsageError
 from libevrpc.balancing.balancers import RoundRobinBalancer
-from unit_test.fix_rpc import ECHO, Serving, echo_pb2, request
+from unit_test.support.rpc import ECHO, Serving, echo_pb2, request
 
 SAMPLE = str(Path(echo_pb2.__file__).parent)
 

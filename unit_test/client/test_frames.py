@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from libevrpc import ClientController, RpcClient, RpcError, ServerController, StatusCode
-from unit_test.fix_rpc import ECHO, WAIT_S, Serving, request, wait_until
+from unit_test.support.rpc import ECHO, WAIT_S, Serving, request, wait_until
 
 pytestmark = pytest.mark.live
 

@@ -15,7 +15,7 @@ from libevrpc import CallFuture, RpcClient, RpcError, StatusCode
 from libevrpc.balancing.balancers import RoundRobinBalancer
 from libevrpc.client.attempts import Attempts, Wait
 from libevrpc.client.drivers import LoopDriver
-from unit_test.fix_rpc import ECHO, WAIT_S, Serving, request, wait_until
+from unit_test.support.rpc import ECHO, WAIT_S, Serving, request, wait_until
 
 pytestmark = pytest.mark.live
 

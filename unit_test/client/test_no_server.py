@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import WAIT_S
 from unit_test.registry.fake_center import FakeCenter, map_of
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
 Way = Callable[[RpcClient, float], Any]

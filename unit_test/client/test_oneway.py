@@ -15,11 +15,11 @@ from libevrpc import Balancer, EndpointState, RpcClient, RpcError, RpcServer
 from libevrpc.client import client as client_module
 from libevrpc.protocols.events import Request
 from unit_test.client.test_cached_endpoints import cache, center, client_at, dead, foo_map
-from unit_test.fix_channel import Fake
-from unit_test.fix_net import dead_address
-from unit_test.fix_peers import full_queue
-from unit_test.fix_rpc import WAIT_S, Serving, wait_until
 from unit_test.registry.fake_center import FakeCenter
+from unit_test.support.channel import Fake
+from unit_test.support.net import dead_address
+from unit_test.support.peers import full_queue
+from unit_test.support.rpc import WAIT_S, Serving, wait_until
 
 __all__ = ["center", "dead"]
 

@@ -11,8 +11,8 @@ import pytest
 
 from libevrpc import ConfigError, RpcClient, RpcServer
 from libevrpc.balancing.balancers import Balancer, RandomBalancer
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import WAIT_S, wait_until
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
 

@@ -14,8 +14,8 @@ from libevrpc import RpcClient, RpcError
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.codec import encode_reply
 from libevrpc.protocols.prpc.extensions import PING_ID
-from unit_test.fix_channel import Fake
-from unit_test.fix_rpc import WAIT_S, Serving, wait_until
+from unit_test.support.channel import Fake
+from unit_test.support.rpc import WAIT_S, Serving, wait_until
 
 pytestmark = pytest.mark.live
 

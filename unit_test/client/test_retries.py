@@ -24,10 +24,10 @@ from libevrpc.clock import monotonic_s
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.codec import encode_error, encode_reply
-from unit_test.fix_channel import Fake
-from unit_test.fix_fork import result_in_child
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import WAIT_S, Serving, wait_until
+from unit_test.support.channel import Fake
+from unit_test.support.fork import result_in_child
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import WAIT_S, Serving, wait_until
 
 pytestmark = pytest.mark.live
 ONE = b"\x01"

@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from libevrpc import CallFuture, RpcClient, RpcError, RpcServer
-from unit_test.fix_net import free_ports
-from unit_test.fix_rpc import ECHO, WAIT_S, echo_pb2, pool_of, request, wait_until
+from unit_test.support.net import free_ports
+from unit_test.support.rpc import ECHO, WAIT_S, echo_pb2, pool_of, request, wait_until
 
 SECONDS = float(os.environ.get("LIBEVRPC_TEST_STRESS_S", "10"))
 pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(SECONDS + 290)]

@@ -14,9 +14,9 @@ import pytest
 
 from libevrpc import RpcClient, RpcServer
 from libevrpc.net import background_loop
-from unit_test.fix_fork import result_in_child
-from unit_test.fix_rpc import ECHO, WAIT_S, Serving, request, wait_until
 from unit_test.registry.fake_center import FakeCenter, map_of
+from unit_test.support.fork import result_in_child
+from unit_test.support.rpc import ECHO, WAIT_S, Serving, request, wait_until
 
 pytestmark = pytest.mark.live
 

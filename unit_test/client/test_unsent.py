@@ -18,9 +18,9 @@ from libevrpc.clock import monotonic_s
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport, TransportOwner
 from libevrpc.protocols.events import MessageLimits
-from unit_test.client.tiny import Args
-from unit_test.fix_channel import Ends, without_hello
-from unit_test.fix_rpc import ECHO, WAIT_S, EchoHandler, request, wait_until
+from unit_test.protocols.tinyrpc.tiny import Args
+from unit_test.support.channel import Ends, without_hello
+from unit_test.support.rpc import ECHO, WAIT_S, EchoHandler, request, wait_until
 
 pytestmark = pytest.mark.live
 

@@ -9,7 +9,7 @@ import pytest
 
 from center.startup import load_center
 from libevrpc import ConfigError, RpcClient, RpcServer
-from unit_test.fix_net import free_port
+from unit_test.support.net import free_port
 
 pytestmark = pytest.mark.live
 

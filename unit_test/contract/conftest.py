@@ -10,8 +10,8 @@ import trustme
 
 from libevrpc import testing
 from unit_test.contract.ways import SETUPS, Site, Way, echo
-from unit_test.fix_leak import JOIN_WITHIN_S, leaked_threads
-from unit_test.fix_rpc import wait_until
+from unit_test.support.leak import JOIN_WITHIN_S, leaked_threads
+from unit_test.support.rpc import wait_until
 
 
 @pytest.fixture(autouse=True, scope="module")

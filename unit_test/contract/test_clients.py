@@ -8,7 +8,7 @@ import pytest
 
 from libevrpc import ClientController, RpcError, StatusCode, UsageError
 from unit_test.contract.ways import MESSAGES, WITH_STREAMS, over, response, user
-from unit_test.fix_rpc import WAIT_S, request
+from unit_test.support.rpc import WAIT_S, request
 
 pytestmark = pytest.mark.live
 

@@ -20,7 +20,7 @@ from unit_test.contract.ways import (
     response,
     user,
 )
-from unit_test.fix_rpc import WAIT_S, request
+from unit_test.support.rpc import WAIT_S, request
 
 pytestmark = pytest.mark.live
 

@@ -21,7 +21,7 @@ from unit_test.contract.ways import (
     over,
     user,
 )
-from unit_test.fix_rpc import WAIT_S, UnprintableError, request, wait_until
+from unit_test.support.rpc import WAIT_S, UnprintableError, request, wait_until
 
 pytestmark = pytest.mark.live
 

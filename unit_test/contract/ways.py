@@ -17,7 +17,7 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio, inline
-from unit_test.fix_rpc import WAIT_S, echo_pb2, request, wait_until
+from unit_test.support.rpc import WAIT_S, echo_pb2, request, wait_until
 
 PROTOCOLS = ("prpc", "grpc", "http", "tinyrpc", "mprpc")
 WITH_STATUS = ("prpc", "grpc", "http")

@@ -16,7 +16,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from unit_test.fix_rpc import wait_until
+from unit_test.support.rpc import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 

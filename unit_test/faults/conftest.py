@@ -11,7 +11,7 @@ import pytest
 from measure.partitions.network import missing
 from measure.partitions.stage import Stage
 
-from unit_test.fix_services import REQUIRED
+from unit_test.support.services import REQUIRED
 
 CALM = "lease_s = 1.0\npatience_s = 1.5\n"
 """Settings for centers whose leader must stay though the machine is busy."""

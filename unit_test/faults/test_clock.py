@@ -13,8 +13,8 @@ from measure.partitions.history import faults_of, leaderships_of
 from measure.partitions.stage import Stage
 
 from libevrpc.clock import monotonic_s
-from unit_test.fix_services import REQUIRED, require
 from unit_test.interop.clusters import wait_until
+from unit_test.support.services import REQUIRED, require
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from libevrpc import RpcClient, RpcError
-from unit_test.fix_net import dead_address
 from unit_test.interop.clusters import Cluster, wait_until
+from unit_test.support.net import dead_address
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 

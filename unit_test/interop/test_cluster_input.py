@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from unit_test.fix_net import free_port
 from unit_test.interop.clusters import ROOT, Cluster, wait_until
+from unit_test.support.net import free_port
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 

@@ -14,8 +14,8 @@ from launch.centers import ask
 from center.served_snapshot import places_of
 from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2
-from unit_test.fix_net import free_port
 from unit_test.interop.clusters import Cluster, wait_until
+from unit_test.support.net import free_port
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 

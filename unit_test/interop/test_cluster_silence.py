@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from unit_test.fix_net import free_ports
 from unit_test.interop.clusters import Cluster, wait_until
+from unit_test.support.net import free_ports
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 

@@ -30,9 +30,9 @@ from libevrpc.encoding.gob import (
 )
 from libevrpc.protocols.tinyrpc.codec import Dialect
 from libevrpc.registry.http_table import DIALECTS as REGISTRIES
-from unit_test.fix_rpc import WAIT_S
-from unit_test.fix_services import require
-from unit_test.fix_tiny import Args, Everything, Foo, Point
+from unit_test.support.rpc import WAIT_S
+from unit_test.support.services import require
+from unit_test.support.tiny import Args, Everything, Foo, Point
 
 BUILD_S = 240.0
 pytestmark = [pytest.mark.live, pytest.mark.timeout(BUILD_S + 60.0)]  # the first one builds

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from launch.process import Process
 
-from unit_test.fix_net import free_ports
-from unit_test.fix_rpc import WAIT_S, wait_until
+from unit_test.support.net import free_ports
+from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
 CALLERS = 8

@@ -14,9 +14,9 @@ from pathlib import Path
 import psutil
 import pytest
 
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import wait_until
 from unit_test.interop.clusters import ROOT, Cluster, Process
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 

@@ -6,7 +6,7 @@ from launch.lars import Subscriber, program, run_sql
 from libevrpc import lars
 from libevrpc.lars.database import Database
 from libevrpc.protocols.lars import codec
-from unit_test.fix_rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S
 
 FREE = "127.0.0.1:0"
 

@@ -18,10 +18,10 @@ from libevrpc.cli.main import main
 from libevrpc.gen import lars_pb2
 from libevrpc.lars import LarsClient, TcpServer
 from libevrpc.protocols.lars import codec
-from unit_test.fix_fork import result_in_child
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import WAIT_S, wait_until
-from unit_test.fix_services import require
+from unit_test.support.fork import result_in_child
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.services import require
 
 pytestmark = pytest.mark.live
 LOCAL = "127.0.0.1"

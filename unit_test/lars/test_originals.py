@@ -13,8 +13,8 @@ from libevrpc.gen import lars_pb2
 from libevrpc.lars import TcpServer, UdpServer
 from libevrpc.lars.database import Database, DatabaseError
 from libevrpc.protocols.lars import codec
-from unit_test.fix_rpc import WAIT_S, wait_until
-from unit_test.fix_services import require
+from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.services import require
 
 pytestmark = pytest.mark.live
 FREE = "127.0.0.1:0"

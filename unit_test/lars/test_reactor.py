@@ -10,8 +10,8 @@ import pytest
 from libevrpc import ConfigError, RpcError, UsageError
 from libevrpc.lars import LarsClient, TcpClient, TcpServer, UdpServer, reactor
 from libevrpc.protocols.lars import codec
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import WAIT_S, wait_until
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
 FREE = "127.0.0.1:0"

@@ -9,8 +9,8 @@ from libevrpc import StatusCode
 from libevrpc.gen import lars_pb2
 from libevrpc.lars.database import Database, DatabaseError
 from libevrpc.protocols.lars import codec
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import wait_until
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

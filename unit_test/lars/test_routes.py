@@ -11,8 +11,8 @@ from libevrpc import ConfigError, RpcError, RpcServer
 from libevrpc.cli.main import main
 from libevrpc.lars import TcpServer
 from libevrpc.protocols.lars import codec
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import wait_until
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 INSERT = "INSERT INTO RouteData (modid, cmdid, serverip, serverport) VALUES "

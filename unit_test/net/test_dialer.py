@@ -12,8 +12,8 @@ from libevrpc import RpcClient, RpcError
 from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.net import dialer
 from libevrpc.net.dialer import DialTimes, dial, dial_in_background
-from unit_test.fix_net import dead_address, free_port
-from unit_test.fix_rpc import ECHO, WAIT_S, request
+from unit_test.support.net import dead_address, free_port
+from unit_test.support.rpc import ECHO, WAIT_S, request
 
 pytestmark = pytest.mark.live
 TIMES = DialTimes(resolve_s=1.0, connect_s=1.0)

@@ -19,8 +19,8 @@ from libevrpc.net.eventloop import (
     WakeupPipe,
     on_any_loop,
 )
-from unit_test.fix_fork import result_in_child
-from unit_test.fix_rpc import WAIT_S
+from unit_test.support.fork import result_in_child
+from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
 

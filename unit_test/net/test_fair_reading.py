@@ -12,7 +12,7 @@ import pytest
 
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import PACED_BYTES, SHARE_S, Transport
-from unit_test.fix_rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S
 
 
 def _work(span_s: float) -> None:

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from libevrpc.net.poller import Poller
-from unit_test.fix_rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S
 
 
 @pytest.fixture

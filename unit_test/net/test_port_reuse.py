@@ -7,8 +7,8 @@ import socket
 import pytest
 
 from libevrpc import RpcServer
-from unit_test.fix_net import free_port
-from unit_test.fix_rpc import WAIT_S
+from unit_test.support.net import free_port
+from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
 

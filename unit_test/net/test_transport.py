@@ -14,7 +14,7 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener, bind_endpoints
 from libevrpc.net.pieces import Pieces
 from libevrpc.net.transport import HELD_FRAMES_MAX, Transport
-from unit_test.fix_rpc import WAIT_S, wait_until
+from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
 

@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 from libevrpc.errors import ProtocolError
 from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe, ProtocolAdapter
 from libevrpc.protocols.events import Broken, Dropped, MessageLimits, Switch
-from unit_test.protocols.contexts import ToyEngine, connection_of
-from unit_test.protocols.prpc_frames import (
+from unit_test.protocols.prpc.prpc_frames import (
     CUTS,
     SMALL,
     call,
@@ -22,6 +21,7 @@ from unit_test.protocols.prpc_frames import (
     frame,
     plain,
 )
+from unit_test.support.contexts import ToyEngine, connection_of
 
 PRPC = frame(call() + field(4, 7), b"body")
 [REQUEST] = decode("server", PRPC)

@@ -13,8 +13,8 @@ from libevrpc.errors import ProtocolError
 from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe, ProtocolAdapter
 from libevrpc.protocols.events import Broken, Dropped, Switch
 from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_request
-from unit_test.protocols.contexts import ToyEngine, connection_of
-from unit_test.protocols.prpc_frames import CUTS, SMALL, cut, decode, feed, frame
+from unit_test.protocols.prpc.prpc_frames import CUTS, SMALL, cut, decode, feed, frame
+from unit_test.support.contexts import ToyEngine, connection_of
 
 PRPC = encode_request("a.B", "C", 7, b"body", timeout_ms=5)
 OTHER = encode_request("x.Y", "Z", 8, b"more", timeout_ms=0, attachment=b"raw")

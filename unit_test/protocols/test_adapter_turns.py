@@ -10,9 +10,9 @@ from fuzz.offline import OfflineConnection
 
 from libevrpc.errors import ProtocolError
 from libevrpc.protocols.events import Broken, Event, Head, Later, Request, Switch
-from unit_test.protocols.contexts import ToyEngine, connection_of
-from unit_test.protocols.prpc_frames import SMALL, call, feed, field, frame
+from unit_test.protocols.prpc.prpc_frames import SMALL, call, feed, field, frame
 from unit_test.protocols.test_adapter import ADAPTERS, line, protocol
+from unit_test.support.contexts import ToyEngine, connection_of
 
 PRPC = frame(call() + field(4, 7), b"body")
 

@@ -14,8 +14,8 @@ from libevrpc.protocols.tinyrpc.bodies import JSON
 from libevrpc.protocols.tinyrpc.client import TinyClient, TinyEncoder
 from libevrpc.protocols.tinyrpc.codec import STOPPING, Option
 from libevrpc.protocols.tinyrpc.server import TinyServer
-from unit_test.protocols.contexts import context_of
 from unit_test.protocols.test_adapter_cuts import Lines
+from unit_test.support.contexts import context_of
 
 LIMITS = MessageLimits(body_bytes_max=10)
 CALL = SimpleNamespace(correlation_id=7)

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from libevrpc import RpcClient, RpcError, RpcServer
-from unit_test.fix_rpc import Foo, wait_until
+from unit_test.support.rpc import Foo, wait_until
 
 WITHIN_S = 40.0
 """Longest wait for a cluster that has lost a member."""

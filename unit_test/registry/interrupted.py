@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable
 
 from libevrpc.registry.session import RegistryError
-from unit_test.fix_rpc import wait_until
+from unit_test.support.rpc import wait_until
 
 
 def fails_when_woken(

@@ -15,8 +15,8 @@ from libevrpc.registry import announcer
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement, LoadSample
 from libevrpc.registry.session import RegistryError, RetryDelay, SessionLost
-from unit_test.fix_rpc import wait_until
 from unit_test.registry.scripted import WAIT_S, ScriptedRegistry, next_step, require_log
+from unit_test.support.rpc import wait_until
 
 ONE = Announcement("127.0.0.1:7", ("x.Y",))
 TWO = Announcement("127.0.0.1:7", ("x.Y", "x.Z"), 2.0, ("red",), 8)

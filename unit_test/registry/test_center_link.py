@@ -13,9 +13,9 @@ from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.codec import encode_reply
 from libevrpc.registry import center_link as module
 from libevrpc.registry.center_link import CenterLink
-from unit_test.fix_channel import Fake
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import WAIT_S, Serving
+from unit_test.support.channel import Fake
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import WAIT_S, Serving
 
 pytestmark = pytest.mark.live
 

@@ -18,8 +18,8 @@ from libevrpc.errors import ConfigError
 from libevrpc.registry.base import Announcement, LoadSample, open_registrar, open_resolver
 from libevrpc.registry.center import CenterRegistrar, CenterResolver
 from libevrpc.registry.targets import parse_target
-from unit_test.fix_net import dead_address
 from unit_test.registry.fake_center import FakeCenter, Requests, map_of
+from unit_test.support.net import dead_address
 
 pytestmark = pytest.mark.live
 WAIT_S = 10.0

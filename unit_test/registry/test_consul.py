@@ -24,9 +24,9 @@ from libevrpc.registry.base import Announcement, open_registrar
 from libevrpc.registry.consul import ConsulAnnounceSession, ConsulWatchSession
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import Target, parse_target
-from unit_test.fix_peers import Peers, read_to_end
 from unit_test.registry.contract.harness import Harness, announced, new_service, watched
 from unit_test.registry.contract.suite import AnnounceContract, foo, server_of, serving
+from unit_test.support.peers import Peers, read_to_end
 
 pytestmark = pytest.mark.live
 

@@ -17,9 +17,9 @@ from libevrpc.registry import etcd_gateway, http
 from libevrpc.registry.etcd import options_of
 from libevrpc.registry.etcd_gateway import EtcdGateway
 from libevrpc.registry.session import DeadlineSocket, RegistryError, dial_by
-from unit_test.fix_peers import Peers
-from unit_test.fix_rpc import WAIT_S
 from unit_test.registry.etcd.relay import target_for
+from unit_test.support.peers import Peers
+from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
 

@@ -18,7 +18,7 @@ from libevrpc.registry.base import open_resolver
 from libevrpc.registry.dns import DnsWatchSession, addresses_of
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import parse_target
-from unit_test.fix_net import free_port
+from unit_test.support.net import free_port
 
 pytestmark = pytest.mark.live
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from libevrpc import RpcClient, RpcError, StatusCode
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import wait_until
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

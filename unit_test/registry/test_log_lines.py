@@ -14,7 +14,7 @@ from libevrpc.protocols.http.messages import HttpReply
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.watcher import SessionResolver
 from libevrpc.server.calls.services import service_base
-from unit_test.fix_rpc import wait_until
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

@@ -15,7 +15,7 @@ import pytest
 
 from libevrpc.registry import state_file as state_module
 from libevrpc.registry.state_file import StateFile, state_folder
-from unit_test.fix_rpc import wait_until
+from unit_test.support.rpc import wait_until
 
 WAIT_S = 20.0
 

@@ -16,7 +16,7 @@ from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import Features
 from libevrpc.protocols.events import Broken, Close, Handshake, Head, Later, Request, Switch
 from libevrpc.server import adapters
-from unit_test.protocols.contexts import ToyEngine
+from unit_test.support.contexts import ToyEngine
 
 
 class ManyEngine(ToyEngine):

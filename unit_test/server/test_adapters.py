@@ -21,9 +21,9 @@ from libevrpc.protocols.prpc.codec import ONEWAY_FIELD, PrpcDecoder
 from libevrpc.server import adapters
 from libevrpc.server.connection_timers import ConnectionTimers
 from libevrpc.server.session import HELD_BYTES_MAX
-from unit_test.fix_rpc import WAIT_S, Raw, Serving, body, wait_until
-from unit_test.protocols.contexts import context_of
 from unit_test.server.line_protocol import CallEngine, lines
+from unit_test.support.contexts import context_of
+from unit_test.support.rpc import WAIT_S, Raw, Serving, body, wait_until
 
 __all__ = ["lines"]
 

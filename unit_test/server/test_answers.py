@@ -10,7 +10,7 @@ import pytest
 from libevrpc.encoding.objects import ContentType, encode_arguments
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.protocols.prpc.extensions import FEATURES, HELLO_FIELD
-from unit_test.fix_rpc import WAIT_S, Foo, Raw, Serving, body, echo_pb2, wait_until
+from unit_test.support.rpc import WAIT_S, Foo, Raw, Serving, body, echo_pb2, wait_until
 
 pytestmark = pytest.mark.live
 ECHO = "echo.EchoService.Echo"

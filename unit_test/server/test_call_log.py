@@ -18,8 +18,8 @@ import pytest
 from libevrpc import RpcError, ServerController
 from libevrpc.encoding.objects import encode_arguments
 from libevrpc.protocols.prpc.codec import encode_request
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import Serving, body, request, wait_until
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import Serving, body, request, wait_until
 
 pytestmark = pytest.mark.live
 
@@ -159,7 +159,7 @@ def test_calls_without_a_reply_are_logged_with_the_reason(serve: Serve, lines: L
 
 
 def _echo() -> object:
-    from unit_test.fix_rpc import ECHO
+    from unit_test.support.rpc import ECHO
 
     return ECHO
 

@@ -6,7 +6,7 @@ from libevrpc import RpcClient, RpcServer, StatusCode
 from libevrpc.call.deadlines import Deadlines
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.table import CallTable
-from unit_test.fix_rpc import WAIT_S, body, pool_of, wait_until
+from unit_test.support.rpc import WAIT_S, body, pool_of, wait_until
 
 pytestmark = pytest.mark.live
 

@@ -19,8 +19,8 @@ from libevrpc import (
     tinyrpc,
 )
 from libevrpc.protocols.grpc.http2 import PREFIX
-from unit_test.fix_http2 import Peer
-from unit_test.fix_rpc import ECHO, Foo, body, echo_pb2, request
+from unit_test.support.http2 import Peer
+from unit_test.support.rpc import ECHO, Foo, body, echo_pb2, request
 
 pytestmark = pytest.mark.live
 

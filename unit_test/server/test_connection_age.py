@@ -7,9 +7,9 @@ from contextlib import closing
 import pytest
 
 from libevrpc import RpcClient
-from unit_test.calls.test_brpc_streams import NAMES
-from unit_test.calls.test_streams import frame
-from unit_test.fix_rpc import ECHO, WAIT_S, Raw, echo_pb2, wait_until
+from unit_test.call.test_brpc_streams import NAMES
+from unit_test.call.test_streams import frame
+from unit_test.support.rpc import ECHO, WAIT_S, Raw, echo_pb2, wait_until
 
 pytestmark = pytest.mark.live
 

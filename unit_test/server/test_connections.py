@@ -16,7 +16,7 @@ from libevrpc.gen.internal_pb2 import CancelRequest, CancelResponse
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.protocols.prpc.extensions import HELLO_FIELD, ONEWAY_FIELD
 from libevrpc.server.session import Session
-from unit_test.fix_rpc import WAIT_S, Raw, Serving, body, wait_until
+from unit_test.support.rpc import WAIT_S, Raw, Serving, body, wait_until
 
 pytestmark = pytest.mark.live
 NAME = "echo.EchoService.Echo"

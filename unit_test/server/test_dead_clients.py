@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from libevrpc.clock import monotonic_s
-from unit_test.fix_rpc import WAIT_S, Serving, wait_until
+from unit_test.support.rpc import WAIT_S, Serving, wait_until
 
 pytestmark = pytest.mark.live
 CLIENT_TIMEOUT_S = 1.5

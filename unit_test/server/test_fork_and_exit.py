@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from libevrpc import RpcClient
-from unit_test.fix_rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
-from unit_test.fix_rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
 

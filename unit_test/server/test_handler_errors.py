@@ -15,8 +15,8 @@ from libevrpc import (
     ServerController,
     StatusCode,
 )
-from unit_test.fix_rpc import WAIT_S, Raw
-from unit_test.server.http.http_peer import HttpPeer
+from unit_test.protocols.http.http_peer import HttpPeer
+from unit_test.support.rpc import WAIT_S, Raw
 
 pytestmark = pytest.mark.live
 UNAVAILABLE = StatusCode.UNAVAILABLE

@@ -25,7 +25,7 @@ from libevrpc import (
     service_base,
 )
 from libevrpc.server.calls.services import shown_signature
-from unit_test.fix_rpc import ECHO, WAIT_S, Foo, Serving, echo_pb2, request, wait_until
+from unit_test.support.rpc import ECHO, WAIT_S, Foo, Serving, echo_pb2, request, wait_until
 
 pytestmark = pytest.mark.live
 

@@ -15,8 +15,8 @@ from libevrpc.encoding.protobufs import ContentType
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.codec import encode_reply
 from unit_test.cli.foreign_peer import ForeignPeer
-from unit_test.fix_rpc import WAIT_S, Raw
-from unit_test.server.http.http_peer import JSON, HttpPeer
+from unit_test.protocols.http.http_peer import JSON, HttpPeer
+from unit_test.support.rpc import WAIT_S, Raw
 
 pytestmark = pytest.mark.live
 

@@ -15,7 +15,7 @@ from libevrpc.gen import internal_pb2
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, NOTICE_ID, hello_field
 from libevrpc.server import connection_timers
-from unit_test.fix_rpc import (
+from unit_test.support.rpc import (
     ECHO,
     WAIT_S,
     EchoHandler,

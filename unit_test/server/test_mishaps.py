@@ -11,7 +11,7 @@ import pytest
 
 from libevrpc import Deferred, RpcClient, RpcError, RpcServer, ServerController, StatusCode
 from libevrpc.protocols.prpc.codec import encode_reply, encode_request
-from unit_test.fix_rpc import ECHO, WAIT_S, Raw, Serving, echo_pb2, pool_of, wait_until
+from unit_test.support.rpc import ECHO, WAIT_S, Raw, Serving, echo_pb2, pool_of, wait_until
 
 pytestmark = pytest.mark.live
 NOTHING = b"\x90"

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer, UsageError
-from unit_test.fix_rpc import ECHO, Foo, Serving, echo_pb2
+from unit_test.support.rpc import ECHO, Foo, Serving, echo_pb2
 
 pytestmark = pytest.mark.live
 

@@ -14,8 +14,8 @@ from libevrpc.observe.metrics import BUCKETS_S, Histogram
 from libevrpc.protocols.http import page_maker
 from libevrpc.protocols.http.messages import HttpReply
 from libevrpc.protocols.http.pages import MonitorPage
-from unit_test.fix_pages import get, report, samples
-from unit_test.fix_rpc import WAIT_S, Raw, wait_until
+from unit_test.support.pages import get, report, samples
+from unit_test.support.rpc import WAIT_S, Raw, wait_until
 
 pytestmark = pytest.mark.live
 HOSTILE = "<script>alert(1)</script>\x1b[2J"

@@ -23,7 +23,7 @@ from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.net.listener import bind_endpoints
 from libevrpc.server import dispatch_thread
 from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
-from unit_test.fix_rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
 

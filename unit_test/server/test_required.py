@@ -12,8 +12,8 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from libevrpc import RpcClient, RpcError, RpcServer, ServerController, UsageError
 from libevrpc.client.method import protobuf_method
 from libevrpc.encoding.protobufs import ContentType, parser_of
-from unit_test.fix_rpc import WAIT_S, Raw
-from unit_test.server.http.http_peer import JSON, HttpPeer
+from unit_test.protocols.http.http_peer import JSON, HttpPeer
+from unit_test.support.rpc import WAIT_S, Raw
 
 pytestmark = pytest.mark.live
 

@@ -23,8 +23,8 @@ from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.lifetime import Lifetime
 from libevrpc.server.session import Session
 from libevrpc.server.thread_pool import PoolThread
-from unit_test.fix_net import free_ports
-from unit_test.fix_rpc import ECHO, WAIT_S, Serving, body, pool_of, request, wait_until
+from unit_test.support.net import free_ports
+from unit_test.support.rpc import ECHO, WAIT_S, Serving, body, pool_of, request, wait_until
 
 pytestmark = pytest.mark.live
 NAME = "echo.EchoService.Echo"

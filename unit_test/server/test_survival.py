@@ -21,7 +21,7 @@ from libevrpc.net.serial_thread import SerialThread
 from libevrpc.net.timers import TimerHeap
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.executors.workers import WorkerPool
-from unit_test.fix_rpc import WAIT_S, request, wait_until
+from unit_test.support.rpc import WAIT_S, request, wait_until
 
 pytestmark = pytest.mark.live
 

@@ -12,8 +12,8 @@ import pytest
 from libevrpc import ClientController, RpcClient, RpcError, RpcServer
 from libevrpc.encoding import values
 from libevrpc.encoding.compress import CompressType
-from unit_test.fix_rpc import Serving
-from unit_test.server.http.http_peer import JSON, HttpPeer, error_of
+from unit_test.protocols.http.http_peer import JSON, HttpPeer, error_of
+from unit_test.support.rpc import Serving
 
 pytestmark = pytest.mark.live
 

@@ -18,7 +18,7 @@ from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.executors import executors
 from libevrpc.server.executors.workers import WorkerPool
-from unit_test.fix_rpc import WAIT_S, Raw, pool_of, wait_until
+from unit_test.support.rpc import WAIT_S, Raw, pool_of, wait_until
 
 pytestmark = pytest.mark.live
 

@@ -15,7 +15,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.gen import center_pb2
 from libevrpc.server.calls.services import service_base
-from unit_test.fix_rpc import wait_until
+from unit_test.support.rpc import wait_until
 
 Base: Any = service_base(center_pb2.DESCRIPTOR.services_by_name["Center"])
 GOOD = Findings([120.0], [40.0], 9000)

@@ -13,8 +13,8 @@ import pytest
 from launch.etcd import EtcdCluster
 from launch.process import Process, ServiceError
 
-import unit_test.fix_services as services
-from unit_test.fix_rpc import wait_until
+import unit_test.support.services as services
+from unit_test.support.rpc import wait_until
 
 TOOLS = Path(__file__).resolve().parent.parent.parent / "tools"
 

@@ -12,9 +12,7 @@ import pytest
 from launch.zookeeper import ZooKeeperCluster
 
 from libevrpc.mprpc import MprpcApplication, MprpcChannel, MprpcController, MprpcStub
-from unit_test.fix_rpc import WAIT_S, wait_until
-from unit_test.fix_services import require
-from unit_test.mprpc.fixbug import (
+from unit_test.protocols.mprpc.fixbug import (
     FRIEND,
     ROOT,
     USER,
@@ -24,6 +22,8 @@ from unit_test.mprpc.fixbug import (
     fixbug_pb2,
     providing,
 )
+from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.services import require
 
 BUILD_S = 240.0
 pytestmark = [pytest.mark.live, pytest.mark.timeout(BUILD_S + 60.0)]  # the first one builds

@@ -11,7 +11,6 @@ from libevrpc import RpcClient, RpcServer
 from libevrpc.clock import monotonic_s
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.watcher import WatchPolicy
-from unit_test.fix_rpc import wait_until
 from unit_test.registry.contract.harness import (
     WAIT_S,
     AnnouncingProcess,
@@ -22,6 +21,7 @@ from unit_test.registry.contract.harness import (
     new_service,
     watched,
 )
+from unit_test.support.rpc import wait_until
 
 MANY = 200
 """Servers of a large service."""

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from launch.process import Process
 
-from unit_test.fix_net import free_port
 from unit_test.registry.contract.harness import PATIENT_S, Harness
 from unit_test.registry.contract.suite import AnnounceContract
+from unit_test.support.net import free_port
 
 pytestmark = pytest.mark.live
 

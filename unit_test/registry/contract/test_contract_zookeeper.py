@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 from launch.zookeeper import ZooKeeperCluster
 
-from unit_test.fix_rpc import wait_until
 from unit_test.registry.contract.harness import Harness
 from unit_test.registry.contract.suite import AnnounceContract
 from unit_test.registry.zookeeper.tree import expire, sharing
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

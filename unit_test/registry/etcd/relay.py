@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Self
 
 from libevrpc.registry.targets import Target, parse_target
-from unit_test.fix_peers import Peers
+from unit_test.support.peers import Peers
 
 PIECE_BYTES = 65536
 

@@ -17,11 +17,11 @@ from libevrpc.registry.etcd import EtcdAnnounceSession, EtcdWatchSession, option
 from libevrpc.registry.etcd_gateway import EtcdGateway
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import Target
-from unit_test.fix_rpc import wait_until
-from unit_test.fix_services import require
 from unit_test.registry.contract.harness import load
 from unit_test.registry.etcd.plain import ask, spelled
 from unit_test.registry.etcd.relay import target_for
+from unit_test.support.rpc import wait_until
+from unit_test.support.services import require
 
 pytestmark = pytest.mark.live
 

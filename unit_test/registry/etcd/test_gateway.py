@@ -20,9 +20,9 @@ from libevrpc.registry.base import Announcement
 from libevrpc.registry.etcd import EtcdAnnounceSession, EtcdWatchSession, options_of
 from libevrpc.registry.etcd_gateway import EtcdGateway, RefusedError, credentials_of
 from libevrpc.registry.session import RegistryError, SessionLost
-from unit_test.fix_peers import Peers, reset
-from unit_test.fix_rpc import wait_until
 from unit_test.registry.etcd.relay import target_for
+from unit_test.support.peers import Peers, reset
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

@@ -11,10 +11,10 @@ import pytest
 from libevrpc.registry import etcd, etcd_gateway
 from libevrpc.registry.etcd import OLD_LEASES_MAX, EtcdAnnounceSession, EtcdWatchSession
 from libevrpc.registry.session import RegistryError, SessionLost
-from unit_test.fix_clock import FakeClock
-from unit_test.fix_peers import Peers
 from unit_test.registry.etcd.relay import target_for
 from unit_test.registry.interrupted import fails_when_woken
+from unit_test.support.clock import FakeClock
+from unit_test.support.peers import Peers
 
 pytestmark = pytest.mark.live
 

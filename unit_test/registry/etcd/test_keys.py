@@ -13,11 +13,11 @@ from libevrpc.registry import etcd as etcd_module
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.etcd import EtcdAnnounceSession
 from libevrpc.registry.session import RegistryError, SessionLost
-from unit_test.fix_rpc import wait_until
 from unit_test.registry.contract.harness import new_service, watched
 from unit_test.registry.contract.test_contract_etcd import EtcdHarness
 from unit_test.registry.etcd.plain import ask, delete, grant, put, read, revoke, spelled
 from unit_test.registry.etcd.relay import Relay, target_for
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

@@ -16,7 +16,6 @@ from libevrpc.registry.etcd import EtcdAnnounceSession, EtcdWatchSession, option
 from libevrpc.registry.etcd_gateway import EtcdGateway, RefusedError
 from libevrpc.registry.session import RegistryError, SessionLost
 from libevrpc.registry.targets import Target
-from unit_test.fix_peers import Peers
 from unit_test.registry.etcd.relay import target_for
 from unit_test.registry.etcd.test_gateway import (
     CLUSTER,
@@ -27,6 +26,7 @@ from unit_test.registry.etcd.test_gateway import (
     receive,
     secret,
 )
+from unit_test.support.peers import Peers
 
 pytestmark = pytest.mark.live
 

@@ -11,7 +11,7 @@ import pytest
 
 from libevrpc import RpcServer
 from libevrpc.server.http_registry import HttpRegistry
-from unit_test.server.http.http_peer import HttpPeer
+from unit_test.protocols.http.http_peer import HttpPeer
 
 
 class Registry:

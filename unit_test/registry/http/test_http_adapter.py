@@ -21,10 +21,10 @@ from libevrpc.registry.base import Announcement, open_registrar, open_resolver
 from libevrpc.registry.http import HttpAnnounceSession, HttpLink, HttpWatchSession
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import parse_target
-from unit_test.fix_rpc import wait_until
 from unit_test.registry.contract.harness import Watched, load
 from unit_test.registry.http.conftest import Registry
 from unit_test.registry.http.fake_tinyrpc import FakeRegistry
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

@@ -18,10 +18,10 @@ from libevrpc.registry.base import Announcement
 from libevrpc.registry.http import ASK_S, HttpAnnounceSession, HttpLink, HttpWatchSession
 from libevrpc.registry.session import RegistryError, RetryDelay
 from libevrpc.registry.targets import parse_target
-from unit_test.fix_rpc import wait_until
 from unit_test.registry.http.conftest import Registry
 from unit_test.registry.http.fake_tinyrpc import FakeRegistry
 from unit_test.registry.interrupted import fails_when_woken
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

@@ -18,9 +18,9 @@ from libevrpc.config.credentials import write_secret
 from libevrpc.protocols.http.messages import HttpAnswer
 from libevrpc.registry.state_file import StateFile
 from libevrpc.server.http_registry import KEEP_S, HttpRegistry
-from unit_test.fix_rpc import wait_until
+from unit_test.protocols.http.http_peer import HttpPeer, error_of
 from unit_test.registry.http.conftest import Registry
-from unit_test.server.http.http_peer import HttpPeer, error_of
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

@@ -13,9 +13,9 @@ from launch.zookeeper import ZooKeeperCluster
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.cli.main import main
-from unit_test.fix_net import dead_address
-from unit_test.fix_rpc import ECHO, EchoHandler, request, wait_until
 from unit_test.registry.zookeeper.tree import new_name, plain_client, target_of
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import ECHO, EchoHandler, request, wait_until
 
 pytestmark = pytest.mark.live
 

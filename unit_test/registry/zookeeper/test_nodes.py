@@ -12,7 +12,6 @@ from launch.zookeeper import ZooKeeperCluster
 
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.zookeeper_session import SharedSession
-from unit_test.fix_rpc import wait_until
 from unit_test.registry.zookeeper.tree import (
     addresses,
     announcing,
@@ -22,6 +21,7 @@ from unit_test.registry.zookeeper.tree import (
     target_of,
     watching,
 )
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

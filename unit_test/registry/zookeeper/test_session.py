@@ -24,8 +24,6 @@ from libevrpc.registry.zookeeper import (
     resolver,
 )
 from libevrpc.registry.zookeeper_session import SharedSession
-from unit_test.fix_fork import result_in_child
-from unit_test.fix_rpc import wait_until
 from unit_test.registry.zookeeper.tree import (
     SHORT_S,
     PassedOn,
@@ -40,6 +38,8 @@ from unit_test.registry.zookeeper.tree import (
     target_of,
     watching,
 )
+from unit_test.support.fork import result_in_child
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

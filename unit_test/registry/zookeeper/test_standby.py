@@ -10,7 +10,6 @@ from libevrpc.registry.record import encode_record
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import Target
 from libevrpc.registry.zookeeper_session import SharedSession
-from unit_test.fix_rpc import wait_until
 from unit_test.registry.zookeeper.tree import (
     addresses,
     announcing,
@@ -20,6 +19,7 @@ from unit_test.registry.zookeeper.tree import (
     target_of,
     watching,
 )
+from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live
 

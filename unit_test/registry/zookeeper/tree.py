@@ -20,8 +20,8 @@ from libevrpc.registry.base import Announcement
 from libevrpc.registry.targets import Target, parse_target
 from libevrpc.registry.zookeeper import ZooKeeperAnnounceSession, ZooKeeperWatchSession, options_of
 from libevrpc.registry.zookeeper_session import SharedSession, acquire_session, release_session
-from unit_test.fix_peers import read_to_end
-from unit_test.fix_rpc import WAIT_S, wait_until
+from unit_test.support.peers import read_to_end
+from unit_test.support.rpc import WAIT_S, wait_until
 
 logging.getLogger("kazoo").setLevel(logging.CRITICAL)  # the plain client's; ours has none
 

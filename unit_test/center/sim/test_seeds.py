@@ -1,0 +1,140 @@
+"""Simulated clusters with random faults: every invariant holds, and planted bugs are found."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from center.sim import __main__ as program
+from center.sim.checker import Violation
+from center.sim.play import Outcome, play_seed
+from center.sim.scenario import Scenario
+from center.sim.world import Trace
+from unit_test.center.sim import mutations
+from unit_test.center.sim.mutations import MUTATIONS, Mutation, first_outcome, mutation_of
+
+pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]
+
+ROOT = Path(__file__).resolve().parents[3]
+SEEDS = 100
+
+
+@pytest.mark.slow
+def test_every_invariant_holds() -> None:
+    done = subprocess.run(
+        [sys.executable, "-m", "center.sim", "--seeds", str(SEEDS)],
+        capture_output=True,
+        text=True,
+        check=False,
+        cwd=ROOT,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.startswith(f"{SEEDS} seeds from 0: 0 violations, ")
+
+
+def test_seeds_are_played_once_and_in_order_by_several_processes() -> None:
+    played = list(program.outcomes(range(program.CHUNK + 1), 2))
+    assert [each.seed for each in played] == list(range(program.CHUNK + 1))
+    assert [program.verdict(each) for each in played if each.violation is not None] == []
+
+
+FAILED_ONCE = {
+    # a silent server is dropped from a map, and reports 8 ms after that was planned
+    "report while the map is planned": 2106,
+    # a leader of four reaches one center until another returns 60 ms later, and keeps its lease
+    "lease of two contacts": 20632,
+    # a center joins a leader that it has not elected, and votes for it by its own map
+    "vote of another map": 13207,
+    # one center loses its state by a wrong list, and two by a wiped disk: one too many
+    "wrong list and wiped disks": 15130,
+    # while a map is planned one server's port refuses, then the other says goodbye
+    "last goodbye": 16671,
+}
+
+
+@pytest.mark.parametrize("seed", FAILED_ONCE.values(), ids=FAILED_ONCE)
+def test_a_seed_that_once_failed(seed: int) -> None:
+    assert play_seed(seed).violation is None
+
+
+def test_a_seed_always_gives_the_same_trace() -> None:
+    traces = [Trace(), Trace()]
+    for trace in traces:
+        play_seed(7, trace)
+    assert traces[0].lines == traces[1].lines
+    assert len(traces[0].lines) > 100
+
+
+@pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
+def test_a_planted_bug_is_found(mutation: Mutation) -> None:
+    outcome = first_outcome(mutation.name, [mutation.seed])
+    assert outcome is not None, "look for another seed: python -m center.sim --mutants"
+    assert outcome.violation.invariant == mutation.invariant
+    assert play_seed(mutation.seed).violation is None
+
+
+@pytest.mark.parametrize("name", ["older epoch acknowledged", "clients take any map"])
+def test_a_planted_bug_is_not_found_by_every_seed(name: str) -> None:
+    assert first_outcome(name, range(3)) is None
+
+
+def test_the_program_looks_for_planted_bugs(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # seed 0 finds the first, not the second
+    both = [mutation_of("nothing durable"), mutation_of("no promises needed")]
+    monkeypatch.setattr(mutations, "MUTATIONS", both)
+    assert program.main(["--mutants", "--seeds", "1", "--jobs", "1"]) == 1
+    head, *lines, verdict = capsys.readouterr().out.splitlines()
+    assert head.split()[:3] == ["mutation", "seed", "by"]
+    assert [line[37:47].split() for line in lines] == [["0", "I13"], ["-", "-"]]
+    assert verdict == "2 mutations, 1 unseen by 1 seeds from 0"
+    monkeypatch.setattr(mutations, "MUTATIONS", both[:1])
+    assert program.main(["--mutants", "--seeds", "1"]) == 0
+
+
+def test_an_installed_simulator_has_no_planted_bugs_and_explains_it(tmp_path: Path) -> None:
+    for package in ("center", "libevrpc"):
+        shutil.copytree(ROOT / package, tmp_path / package)
+    done = subprocess.run(
+        [sys.executable, "-m", "center.sim", "--mutants"],
+        capture_output=True,
+        text=True,
+        check=False,
+        cwd=tmp_path,
+    )
+    assert done.returncode == 2
+    assert "needs a source checkout" in done.stderr
+
+
+def test_the_program_plays_seeds_and_prints_the_outcome(capsys: pytest.CaptureFixture[str]) -> None:
+    assert program.main(["--seeds", "2", "--jobs", "1"]) == 0
+    assert "2 seeds from 0: 0 violations" in capsys.readouterr().out
+    assert program.main(["--seeds", "3", "--first", "5", "--jobs", "2"]) == 0
+    assert "3 seeds from 5: 0 violations" in capsys.readouterr().out
+    assert program.main(["--seed", "3"]) == 0
+    assert capsys.readouterr().out == "seed 3: every invariant holds\n"
+    assert program.main(["--seed", "3", "--trace"]) == 0
+    assert len(capsys.readouterr().out.splitlines()) > 100
+
+
+def test_the_program_names_the_seed_that_failed(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def failure(seed: int) -> Outcome:
+        return Outcome(seed, Violation("I1", "two leaders"), None, 1.0)
+
+    def fail(scenario: Scenario, trace: Trace | None = None) -> Outcome:
+        return failure(scenario.seed)
+
+    monkeypatch.setattr(program, "play_seed", failure)
+    monkeypatch.setattr(program, "play", fail)
+    assert program.main(["--seeds", "30", "--jobs", "1"]) == 1
+    out = capsys.readouterr().out
+    assert "seed 0: I1: two leaders" in out
+    assert "30 seeds from 0: 30 violations" in out
+    assert program.main(["--seed", "9"]) == 1

@@ -1,0 +1,167 @@
+"""Callers that share a connection read it in turn, even when Ctrl-C interrupts one."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from libevrpc.protocols.prpc.codec import encode_reply
+from unit_test.support.channel import Ends
+from unit_test.support.rpc import WAIT_S, Serving, wait_until
+
+pytestmark = pytest.mark.live
+
+
+@pytest.fixture
+def interrupt() -> Iterator[Callable[[Callable[[], object]], None]]:
+    """Give a function that interrupts this thread, as Ctrl-C does, once something holds."""
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    threads: list[threading.Thread] = []
+    main = threading.main_thread()
+
+    def asleep() -> bool:
+        frame = sys._current_frames()[main.ident or 0]  # noqa: SLF001 - no public way
+        status = Path(f"/proc/self/task/{main.native_id}/stat").read_text()
+        waits = status.rpartition(")")[2].split()[0] == "S"
+        name = frame.f_code.co_name  # in C, the reader has no frame of its own
+        return waits and (name in ("run_as_waiter", "_is_readable") or name.startswith("test_"))
+
+    def when(holds: Callable[[], object]) -> None:
+        def work() -> None:
+            wait_until(holds)
+            wait_until(asleep)
+            signal.pthread_kill(main.ident or 0, signal.SIGUSR1)
+
+        threads.append(threading.Thread(target=work))
+        threads[-1].start()
+
+    yield when
+    for thread in threads:
+        thread.join(WAIT_S)
+    signal.signal(signal.SIGUSR1, before)
+
+
+def test_a_waiter_becomes_the_reader_when_the_reader_leaves(ends: Ends) -> None:
+    ends.connection.connected(ends.near)
+    assert ends.oneway(b"hi") is None
+    assert ends.far.recv(10) == b"hi"
+    calls = [ends.call(), ends.call()]
+    threads = [threading.Thread(target=ends.connection.run, args=(call, b"x")) for call in calls]
+    for thread in threads:
+        thread.start()
+    wait_until(lambda: ends.in_flight == 2)
+    for call in calls:
+        ends.far.sendall(encode_reply(call.correlation_id, b"r"))
+    for thread in threads:
+        thread.join(WAIT_S)
+    assert all(call.reply is not None for call in calls)
+
+
+@pytest.mark.parametrize("place", ["waiter", "waiter made the reader", "reader"])
+def test_interrupted_caller_is_not_made_the_reader(
+    ends: Ends, interrupt: Callable[..., None], place: str
+) -> None:
+    connection = ends.connection
+    connection.connected(ends.near)
+    assert ends.oneway(b"hi") is None
+    assert ends.far.recv(10) == b"hi"
+    other = ends.call()
+    reader = threading.Thread(target=connection.run, args=(other, b"1"))
+    if place != "reader":
+        reader.start()
+        wait_until(lambda: ends.in_flight == 1)
+    call = ends.call()
+    waits_for = 1 if place == "reader" else 2
+
+    def ready() -> bool:
+        if ends.in_flight != waits_for:
+            return False
+        if place == "waiter made the reader" and not other.done:
+            ends.far.sendall(encode_reply(other.correlation_id, b""))  # its reader leaves
+            wait_until(lambda: connection._reader.reader is call)  # noqa: SLF001
+        return True
+
+    interrupt(ready)
+    with pytest.raises(KeyboardInterrupt):
+        connection.run(call, b"2")
+    if place == "reader":
+        reader.start()
+    wait_until(lambda: ends.in_flight == (0 if place == "waiter made the reader" else 1))
+    ends.far.sendall(encode_reply(call.correlation_id, b"too late"))
+    ends.far.sendall(encode_reply(other.correlation_id, b"in time"))
+    reader.join(WAIT_S)
+    assert other.reply is not None
+    last = ends.call()
+
+    def answer() -> None:
+        wait_until(lambda: ends.in_flight == 1)
+        ends.far.sendall(encode_reply(last.correlation_id, b""))
+
+    answering = threading.Thread(target=answer)
+    answering.start()
+    connection.run(last, b"3")
+    answering.join()
+    assert last.reply is not None
+
+
+STORM = """
+import contextlib, signal, sys, threading
+from libevrpc import RpcClient, RpcError
+
+class Interrupt(BaseException):
+    pass
+
+def raise_it(number, frame):
+    if armed:
+        armed.clear()
+        raise Interrupt
+
+def beside():
+    while not ended.is_set():
+        with contextlib.suppress(RpcError):  # its connection ended with an interrupted caller
+            client.call("Foo.Sum", 1, timeout_s=1.0)
+
+armed = []
+lost = 0
+ended = threading.Event()
+client = RpcClient(sys.argv[1])
+client.call("Foo.Sum", 1)  # it imports modules: an interrupted import can keep CPython's own locks
+others = [threading.Thread(target=beside, daemon=True) for _ in range(3)]
+signal.signal(signal.SIGALRM, raise_it)
+for other in others:
+    other.start()
+for _ in range(300):
+    try:
+        armed.append(True)
+        signal.setitimer(signal.ITIMER_REAL, 0.002)
+        while armed:
+            with contextlib.suppress(RpcError):
+                client.call("Foo.Sum", 1, timeout_s=1.0)
+        lost += 1  # raised where Python ignores exceptions, as when an object is freed
+    except Interrupt:
+        pass
+ended.set()
+for other in others:
+    other.join(5.0)
+assert not any(other.is_alive() for other in others)
+assert lost < 30, lost
+assert client.call("Foo.Sum", 1, 2) == 3
+client.close()
+"""
+
+
+def test_callers_interrupted_anywhere_block_no_other(serve: Callable[..., Serving]) -> None:
+    # in a process without coverage, whose own locks an interrupt would leave locked
+    environ = {name: each for name, each in os.environ.items() if not name.startswith("COVERAGE")}
+    words = [sys.executable, "-c", STORM, serve().address]
+    done = subprocess.run(
+        words, env=environ, capture_output=True, text=True, timeout=40, check=False
+    )
+    assert done.returncode == 0, done.stderr

@@ -1,0 +1,134 @@
+"""Data that commits 6495a93 and e0184ad stored still opens; `write_stored.py` wrote it."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import queue
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from center.embed import CenterNode
+from libevrpc import HttpRegistry, RpcClient, RpcServer
+from libevrpc.cli.main import main
+from unit_test.interop.compat.write_stored import (
+    CENTERS,
+    REGISTRY,
+    REGISTRY_TARGET,
+    SERVER,
+    Foo,
+    call_through_lars,
+)
+from unit_test.registry.fake_center import FakeCenter
+from unit_test.support.rpc import WAIT_S, wait_until
+
+pytestmark = pytest.mark.live
+
+HERE = Path(__file__).resolve().parent
+CENTERS_TARGET = f"center://{CENTERS[0]}"
+
+
+@pytest.fixture(params=["stored", "stored_e0184ad"])
+def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
+    """Give a copy of what is stored, while its addresses belong to this test alone."""
+    shutil.copytree(HERE / request.param, tmp_path, dirs_exist_ok=True)
+    with Path(tempfile.gettempdir(), "libevrpc-test-stored.lock").open("w") as turn:
+        fcntl.flock(turn, fcntl.LOCK_EX)  # other checkouts have the same addresses
+        yield tmp_path
+
+
+@pytest.fixture
+def server(stored: Path) -> Iterator[RpcServer]:
+    """Give the server that everything stored names; it is announced nowhere."""
+    with RpcServer(SERVER) as server:
+        server.add_object(Foo())
+        yield server
+
+
+def assert_found(client: RpcClient) -> None:
+    """Look at the one server that the client knows."""
+    (found,) = client.endpoints("Foo")
+    assert (found.address, found.weight, found.limit) == (SERVER, 2.0, 8)
+    assert set(found.tags) == {"blue", "eu"}
+
+
+def test_centers_go_on_with_the_map_that_they_recorded(stored: Path, server: RpcServer) -> None:
+    before = json.loads((stored / "status.json").read_text())
+    with contextlib.ExitStack() as stack:
+        nodes = [
+            CenterNode(
+                id,
+                stored / "centers_list",
+                data_dir=str(stored / f"center-{id}"),
+                in_process=True,
+                expiry_s=600.0,  # the server does not report
+                suspect_max_s=1200.0,
+            )
+            for id in (1, 2)
+        ]
+        for node in nodes:
+            stack.enter_context(node)
+        wait_until(lambda: nodes[0].status().map_epoch > before["epoch"])
+        status = nodes[0].status()
+        assert status.cluster_id == before["cluster_id"]
+        assert status.epoch > before["epoch"]
+        assert status.version > before["version"]
+        (kept,) = status.servers
+        assert (kept.address, list(kept.services)) == (SERVER, ["Foo"])
+        with RpcClient(CENTERS_TARGET, state_dir=str(stored / "new")) as client:
+            assert client.call("Foo.add", 1, 2, timeout_s=WAIT_S) == 3
+            assert_found(client)
+
+
+@pytest.mark.parametrize("target", [CENTERS_TARGET, REGISTRY_TARGET], ids=["map", "list"])
+def test_a_client_calls_servers_that_it_remembers(
+    target: str, stored: Path, server: RpcServer
+) -> None:
+    with RpcClient(target, state_dir=str(stored / "state"), timeout_s=WAIT_S) as client:
+        assert client.call("Foo.add", 1, 2) == 3
+        assert_found(client)
+
+
+def test_a_server_reports_to_a_center_that_it_remembers(stored: Path) -> None:
+    """The center in the server's target is gone."""
+    told: queue.SimpleQueue[tuple[str, object]] = queue.SimpleQueue()
+    with (
+        RpcServer(CENTERS[1]) as center,
+        RpcServer(SERVER, registry=CENTERS_TARGET, state_dir=str(stored / "state")) as server,
+    ):
+        center.add_service(FakeCenter(told))
+        server.add_object(Foo())
+        while told.get(timeout=WAIT_S)[0] != "report":
+            pass
+
+
+def test_an_http_registry_lists_the_servers_that_it_kept(stored: Path, server: RpcServer) -> None:
+    with (
+        RpcServer(REGISTRY, wires=["http"]) as pages,
+        HttpRegistry(pages, state_file=stored / "registry.state") as registry,
+        RpcClient(REGISTRY_TARGET, state_dir=str(stored / "new"), timeout_s=WAIT_S) as client,
+    ):
+        assert registry.addresses == [f"tcp@{SERVER}"]
+        assert client.call("Foo.add", 1, 2) == 3
+        assert_found(client)
+
+
+def test_lars_goes_on_with_its_database(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    database = str(shutil.copy(HERE / "stored_e0184ad/lars.db", tmp_path))
+
+    def shown(line: str, *columns: str) -> list[object]:
+        assert main(["routes", *line.split(), "--json", "--database", database]) == 0
+        (rows,) = json.loads(capsys.readouterr().out).values()
+        return [row[column] for column in columns for row in rows]
+
+    assert shown("list", "host", "mod_name", "cmd_name") == [SERVER, "Foo", "add"]
+    assert shown("history --calls", "host", "successes") == [SERVER, 1]
+    call_through_lars(database)
+    assert shown("status", "host", "successes") == [SERVER, 2]
+    shown("delete 1.2 --all --author bob")
+    assert shown("history", "author") == ["ann", "ann", "ann", "bob"]

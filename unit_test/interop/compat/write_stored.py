@@ -1,0 +1,115 @@
+"""Write what our processes store: one sample of each format, by running them.
+
+python unit_test/interop/compat/write_stored.py FOLDER
+
+`stored/` was written so by the packages of commit 6495a93, which had no Lars, and `stored_e0184ad/`
+by those of that commit (`PYTHONPATH` at its checkout). The addresses are part of what is stored;
+they are loopback addresses that no other test uses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import sys
+import tempfile
+import threading
+from pathlib import Path
+
+from center.embed import CenterNode
+from libevrpc import HttpRegistry, RpcClient, RpcServer, lars
+from libevrpc.cli.main import main
+
+HOSTS = ("127.64.95.93", "127.64.95.94")
+CENTERS = [f"{host}:8899" for host in HOSTS]
+SERVER = f"{HOSTS[0]}:9998"
+REGISTRY = f"{HOSTS[0]}:9999"
+REGISTRY_TARGET = f"http://{REGISTRY}/_tinyrpc_/registry"
+FILES = {
+    "center-1/record": SERVER,
+    "center-2/record": SERVER,
+    "registry.state": SERVER,
+    "state/list-*": SERVER,
+    "state/map-*": SERVER,
+    "state/places-*": CENTERS[1],
+}
+"""What is there in the end, and an address that each has then."""
+
+
+class Foo:
+    """The service that everything stored is about."""
+
+    def add(self, one: int, two: int) -> int:
+        return one + two
+
+
+def write(folder: Path) -> dict[str, object]:
+    """Run a cluster of two centers twice; return its status of the second run."""
+    listed = folder / "centers_list"
+    listed.write_text("".join(f"{id} {host} 8898 8899\n" for id, host in enumerate(HOSTS, 1)))
+    for _ in range(2):
+        with contextlib.ExitStack() as stack:
+            nodes = [
+                CenterNode(id, listed, data_dir=str(folder / f"center-{id}"), in_process=True)
+                for id in (1, 2)
+            ]
+            for node in nodes:
+                stack.enter_context(node)
+            pages = stack.enter_context(RpcServer(REGISTRY, wires=["http"]))
+            stack.enter_context(HttpRegistry(pages, state_file=folder / "registry.state"))
+            server = RpcServer(
+                SERVER,
+                registry=[f"center://{CENTERS[0]}", REGISTRY_TARGET],
+                state_dir=str(folder / "state"),
+                weight=2.0,
+                tags=("blue", "eu"),
+                limit=8,
+            )
+            server.add_object(Foo())
+            stack.enter_context(server)
+            for target in (f"center://{CENTERS[0]}", REGISTRY_TARGET):
+                with RpcClient(target, state_dir=str(folder / "state"), timeout_s=30.0) as client:
+                    assert client.call("Foo.add", 1, 2) == 3
+            wait_for_files(folder)
+            status = nodes[0].status()
+            kept = Path(tempfile.mkdtemp())
+            shutil.copytree(folder, kept, dirs_exist_ok=True)  # before the servers withdraw
+    shutil.copytree(kept, folder, dirs_exist_ok=True)
+    return {"cluster_id": status.cluster_id, "epoch": status.epoch, "version": status.version}
+
+
+def call_through_lars(database: str) -> None:
+    """Ask for a host of module 1.2, and wait until one successful call to it is stored."""
+    free, pause = "127.0.0.1:0", threading.Event()
+    with (
+        lars.RouteService(free, database=database) as routes,
+        lars.Reporter(free, database=database, flush_s=0.02) as reporter,
+        lars.Agent(
+            free, routes=routes.address, reporter=reporter.address, report_s=0.02, route_wait_s=30
+        ) as agent,
+        lars.LarsClient(agent.address, timeout_s=30) as client,
+    ):
+        client.report(1, 2, *client.get_host(1, 2), 0)
+        while not reporter.statistics()["written_rows"]:
+            pause.wait(0.02)
+
+
+def wait_for_files(folder: Path) -> None:
+    pause = threading.Event()
+    for pattern, address in FILES.items():
+        while not any(address.encode() in path.read_bytes() for path in folder.glob(pattern)):
+            pause.wait(0.02)
+
+
+if __name__ == "__main__":
+    made = Path(sys.argv[1])
+    made.mkdir()
+    facts = write(made)
+    names = ["--mod-name", "Foo", "--cmd-name", "add", "--author", "ann"]
+    assert main(["routes", "add", "1.2", SERVER, *names, "--database", str(made / "lars.db")]) == 0
+    call_through_lars(str(made / "lars.db"))
+    (made / "status.json").write_text(json.dumps(facts) + "\n")
+    for path in made.rglob("*"):
+        if path.name.endswith(("lock", ".new")):
+            path.unlink()

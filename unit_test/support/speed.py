@@ -1,0 +1,75 @@
+"""Keep coverage tracing and garbage collection from slowing down code that is not under test.
+
+Tracing makes all Python code two to four times as slow, also code whose coverage is not measured.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import sys
+import threading
+from collections.abc import Callable, Generator
+from typing import Any
+
+import pytest
+
+YOUNG_OBJECTS_MAX = 50_000
+"""New objects between two garbage collections; Python's default is 700 or 2000."""
+
+
+def with_tracer(trace: Any, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `function` so that it runs under the trace function `trace`."""
+
+    @functools.wraps(function)
+    def traced(*args: Any, **kwargs: Any) -> Any:
+        before = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            return function(*args, **kwargs)
+        finally:
+            sys.settrace(before)
+
+    return traced
+
+
+def pytest_configure() -> None:
+    """Collect garbage less often; `leak.py` collects by itself where a descriptor is left."""
+    gc.set_threshold(YOUNG_OBJECTS_MAX)
+
+
+def pytest_collection_finish() -> None:
+    """Exclude modules and test items from later garbage collections: they stay until the end."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Run tests with the mark `sim` or `untraced` without tracing."""
+    trace, of_threads = sys.gettrace(), threading.gettrace()
+    if trace is None or not any(map(item.get_closest_marker, ("sim", "untraced"))):
+        return (yield)
+    sys.settrace(None)
+    threading.settrace(None)  # type: ignore[arg-type]
+    try:
+        return (yield)
+    finally:
+        threading.settrace(of_threads)  # type: ignore[arg-type]
+        sys.settrace(trace)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, object]:
+    """Trace only the body of a property test, not Hypothesis while it generates examples."""
+    trace, handle = sys.gettrace(), getattr(pyfuncitem.obj, "hypothesis", None)
+    if trace is None or handle is None:
+        return (yield)
+    body = handle.inner_test
+    handle.inner_test = with_tracer(trace, body)
+    sys.settrace(None)
+    try:
+        return (yield)
+    finally:
+        sys.settrace(trace)
+        handle.inner_test = body
