@@ -22,7 +22,7 @@ def faults(text: str) -> list[str]:
     "text",
     [
         "[calls](#calls), [limits](protocol.md#limits), [other](https://example.org/x#y)",
-        "`tools/checks/docs.py`, README.md, `unit_test/support/golden/`, /var/lib/libevrpc/center-1",
+        "`tools/checks/docs.py`, README.md, `unit_test/support/`, /var/lib/libevrpc/center-1",
         "`drain_s = 2`, `drain_s`, LIBEVRPC_SERVER_THREADS, LIBEVRPC_SERVER_..., --log-level",
         "`make check`, which makes sure",
         "```ini\n[server]\nthreads = 2\n```",
