@@ -29,8 +29,10 @@ def _load() -> tuple[ModuleType | None, str]:
         return None, "Python, since the interpreter is free-threaded"
     try:
         return import_module("libevrpc.native._native"), "C"
-    except ImportError:
+    except ModuleNotFoundError:
         return None, "Python; for C, install again with a C compiler and Python's headers"
+    except ImportError as error:
+        return None, f"Python, since C cannot be loaded: {error}"
 
 
 _module, DESCRIPTION = _load()

@@ -1,5 +1,8 @@
 /* Lock: a threading.Lock without time-outs. The GIL covers its state, so that taking a free one
- * costs next to nothing. */
+ * costs next to nothing.
+ *
+ * A waiter can look at the lock only while it has the GIL, and a busy thread may give that up only
+ * while it holds the lock. So once a waiter has woken in vain, the next release passes the lock on. */
 #include "native.h"
 
 #include <linux/futex.h>
@@ -19,16 +22,22 @@ bool acquire(Lock *self) {
     syscall(SYS_futex, &self->releases, FUTEX_WAIT_PRIVATE, seen, NULL, NULL, 0);
     Py_END_ALLOW_THREADS
     self->waiters--;
+    if (self->passed_on) {
+      self->passed_on = false;
+      return true;
+    }
     if (self->held && PyErr_CheckSignals()) {
       wake_one(self); /* the handler may have let the holder go on, and this thread was woken */
       return false;
     }
+    self->overtaken = self->held;
   }
   return self->held = true;
 }
 
 void unlock(Lock *self) {
-  self->held = false;
+  self->held = self->passed_on = self->overtaken && self->waiters;
+  self->overtaken = false;
   wake_one(self);
 }
 

@@ -179,7 +179,7 @@ static PyObject *accelerate(PyObject *Py_UNUSED(module), PyObject *arguments) {
 /* -- the module ------------------------------------------------------------------------------ */
 
 static PyMethodDef functions[] = {METHOD(accelerate, accelerate, METH_VARARGS), {0}};
-static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_native", .m_size = -1, .m_methods = functions};
+static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_native", .m_size = 0, .m_methods = functions};
 static PyTypeObject *types[] = {&FunctionType,    &LockType,        &PollerType,      &TransportCoreType,
                                 &FrameCutterType, &EncoderCoreType, &SessionCoreType, &TableCoreType,
                                 &CallCoreType,    &PendingCoreType, &ReaderCoreType,  &RouterCoreType};
@@ -191,6 +191,8 @@ static bool is_ours(PyTypeObject *type) {
 }
 
 PyMODINIT_FUNC PyInit__native(void) {
+  /* The sites keep the classes of the first import. With an m_size of 0, a second one comes here. */
+  if (zero) return PyErr_Format(PyExc_ImportError, "the data plane serves one copy of libevrpc in a process");
   PyObject *module = (zero = PyLong_FromLong(0)) ? PyModule_Create(&definition) : NULL;
   for (size_t index = 0; module && index < Py_ARRAY_LENGTH(types); index++)
     if (PyModule_AddType(module, types[index])) Py_CLEAR(module);

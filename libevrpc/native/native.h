@@ -166,7 +166,7 @@ typedef struct {
 typedef struct {
   PyObject_HEAD
   int waiters, releases;
-  bool held;
+  bool held, overtaken, passed_on;
 } Lock;
 
 bool acquire(Lock *lock); /* false: a signal handler has raised */

@@ -98,6 +98,24 @@ def test_the_lock_excludes_other_threads_and_loses_no_waiter():
         lock.release()
 
 
+def test_a_thread_that_gives_up_the_gil_only_under_the_lock_lets_a_waiter_in():
+    lock, pause, entered = native.Lock(), threading.Event().wait, []
+
+    def enter():
+        with lock:
+            entered.append(None)
+
+    waiter, turns = threading.Thread(target=enter), 0
+    with lock:
+        waiter.start()
+    while not entered and turns < 1000:
+        with lock:
+            pause(0.001)
+        turns += 1
+    waiter.join()
+    assert turns < 1000
+
+
 def test_ctrl_c_ends_the_wait_for_a_lock():
     (lock := native.Lock()).acquire()
     before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
@@ -108,6 +126,13 @@ def test_ctrl_c_ends_the_wait_for_a_lock():
     finally:
         timer.join()
         signal.signal(signal.SIGUSR1, before)
+
+
+@needs_c
+def test_a_second_copy_of_the_package_does_not_get_the_classes_of_the_first():
+    with mock.patch.dict(sys.modules), mock.patch.dict(vars(native)):
+        del sys.modules["libevrpc.native._native"]
+        assert not importlib.reload(native).IN_USE
 
 
 def test_c_names_no_private_attribute():
