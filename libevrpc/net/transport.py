@@ -554,9 +554,10 @@ class Transport(TransportCore):
 
     def _rewatch(self) -> None:
         """Watch the socket for what is needed now. Loop thread."""
-        if self.unsent_bytes > self._unsent_pause_bytes:
+        waiting_bytes = self.unsent_bytes if self._unsent else 0  # `uncork` would not end a pause
+        if waiting_bytes > self._unsent_pause_bytes:
             self._paused = True
-        elif self.unsent_bytes <= self._unsent_pause_bytes // 2:
+        elif waiting_bytes <= self._unsent_pause_bytes // 2:
             self._paused = False
         wanted = READ if self._reading and not self._paused else 0
         if self._unsent:

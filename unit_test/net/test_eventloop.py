@@ -14,11 +14,11 @@ import pytest
 from libevrpc.net import eventloop as eventloop_module
 from libevrpc.net.eventloop import (
     READ,
-    WRITE,
     EventLoop,
     WakeupPipe,
     on_any_loop,
 )
+from libevrpc.net.poller import WRITE
 from unit_test.support.fork import result_in_child
 from unit_test.support.rpc import WAIT_S
 

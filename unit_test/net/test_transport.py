@@ -186,6 +186,20 @@ def test_only_so_much_is_held(
     assert (peer.recv(100), transport.unsent_bytes) == (b"one" * sent, 3 * (held + 1 - sent))
 
 
+def test_held_frames_do_not_keep_the_reading_paused(make: Callable[..., Made]) -> None:
+    transport, owner, peer = make(unsent_pause_bytes=1024)
+    accepted = 0
+    while not transport.unsent_bytes:
+        assert transport.send(bytes(1000))
+        accepted += 1000
+    transport.cork()
+    assert transport.send(bytes(2000))
+    receive(peer, accepted)
+    on_loop(transport.loop, transport.uncork)
+    peer.sendall(b"read later")
+    wait_until(lambda: owner.seen == b"read later")
+
+
 def test_held_frames_are_sent_before_the_end(make: Callable[..., Made]) -> None:
     transport, _, peer = make()
     transport.cork()
