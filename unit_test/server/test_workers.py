@@ -171,6 +171,19 @@ def test_a_worker_that_is_slow_to_wake_counts_against_the_limit(monkeypatch):
     assert pool.threads == 2
 
 
+def test_a_lone_call_waits_for_a_worker_that_is_slow_to_wake(monkeypatch):
+    monkeypatch.setattr(WorkerPool, "_work", lambda _: None)
+    monkeypatch.setattr("libevrpc.server.executors.workers._PATIENCE_S", WAIT_S)
+    pool = WorkerPool(2, 10)
+    pool.submit([None])
+    for _ in range(5):
+        pool.wake_if_stalled()
+    assert pool.threads == 1
+    monkeypatch.setattr("libevrpc.server.executors.workers._PATIENCE_S", 0.0)
+    pool.wake_if_stalled()
+    assert pool.threads == 2
+
+
 def test_a_worker_that_cannot_be_started_is_tried_again(monkeypatch, caplog):
     def refuse(thread):
         raise RuntimeError("can't start new thread")
@@ -187,9 +200,7 @@ def test_a_worker_that_cannot_be_started_is_tried_again(monkeypatch, caplog):
 
 @pytest.mark.usefixtures("no_takeover")
 @pytest.mark.parametrize("threads", [1, 3])
-def test_the_calls_of_a_lone_caller_stay_on_one_thread(start, monkeypatch, threads):
-    # A busy machine would look like a stall, for which a second worker is started on purpose.
-    monkeypatch.setattr(WorkerPool, "wake_if_stalled", lambda _: None)
+def test_the_calls_of_a_lone_caller_stay_on_one_thread(start, threads):
     service, names = start(threads), set()
     with RpcClient(service.server.address) as second:
         for number in range(300):

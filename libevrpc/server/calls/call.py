@@ -203,6 +203,11 @@ class ServerCall(CallCore):
         return self.entry.fast
 
     @property
+    def may_block(self) -> bool:
+        """See `workers.Job`."""
+        return not self.returned_s
+
+    @property
     def awaited(self) -> bool:
         """True while a caller waits for the reply, or is on the raw stream that followed it."""
         return not (self.request.oneway or (self.replied_early and self.deadline_s < inf))
@@ -236,7 +241,7 @@ class ServerCall(CallCore):
         return controller
 
     def note_duration(self, took_s: float) -> None:
-        """Let a run count for the choice of the method's executor."""
+        """Measure a run for the choice of an executor, or warn about a slow inline handler."""
         entry = self.entry
         if not entry.inline:
             entry.measured(took_s)

@@ -144,6 +144,7 @@ class Executors:
         overdue = poller.running if isinstance(poller.running, ServerCall) else None
         poller.running = None
         if overdue is not None:
+            handover.overdue = overdue
             overdue.entry.note_overdue()
         self._workers.end_handover(handover, overdue)
         while poller.jobs:
@@ -164,7 +165,13 @@ class _Handover:
     def __init__(self, loop: EventLoop, workers: WorkerPool, ticket: int) -> None:
         self._loop, self._workers, self._ticket = loop, workers, ticket
         self._recalled_at: int | None = None  # the poller's ticket at the recall
+        self.overdue: ServerCall | None = None  # the call in which its worker has lost the loop
         self.returned_s = 0.0
+
+    @property
+    def may_block(self) -> bool:
+        """See `workers.Job`."""
+        return self.overdue is not None and self.overdue.may_block
 
     def recall(self) -> None:
         """Have the worker give the loop back after its turn. Any thread."""

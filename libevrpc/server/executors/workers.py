@@ -27,6 +27,8 @@ from libevrpc.observe.failures import get_logger, log_failure
 log = get_logger(__name__)
 
 _HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()
+_PATIENCE_S = 0.2
+"""How long a lone call waits for the worker of the call before, which is in no handler."""
 LONE_S = 1.0
 """After so long without two calls at once, calls count as those of a lone caller."""
 
@@ -43,6 +45,10 @@ class Job(Protocol):
     @property
     def fast(self) -> bool:
         """True if it is expected to take less time than waking another worker."""
+
+    @property
+    def may_block(self) -> bool:
+        """True while its worker may be in a handler."""
 
     def run(self) -> None:
         """Do it."""
@@ -76,7 +82,8 @@ class WorkerPool:
         self._last_slow: Job | None = None  # the slow job that began last, while it runs
         self._busy = 0  # workers that neither wait for calls nor run a loop
         self._busy_s = 0.0  # a worker subtracts the clock when it gets busy, and adds it afterwards
-        self._overlap_s = -inf  # when there were two calls at once
+        self._taken: dict[int, Job] = {}  # the latest job of each worker that is awake
+        self._queued_s = self._overlap_s = -inf  # the latest job; two calls at once
         self._progressed = True  # a call was taken since the last `wake_if_stalled`
         self._stopping = False
 
@@ -106,9 +113,10 @@ class WorkerPool:
             if self._stopping:
                 return False
             self._jobs.extend(jobs)
+            self._queued_s = monotonic()
             if len(self._jobs) > 1:
                 self.note_overlap()
-            wake = None if self._has_taker() else self._next_wakeup()
+            wake = None if self._has_taker() or self._is_lone() else self._next_wakeup()
         if wake is not None:
             wake()
         return True
@@ -122,7 +130,7 @@ class WorkerPool:
         wake = None
         if self._jobs:
             with self._lock:
-                if not self._progressed:
+                if not (self._progressed or self._is_lone()):
                     self._searching = False  # the worker that was woken gets no processor
                     wake = self._next_wakeup()
         self._progressed = False
@@ -198,6 +206,14 @@ class WorkerPool:
         last = self._last_slow
         return self._running_fast > 0 or (last is not None and last.returned_s > 0.0)
 
+    def _is_lone(self) -> bool:
+        """Return True if one job waits, and the one worker that is awake only lacks a processor."""
+        if len(self._jobs) != 1 or self._busy > 1 or monotonic() - self._queued_s > _PATIENCE_S:
+            return False
+        if not self._busy:
+            return self._searching
+        return not any(job.may_block for job in list(self._taken.values()))
+
     def _add_busy(self, count: int) -> None:
         self._busy += count
         self._busy_s -= count * monotonic()
@@ -251,6 +267,7 @@ class WorkerPool:
                 with self._lock:
                     if self._jobs:
                         continue
+                    self._taken.pop(threading.get_ident(), None)
                     self._running_fast -= 1
                     self._add_busy(-1)
                     if self._stopping:
@@ -261,13 +278,13 @@ class WorkerPool:
 
     def _run_queued(self) -> None:
         """Run jobs until the queue is empty; fast ones without the lock."""
-        jobs = self._jobs
+        jobs, worker = self._jobs, threading.get_ident()
         while jobs:
             try:
                 job = jobs.popleft()
             except IndexError:  # another worker has taken the last one
                 return
-            self._progressed = True
+            self._taken[worker], self._progressed = job, True
             if job.fast:
                 job.run()
                 continue
