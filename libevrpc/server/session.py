@@ -137,16 +137,14 @@ class Session(SessionCore):
     def receive(self, events: list[Event], data: bytes, link: Any = None) -> None:
         """Handle the events of the current engine, then read on with `data`.
 
-        The replies to several requests of one read share their sends.
+        What is sent meanwhile shares its sends, and a refusal is counted before its peer has it.
         """
         engines, transport = self._engines, self.transport
-        link, progress, corked = link or engines.current, False, False
+        link, progress = link or engines.current, False
         self._receiving = True
+        transport.cork()
         try:
             while True:
-                if len(events) > 1 and not corked:
-                    corked = True
-                    transport.cork()
                 progress = progress or bool(events)
                 for event in events:
                     if type(event) is Switch:
@@ -163,8 +161,7 @@ class Session(SessionCore):
             self._break(error)
         finally:
             self._receiving = False
-            if corked:
-                self.uncork()
+            self.uncork()
         self._after_read(progress)
 
     def uncork(self) -> None:

@@ -45,7 +45,7 @@ class ServerStatistics:
         in_flight: calls that are not answered yet.
         waiting: of those, calls that wait for a worker.
         calls: all calls since the start, without the refused ones.
-        failed: calls whose handler failed, or whose request could not be decoded.
+        failed: calls whose handler failed, or whose request or reply could not be converted.
         refused: requests for which no handler was called (unknown method, limits, stopping).
         expired: calls whose deadline passed before the handler finished.
         cancelled: calls cancelled by the caller, or by the end of the connection.
