@@ -168,9 +168,9 @@ class Chain:
             try:
                 if error is None and type(made) is GeneratorType:
                     if next(made, _DONE) is not _DONE:
-                        return _repeat(call)
+                        return _repeat(call, error)
                 elif _leave(made, error):
-                    return _repeat(call)
+                    return _repeat(call, error)
                 error = None
             except BaseException as exc:  # noqa: BLE001 - it goes to the next interceptor
                 error = exc
@@ -189,6 +189,8 @@ class Chain:
             if call.answered:
                 break
             made: Any = interceptor(call)
+            if type(made) not in _GENERATORS and not hasattr(made, "__aenter__"):
+                made = await made if inspect.isawaitable(made) else made
             if type(made) in _GENERATORS:
                 first = (
                     next(made, _DONE) if type(made) is GeneratorType else await anext(made, _DONE)
@@ -201,7 +203,7 @@ class Chain:
                 await made.__aenter__()
                 entered.append(_AsyncExit(made))
             else:
-                entered.append(_enter(await made if inspect.isawaitable(made) else made))
+                entered.append(_enter(made))
         return not call.answered
 
     async def leave_async(self, call: Call, error: BaseException | None) -> bool:
@@ -212,7 +214,7 @@ class Chain:
             try:
                 waits = type(made) is AsyncGeneratorType or type(made) is _AsyncExit
                 if await _leave_async(made, error) if waits else _leave(made, error):
-                    return _repeat(call)
+                    return _repeat(call, error)
                 error = None
             except BaseException as exc:  # noqa: BLE001 - it goes to the next interceptor
                 error = exc
@@ -294,13 +296,16 @@ def _details(error: BaseException | None) -> tuple[Any, ...]:
     return (None, None, None) if error is None else (type(error), error, error.__traceback__)
 
 
-def _repeat(call: Call) -> bool:
+def _repeat(call: Call, error: BaseException | None) -> bool:
+    """Prepare to repeat a call. If that is not possible, the `error` of its last try stands."""
     if not call._repeats_left:
         if type(generator := call._entered[-1]) is GeneratorType:
             generator.close()
+        if error is not None and call.side == "client":
+            raise error
         raise UsageError(
-            "an interceptor has yielded again: only the unary calls of a client can be repeated,"
-            f" up to {REPEATS_MAX} times"
+            f"an interceptor of {call.service}.{call.method} has yielded again: only the unary"
+            f" calls of a client can be repeated, up to {REPEATS_MAX} times"
         )
     call._repeats_left -= 1
     call._response, call.answered = None, False

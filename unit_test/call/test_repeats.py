@@ -1,6 +1,7 @@
 """An interceptor of a client that yields again repeats a unary call."""
 
 import asyncio
+import contextlib
 import threading
 
 import pytest
@@ -196,3 +197,24 @@ def test_a_server_does_not_run_a_handler_again(site, kind, caplog):
     assert caught.value.errno == 2001
     assert runs == ["One"]
     assert "only the unary calls of a client can be repeated" in caplog.text
+
+
+def test_the_error_stands_after_the_last_repetition(call_through, vault):
+    def insisting(call):
+        while True:
+            with contextlib.suppress(RpcError):
+                yield
+
+    with pytest.raises(RpcError, match="the token has expired"):
+        call_through(insisting)
+    assert len(vault.tokens) == 17
+
+
+def test_the_error_of_a_stream_stands(site):
+    class Refusing(Kinds):
+        def Down(self, request, controller):  # noqa: N802 - as in the service
+            raise RpcError(StatusCode.UNAUTHENTICATED, "the token has expired")
+
+    site.serve(Refusing())
+    with pytest.raises(RpcError, match="the token has expired"):
+        list(site.client(interceptors=[refreshing("fresh")]).stub(KINDS).Down(message()))
