@@ -84,10 +84,8 @@ class ClientStream(Stream):
             with self._changed:
                 self.connected |= type(event) is Message or type(event) is StreamOpened
                 self._sent_all |= type(event) is StreamOpened and not event.writable
-                if type(event) is Headers:
-                    self._headers = {**(self._headers or {}), **event.fields}
-                elif type(event) is Message and self._headers is None:
-                    self._headers = {}
+                if self._headers is None and isinstance(event, Headers | Message):
+                    self._headers = event.fields if isinstance(event, Headers) else {}
         super().on_event(event)
 
     def leave(self, error: RpcError) -> None:

@@ -101,6 +101,8 @@ class Greeter:
         for word in request.value.split():
             if word == b"greet":
                 context.send_initial_metadata([("hello", "early")])
+            elif word == b"sign":
+                context.set_trailing_metadata({"bye": "late"})
             elif word == b"wait":
                 self.release.wait(WAIT_S)
             elif word == b"fail":
@@ -134,6 +136,14 @@ def test_initial_metadata_arrives_before_the_first_response(site, greeter):
     greeter.release.set()
     assert [each.value for each in call] == [b"a"]
     assert call.initial_metadata(0.0)["hello"] == "early"
+
+
+def test_trailing_metadata_does_not_change_the_initial_metadata(site, greeter):
+    controller = ClientController()
+    call = site.client().stub(KINDS).Down(message(b"greet a sign"), controller=controller)
+    assert [each.value for each in call] == [b"a"]
+    assert controller.response_metadata["bye"] == "late"
+    assert call.initial_metadata(0.0).keys() & {"hello", "bye"} == {"hello"}
 
 
 @BOTH

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Generator, Iterable
+from collections.abc import Awaitable, Generator, Iterable, Mapping
 from time import monotonic
 from typing import Any, NamedTuple, NoReturn
 
 from libevrpc.errors import RpcError, StatusCode
 
-Pairs = Iterable[tuple[str, str | bytes]]
+Pairs = Iterable[tuple[str, str | bytes]] | Mapping[str, str | bytes]
 
 
 class Metadatum(NamedTuple):
@@ -26,7 +26,7 @@ class _Done:
 
 def _fields(pairs: Pairs) -> dict[str, str]:
     fields: dict[str, str] = {}
-    for key, value in pairs:
+    for key, value in pairs.items() if isinstance(pairs, Mapping) else pairs:
         text = b64encode(value).decode() if isinstance(value, bytes) else value
         fields[key] = f"{fields[key]},{text}" if key in fields else text
     return fields
