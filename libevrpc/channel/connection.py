@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import errno
 import socket
 import threading
 from collections.abc import Callable, Sized
@@ -13,7 +11,7 @@ from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.call.link import SPARE_BYTES, Link
-from libevrpc.channel.handshake import shake_hands
+from libevrpc.channel.handshake import Dial
 from libevrpc.channel.heartbeats import IDLE_S, Heartbeats
 from libevrpc.channel.interface import ConnectionOptions, ConnectionState
 from libevrpc.channel.pending import (
@@ -27,7 +25,7 @@ from libevrpc.channel.shared_reader import SharedReader
 from libevrpc.channel.unanswered import Unanswered
 from libevrpc.errors import Errno
 from libevrpc.net.background_loop import watch_forks
-from libevrpc.net.dialer import DialTimes, Outcome, dial_in_background
+from libevrpc.net.dialer import DialTimes, Outcome
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.engine import ClientEngine, Oneway
@@ -79,13 +77,13 @@ class Connection(ConnectionState):
         self._endpoint, self._loop, self._options, self._on_down = endpoint, loop, options, on_down
         self._engine = make_engine(endpoint, options)
         self._reader = SharedReader(self, loop, self.pending)
-        self.run = self._reader.run
+        self.run, self.pending.read_arrived = self._reader.run, self._reader.read_arrived
         self._heartbeats = Heartbeats(self, loop, self.pending, self._reader)
         self._unanswered = Unanswered(self, self._engine, self.pending, options.on_stream_lost)
         self._state_lock = threading.RLock()  # of the next two, `down` and `pending.transport`
         self._link: Link[ClientEngine] | None = None
         self._queued: dict[ClientCall, Sized | None] = {}  # sent once there is a socket
-        self._shaking_hands: socket.socket | None = None
+        self._dial = Dial(self._engine)
         self._drain_timer_set = False
 
     # -- calls: any thread --------------------------------------------------------------
@@ -103,7 +101,11 @@ class Connection(ConnectionState):
             return False
         if self._engine.features.oneway is Oneway.AWAITED_REPLY:
             return not self._start(call, frame)
-        if self.going_away or not link.request(call, frame):
+        if (transport := self.pending.transport) is not None and type(frame) is bytes:
+            sent = transport.send(frame, call)
+        else:
+            sent = not self.going_away and link.request(call, frame)
+        if not sent:
             call.failure = self.send_failure()
         call.done = True
         return True
@@ -307,9 +309,7 @@ class Connection(ConnectionState):
                 return
             self.down, self.pending.transport, self._reader.wanted = failure, None, True
             self._queued.clear()
-        if (sock := self._shaking_hands) is not None:
-            with contextlib.suppress(OSError):  # it is closed already
-                sock.shutdown(socket.SHUT_RDWR)
+        self._dial.abort()
         if (link := self._link) is not None:
             link.transport.close(failure.text)  # first: what has not been sent by now never will be
             link.act(self._engine.settle, None, failure.text)
@@ -346,17 +346,9 @@ class Connection(ConnectionState):
 
     def dial(self, times: DialTimes) -> None:
         """See `ClientConnection`."""
-        dial_in_background(self._endpoint, times, partial(self._dialled, times.connect_s))
+        self._dial.start(self._endpoint, times, self._dialled)
 
-    def _dialled(self, timeout_s: float, outcome: Outcome) -> None:
-        if isinstance(outcome, socket.socket) and not self._engine.ready:
-            self._shaking_hands = outcome  # before `down` is read: `end` does the reverse
-            if self.down is None and (error := shake_hands(outcome, self._engine, timeout_s)):
-                outcome.close()
-                outcome = error
-            self._shaking_hands = None
-        elif isinstance(outcome, OSError) and outcome.errno == errno.ETIMEDOUT:
-            outcome.strerror = self._engine.handshake_error(timeout_s) or outcome.strerror
+    def _dialled(self, outcome: Outcome) -> None:
         if isinstance(outcome, OSError):
             self.end(dial_failure(self.peer, outcome))
         else:

@@ -1,16 +1,50 @@
-"""The handshake of a protocol whose server answers before the first request, as TinyRPC's does."""
+"""Connect, and shake hands if the server answers before the first request, as TinyRPC's does."""
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import socket
+from collections.abc import Callable
 from time import monotonic
 
+from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.errors import Errno
+from libevrpc.net.dialer import DialTimes, Outcome, dial_in_background
 from libevrpc.protocols.engine import ClientEngine
 from libevrpc.protocols.events import Broken
 
 _READ_BYTES = 4096
+
+
+class Dial:
+    """Makes the socket of one connection, on a thread of its own."""
+
+    def __init__(self, engine: ClientEngine) -> None:
+        self._engine, self._aborted = engine, False
+        self._sock: socket.socket | None = None  # during the handshake
+
+    def start(self, to: Endpoint, times: DialTimes, on_done: Callable[[Outcome], object]) -> None:
+        """Begin; `on_done` gets a socket that is ready for requests, or an error."""
+        dial_in_background(to, times, lambda made: on_done(self._ready(made, times.connect_s)))
+
+    def abort(self) -> None:
+        """End the wait for the server's handshake. Any thread."""
+        self._aborted = True  # before `_sock` is read: `_ready` does the reverse
+        if (sock := self._sock) is not None:
+            with contextlib.suppress(OSError):  # it is closed already
+                sock.shutdown(socket.SHUT_RDWR)
+
+    def _ready(self, outcome: Outcome, timeout_s: float) -> Outcome:
+        if isinstance(outcome, socket.socket) and not self._engine.ready:
+            self._sock = outcome
+            if not self._aborted and (error := shake_hands(outcome, self._engine, timeout_s)):
+                outcome.close()
+                outcome = error
+            self._sock = None
+        elif isinstance(outcome, OSError) and outcome.errno == errno.ETIMEDOUT:
+            outcome.strerror = self._engine.handshake_error(timeout_s) or outcome.strerror
+        return outcome
 
 
 def shake_hands(sock: socket.socket, engine: ClientEngine, timeout_s: float) -> OSError | None:

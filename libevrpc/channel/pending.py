@@ -198,7 +198,10 @@ class PendingCalls(PendingCore):
         waiters: calls whose threads sleep. A thread that removes another thread's call from here
             sets `done` or `made_reader`, and wakes that thread.
         futures, awaited: the calls with `on_done` on the background loop, and on loops of asyncio.
+        read_arrived: reads the replies that a blocked asyncio loop has left in the socket.
     """
+
+    read_arrived: Callable[[], None] | None = None
 
     def __init__(self, owner: PendingOwner, loop: EventLoop, calls_max: int) -> None:
         super().__init__(calls_max)
@@ -299,6 +302,8 @@ class PendingCalls(PendingCore):
             self._expires_s, self._timer = earliest_s, self._loop.call_at(earliest_s, self._expire)
 
     def _expire(self) -> None:
+        if self.awaited and self.read_arrived is not None:
+            self.read_arrived()
         self._set_timer()
         for call in self._deadlines.pop_due(monotonic()):
             if self.take(call):

@@ -47,6 +47,8 @@ _FRESH_S = 0.001
 """A connection that was read this recently is not read again before a request is sent."""
 _WAKE_S = 0.5
 """How often a reader checks whether another thread has ended its call."""
+_READS_MAX = 16
+"""Most reads before calls expire: the loop has other connections too."""
 _INTERRUPTED = CallFailure(Errno.FAILED_SOCKET, "a caller was interrupted", sent=True)
 
 
@@ -375,6 +377,18 @@ class SharedReader(ReaderCore):
         """Make the loop the reader, unless there is one."""
         if not self.loop_reads and self.lock.acquire(False):
             self._read_on_loop()
+
+    def read_arrived(self) -> None:
+        """Read what is in the socket already, unless there is a reader."""
+        if self.lock.acquire(False):
+            try:
+                for _ in range(_READS_MAX):
+                    before_s = self.last_read_s
+                    self.read()
+                    if self.last_read_s == before_s or self.owner.down is not None:
+                        break
+            finally:
+                self.release()
 
     def let_callers_read(self) -> bool:
         """Hand the reading over from the loop; return False if that is not the reader."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Callable
 from functools import partial
 from time import monotonic
@@ -124,7 +125,7 @@ class LoopDriver:
         on_end: called once, on the loop, or within `start`.
     """
 
-    __slots__ = ("_loop", "_on_end", "_own_loop", "_running", "attempts")
+    __slots__ = ("__weakref__", "_loop", "_on_end", "_own_loop", "_running", "attempts")
 
     def __init__(self, attempts: Attempts, loop: CallLoop | None, on_end: OnEnd) -> None:
         self.attempts, self._own_loop = attempts, loop
@@ -136,9 +137,11 @@ class LoopDriver:
         """Begin the first try. Any thread for the background loop."""
         attempts = self.attempts
         self._try(attempts.started_s)
-        if attempts.options.hedged:
+        if attempts.options.hedged and attempts.stream is None:  # a stream has one server
             attempts.options.router.count_hedged(attempts.started_s)
-            self._call_at(attempts.started_s + attempts.options.settings.hedge_after_s, self._hedge)
+            hedge = weakref.WeakMethod(self._hedge)  # the timer must not keep an answered request
+            at_s = attempts.started_s + attempts.options.settings.hedge_after_s
+            self._call_at(at_s, lambda: (step := hedge()) and step())
 
     def cancel(self) -> bool:
         """End the call as cancelled; return False if it ends otherwise. Any thread."""

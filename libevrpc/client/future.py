@@ -44,7 +44,7 @@ class CallFuture(Future[Response]):
     condition for each call would take six times the time and ten times the memory.
 
     Attributes:
-        on_cancel: does what `cancel` asks for, and returns what that does; set by the client.
+        on_cancel: cancels the call, and returns the result of `cancel`; set by the client.
     """
 
     _done = False

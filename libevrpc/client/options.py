@@ -114,7 +114,7 @@ class CallOptions:
         )  # fmt: skip
 
     def set_timeout(self, timeout_s: float) -> None:
-        """Set the time-out, after the controller.
+        """Set the time-out, and `plain`, which also depends on the controller.
 
         Raises:
             UsageError: it is no number, or too long.

@@ -74,8 +74,9 @@ class RouterCore:
         """
         if now_s - self.credited_s >= 1.0:
             self.credit_calls(now_s)
-        self.uncredited += not tried
-        return self.only or self.choose(key, tried, now_s)
+        picked = self.only or self.choose(key, tried, now_s)
+        self.uncredited += picked is not None and not tried
+        return picked
 
     def succeeded(
         self, endpoint: Endpoint, now_s: float, latency_s: float, method: str, waited_s: float, /

@@ -6,7 +6,6 @@ import contextlib
 import contextvars
 import threading
 from collections.abc import Iterable, Mapping
-from copy import copy
 from functools import partial
 from typing import Any, Generic, Self
 
@@ -63,9 +62,6 @@ def offer_stream(stream: ClientStream, options: CallOptions, payload: bytes) -> 
 
     if (controller := options.controller) is not None:
         stream.on_headers = partial(setattr, controller, "response_metadata")
-    if options.hedged:  # a stream has one server
-        options = copy(options)
-        options.hedged = False
     if (scope := options.scope) is not None:
         scope.on_cancel(abort, sends=stream.streams != (False, True))
     future = start_future(options, payload, stream)

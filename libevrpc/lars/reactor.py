@@ -100,7 +100,7 @@ class _Reactor(Service, Generic[AnyPeer]):
         return super().statistics() + Counter(messages=sum(self._messages))
 
     def dispatch(self, peer: AnyPeer, message_id: int, body: bytes) -> None:
-        """Run the handler of a message. Not for users."""
+        """Run the handler of a message; for the connections and ports of this object."""
         self._messages[peer.loop] += 1
         handler = self._handlers.get(message_id)
         if handler is None:

@@ -19,8 +19,9 @@ static PyObject *pick(Router *self, PyObject *const *arguments, Py_ssize_t count
   if (!takes(count, 3, 3)) return NULL;
   if (number(arguments[2]) - self->credited_s >= 1) DO(credit_calls, SELF, arguments[2]);
   if (PyErr_Occurred()) return NULL;
-  self->uncredited += PyObject_Not(arguments[1]) > 0;
-  return self->only != Py_None ? result_of(self->only) : CALL(choose, SELF, arguments[0], arguments[1], arguments[2]);
+  PyObject *picked = self->only != Py_None ? result_of(self->only) : CALL(choose, SELF, arguments[0], arguments[1], arguments[2]);
+  self->uncredited += picked && picked != Py_None && PyObject_Not(arguments[1]) > 0;
+  return picked;
 }
 
 static PyObject *succeeded(Router *self, PyObject *const *given, Py_ssize_t count) {

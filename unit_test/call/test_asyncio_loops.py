@@ -12,6 +12,7 @@ import pytest
 from libevrpc import RpcError, StatusCode
 from libevrpc.channel import heartbeats
 from libevrpc.channel.connection import Connection
+from libevrpc.channel.shared_reader import SharedReader
 from unit_test.support.fork import result_in_child
 from unit_test.support.leak import leaked_files, open_files
 from unit_test.support.rpc import WAIT_S, wait_until
@@ -97,6 +98,21 @@ def test_loops_and_streams_of_several_threads_share_one_connection(site, desk, r
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda name: run(main(name)), range(12)))  # loops also come and go
     assert site.served.server.statistics().accepted == 1
+
+
+def test_a_reply_that_is_in_time_counts_although_the_loop_is_blocked(site, desk, monkeypatch):
+    async def blocked():
+        await client.call("Desk.echo", 1)
+        held = asyncio.ensure_future(client.call("Desk.hold", timeout_s=0.5))
+        await asyncio.to_thread(desk.entered.wait, WAIT_S)
+        desk.release.set()
+        wait_until(lambda: not connection_of(client).pending.calls)
+        return await held
+
+    # Otherwise the background loop would begin to read the idle connection.
+    monkeypatch.setattr(SharedReader, "read_on_loop_if_free", lambda _: None)
+    client = site.async_client()
+    assert asyncio.run(blocked())
 
 
 def test_a_blocked_loop_delays_no_other(site, desk, run):

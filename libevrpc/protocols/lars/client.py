@@ -128,7 +128,7 @@ class LarsClient:
         self._close_idle()
 
     def after_fork(self) -> None:
-        """Leave the sockets to the parent process. Not for users."""
+        """Leave the sockets to the parent process. Called in a forked child."""
         self._lock = threading.Lock()
         self._close_idle()
 

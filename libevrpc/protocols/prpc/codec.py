@@ -442,7 +442,7 @@ META_BYTES_MAX = 64 * 1024
 """Longest meta that is sent: a peer with default limits closes the connection of a longer one."""
 STATUS_FIELD = "grpc-status"
 STATUS_DIGITS_MAX = 2
-_NO_EXTRAS = RequestExtras()
+_NO_EXTRAS, _ONLY_ONEWAY = RequestExtras(), RequestExtras(oneway=True)
 _TIMEOUTS_MAX = 64
 """Time-outs for which one method keeps its encoded names; one more clears them all."""
 
@@ -517,11 +517,13 @@ class PrpcEncoder(EncoderCore):
         timeout_ms: int,
         fields: Mapping[str, str] | None,
         extras: RequestExtras | None,
-    ) -> Frame | Offer:
+    ) -> Sized:
         """Encode any request."""
         extras = extras or _NO_EXTRAS
         if extras.oneway:
             fields = {**(fields or {}), ONEWAY_FIELD: "1"}
+            if extras == _ONLY_ONEWAY:
+                return self.encode(correlation_id, payload, timeout_ms, fields, None)
         meta = _request_meta(*self._head.name, timeout_ms, extras.log_id)
         if extras.streams is not None:
             meta.stream_settings.CopyFrom(stream_settings(correlation_id, extras.streams))
