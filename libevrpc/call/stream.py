@@ -10,7 +10,7 @@ from copy import copy
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from libevrpc.call.link import Link
+from libevrpc.call.binding import Binding
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.net.eventloop import on_any_loop
@@ -29,7 +29,7 @@ _T = TypeVar("_T")
 class Stream:
     """One end of a stream of byte strings. Thread-safe; iterate it with `for` or `async for`.
 
-    Its lock may be held while that of its link is taken, never the other way round.
+    Its lock may be held while that of its binding is taken, never the other way round.
 
     Attributes:
         response: on a client, the reply to the call that has opened it.
@@ -42,7 +42,7 @@ class Stream:
         self.streams = streams
         self.on_end: list[Callable[[RpcError | None], object]] = []
         self._message_bytes_max = message_bytes_max
-        self._link: Link[Engine] | None = None
+        self._binding: Binding[Engine] | None = None
         self._id = 0
         self._changed = threading.Condition()
         self._waiters: set[Waiter] = set()
@@ -123,7 +123,7 @@ class Stream:
         else:
             self._reset()
 
-    # -- for links and calls ------------------------------------------------------------
+    # -- for bindings and calls ------------------------------------------------------------
 
     def on_event(self, event: StreamEvent) -> None:
         """Take an event of the engine."""
@@ -168,16 +168,18 @@ class Stream:
         while self._waiters:
             self._waiters.pop().wake()
 
-    def _join(self, link: Link[Engine], stream_id: int) -> None:
-        self._link, self._id = link, stream_id
-        link.streams[stream_id] = self
+    def _join(self, binding: Binding[Engine], stream_id: int) -> None:
+        self._binding, self._id = binding, stream_id
+        binding.streams[stream_id] = self
 
     def _release(self) -> None:
-        """Leave the link, whose engine notifies a peer that has not ended the stream itself."""
-        if (link := self._link) is not None and link.streams.pop(self._id, None) is not None:
+        """Leave the binding, whose engine notifies a peer that has not ended the stream itself."""
+        if (binding := self._binding) is not None and binding.streams.pop(
+            self._id, None
+        ) is not None:
             must_arrive = self._error is None or self._must_arrive
-            self._unconfirmed |= link.act(
-                link.engine.close_stream, self._id, self._error, must_arrive
+            self._unconfirmed |= binding.act(
+                binding.engine.close_stream, self._id, self._error, must_arrive
             )
 
     def _reset(self) -> None:
@@ -190,8 +192,8 @@ class Stream:
             raise copy(self._error)  # the stream must not keep the frames of its readers
 
     def _writable(self) -> bool:
-        link = self._link
-        return self._ended or self._sent_all or (link is not None and link.has_room(self._id))
+        binding = self._binding
+        return self._ended or self._sent_all or (binding is not None and binding.has_room(self._id))
 
     def _readable(self) -> bool:
         return bool(self._inbox) or self._received_all or self._ended
@@ -204,19 +206,19 @@ class Stream:
         if len(data) > self._message_bytes_max:
             text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
             raise RpcError(StatusCode.INVALID_ARGUMENT, text)
-        assert self._link is not None
-        self._link.act(self._link.engine.send_message, self._id, data)
+        assert self._binding is not None
+        self._binding.act(self._binding.engine.send_message, self._id, data)
 
     def _take(self) -> bytes | None:
         if not self._inbox:
             self._raise_error()
             return None
         data, self._first_read_s = self._inbox.popleft(), self._first_read_s or monotonic()
-        link = self._link
-        assert link is not None
+        binding = self._binding
+        assert binding is not None
         if not self._ended:
-            link.act(link.engine.consumed, self._id, len(data))
-        return link.engine.inflated(data)
+            binding.act(binding.engine.consumed, self._id, len(data))
+        return binding.engine.inflated(data)
 
     def _wait(self, ready: Callable[[], bool], timeout_s: float | None) -> None:
         if not ready():

@@ -11,7 +11,7 @@ from libevrpc.channel.interface import ClientConnection, ConnectionFactory, Conn
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
-from libevrpc.net.dialer import DialTimes
+from libevrpc.net.dialer import DialOptions
 from libevrpc.net.eventloop import EventLoop
 
 _PROBE_S = 10.0
@@ -37,7 +37,7 @@ class Channel:
         endpoint: Endpoint,
         loop: EventLoop,
         options: ConnectionOptions,
-        times: DialTimes,
+        times: DialOptions,
         on_down: Callable[[], object] | None = None,
         factory: ConnectionFactory = Connection,
     ) -> None:

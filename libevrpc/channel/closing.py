@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Iterable
 from time import monotonic
 
-from libevrpc.call.link import Link
+from libevrpc.call.binding import Binding
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.engine import ClientEngine
@@ -35,17 +35,17 @@ def wait_for(ready: Callable[[], bool], timeout_s: float) -> bool:
     return True
 
 
-def deliver(link: Link[ClientEngine], waited_s: float = 0.0) -> bool:
+def deliver(binding: Binding[ClientEngine], waited_s: float = 0.0) -> bool:
     """Wait while what was sent so far makes progress; return True if all of it has arrived.
 
     `waited_s` was spent on other servers. It shortens the first wait, so stalls do not add up.
     """
-    transport, engine = link.transport, link.engine
+    transport, engine = binding.transport, binding.engine
     stall_s = min(STALL_S, max(_PROGRESS_S, STALL_S - waited_s))
     end = transport.bytes_out + transport.unsent_bytes  # other threads may go on sending
 
     def missing() -> tuple[int, int]:
-        return max(0, end - transport.acknowledged_bytes()), link.act(engine.unconfirmed_bytes)
+        return max(0, end - transport.acknowledged_bytes()), binding.act(engine.unconfirmed_bytes)
 
     def has_changed() -> bool:
         return transport.closed or missing() != before
@@ -53,7 +53,7 @@ def deliver(link: Link[ClientEngine], waited_s: float = 0.0) -> bool:
     while any(before := missing()):
         if transport.closed or not wait_for(has_changed, stall_s):
             text = "the server has not confirmed them before the client was closed"
-            link.act(engine.settle, None, text)
+            binding.act(engine.settle, None, text)
             return False
         stall_s = STALL_S
     return True

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint
-from libevrpc.call.link import SPARE_BYTES, Link
+from libevrpc.call.binding import SPARE_BYTES, Binding
 from libevrpc.channel.handshake import Dial
 from libevrpc.channel.heartbeats import IDLE_S, Heartbeats
 from libevrpc.channel.interface import ConnectionOptions, ConnectionState
@@ -25,7 +25,7 @@ from libevrpc.channel.shared_reader import SharedReader
 from libevrpc.channel.unanswered import Unanswered
 from libevrpc.errors import Errno
 from libevrpc.net.background_loop import watch_forks
-from libevrpc.net.dialer import DialTimes, Outcome
+from libevrpc.net.dialer import DialOptions, Outcome
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.engine import ClientEngine, Oneway
@@ -81,7 +81,7 @@ class Connection(ConnectionState):
         self._heartbeats = Heartbeats(self, loop, self.pending, self._reader)
         self._unanswered = Unanswered(self, self._engine, self.pending, options.on_stream_lost)
         self._state_lock = threading.RLock()  # of the next two, `down` and `pending.transport`
-        self._link: Link[ClientEngine] | None = None
+        self._binding: Binding[ClientEngine] | None = None
         self._queued: dict[ClientCall, Sized | None] = {}  # sent once there is a socket
         self._dial = Dial(self._engine)
         self._drain_timer_set = False
@@ -96,7 +96,7 @@ class Connection(ConnectionState):
     def send_oneway(self, call: ClientCall, frame: Sized) -> bool:
         """See `ClientConnection`."""
         self._unanswered.has_calls = self._heartbeats.sent_oneway = True
-        if (link := self._link) is None:  # its caller goes on, however soon the dial fails
+        if (binding := self._binding) is None:  # its caller goes on, however soon the dial fails
             self.start(call, frame)
             return False
         if self._engine.features.oneway is Oneway.AWAITED_REPLY:
@@ -104,7 +104,7 @@ class Connection(ConnectionState):
         if (transport := self.pending.transport) is not None and type(frame) is bytes:
             sent = transport.send(frame, call)
         else:
-            sent = not self.going_away and link.request(call, frame)
+            sent = not self.going_away and binding.request(call, frame)
         if not sent:
             call.failure = self.send_failure()
         call.done = True
@@ -140,16 +140,16 @@ class Connection(ConnectionState):
         """Send a request by the engine, or queue it until there is a socket; None is a ping."""
         if self.down is not None or self.going_away:
             return False
-        if (link := self._link) is None:
+        if (binding := self._binding) is None:
             with self._state_lock:
-                if (link := self._link) is None:
+                if (binding := self._binding) is None:
                     self._queued[call] = frame
                     return True
-        return self._send_on(link, call, frame)
+        return self._send_on(binding, call, frame)
 
     def send_failure(self) -> CallFailure:
         """Return why a request was refused just now."""
-        broken = self._link is not None and self._link.transport.closed
+        broken = self._binding is not None and self._binding.transport.closed
         if broken:  # the loop may notice that later, and a retry must not get this connection again
             text = f"connection to {self.peer} is broken"
             self.end(CallFailure(Errno.FAILED_SOCKET, text, sent=True))
@@ -177,18 +177,22 @@ class Connection(ConnectionState):
     def _withdraw(self, call: ClientCall, expired: bool) -> None:
         with self._state_lock:
             self._queued.pop(call, None)
-        if (link := self._link) is not None:
-            link.act(self._engine.cancel, call.correlation_id, expired)
+        if (binding := self._binding) is not None:
+            binding.act(self._engine.cancel, call.correlation_id, expired)
 
-    def _send_on(self, link: Link[ClientEngine], call: ClientCall, frame: Sized | None) -> bool:
+    def _send_on(
+        self, binding: Binding[ClientEngine], call: ClientCall, frame: Sized | None
+    ) -> bool:
         if call.stream is None:
-            sent = link.request(call, frame)
+            sent = binding.request(call, frame)
         else:
-            sent = call.stream.offer(link, call.correlation_id, partial(link.request, call, frame))
+            sent = call.stream.offer(
+                binding, call.correlation_id, partial(binding.request, call, frame)
+            )
         if self._engine.takes_frames and self.pending.transport is None and self.open:
             with self._state_lock:
                 if self.down is None and not self.going_away:
-                    self.pending.transport = link.transport
+                    self.pending.transport = binding.transport
         if sent and self.open and self._is_done_when_sent(call, frame):
             self.pending.settle(call, None)
         return sent
@@ -214,20 +218,20 @@ class Connection(ConnectionState):
 
     def receive(self, data: bytes) -> None:
         """See `ReaderOwner`."""
-        link, engine = self._link, self._engine
-        assert link is not None
+        binding, engine = self._binding, self._engine
+        assert binding is not None
         if data:
-            self.on_events(link, link.receive(data))
+            self.on_events(binding, binding.receive(data))
             self._reader.frames = None if engine.partial else engine.frames
-            link.transport.expect(*engine.expected_bytes())
+            binding.transport.expect(*engine.expected_bytes())
         self._close_if_drained()
 
-    def on_events(self, link: Link[ClientEngine], events: list[Event]) -> None:
-        """See `LinkOwner`."""
+    def on_events(self, binding: Binding[ClientEngine], events: list[Event]) -> None:
+        """See `BindingOwner`."""
         for event in events:
             if type(event) is Reply:
                 self.pending.answer(event)
-            elif link.take(event):
+            elif binding.take(event):
                 if type(event) is StreamOpened:
                     self._unanswered.keep_open_for(event.stream_id, self._close_if_drained)
             else:
@@ -270,8 +274,8 @@ class Connection(ConnectionState):
 
     def ping(self) -> bool:
         """Send a heartbeat, if there is a socket; return False if the protocol has none."""
-        if self._link is not None and self._engine.features.pings:
-            self._link.request(None, None)
+        if self._binding is not None and self._engine.features.pings:
+            self._binding.request(None, None)
         return self._engine.features.pings
 
     def report_silence(self) -> None:
@@ -310,9 +314,11 @@ class Connection(ConnectionState):
             self.down, self.pending.transport, self._reader.wanted = failure, None, True
             self._queued.clear()
         self._dial.abort()
-        if (link := self._link) is not None:
-            link.transport.close(failure.text)  # first: what has not been sent by now never will be
-            link.act(self._engine.settle, None, failure.text)
+        if (binding := self._binding) is not None:
+            binding.transport.close(
+                failure.text
+            )  # first: what has not been sent by now never will be
+            binding.act(self._engine.settle, None, failure.text)
         else:
             self._loop.post(self.pending.stop_timer)
         self._fail(list(self.pending.calls.values()), failure)
@@ -320,7 +326,7 @@ class Connection(ConnectionState):
 
     def _fail(self, calls: list[ClientCall], failure: CallFailure) -> None:
         for call in calls:
-            sent = self._link is not None and self._link.transport.took_from(call.offset)
+            sent = self._binding is not None and self._binding.transport.took_from(call.offset)
             self.pending.settle(call, failure if sent else replace(failure, sent=False))
 
     def _refuse_calls(self) -> None:
@@ -344,7 +350,7 @@ class Connection(ConnectionState):
 
     # -- connecting ---------------------------------------------------------------------
 
-    def dial(self, times: DialTimes) -> None:
+    def dial(self, times: DialOptions) -> None:
         """See `ClientConnection`."""
         self._dial.start(self._endpoint, times, self._dialled)
 
@@ -374,18 +380,18 @@ class Connection(ConnectionState):
         watch_forks(transport)
         transport.start(self, reading=False)
         self._reader.begin(transport)
-        link, calls = Link(self._engine, transport, self), self.pending.calls
+        binding, calls = Binding(self._engine, transport, self), self.pending.calls
         with self._state_lock:
             queued = {
                 call: frame for call, frame in self._queued.items() if call.correlation_id in calls
             }
             self._queued.clear()
             transport.cork()
-            link.act(lambda: None)  # what the engine sends first, such as its token
-            sent = {call for call, frame in queued.items() if self._send_on(link, call, frame)}
+            binding.act(lambda: None)  # what the engine sends first, such as its token
+            sent = {call for call, frame in queued.items() if self._send_on(binding, call, frame)}
             transport.uncork()
             # Callers send from here on, and a closing client waits for what has been sent.
-            self._link = self._unanswered.link = link
+            self._binding = self._unanswered.binding = binding
             self.open = True
         for call, frame in queued.items():
             done = self._is_done_when_sent(call, frame)

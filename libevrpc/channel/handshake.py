@@ -10,7 +10,7 @@ from time import monotonic
 
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.errors import Errno
-from libevrpc.net.dialer import DialTimes, Outcome, dial_in_background
+from libevrpc.net.dialer import DialOptions, Outcome, dial_in_background
 from libevrpc.protocols.engine import ClientEngine
 from libevrpc.protocols.events import Broken
 
@@ -24,7 +24,7 @@ class Dial:
         self._engine, self._aborted = engine, False
         self._sock: socket.socket | None = None  # during the handshake
 
-    def start(self, to: Endpoint, times: DialTimes, on_done: Callable[[Outcome], object]) -> None:
+    def start(self, to: Endpoint, times: DialOptions, on_done: Callable[[Outcome], object]) -> None:
         """Begin; `on_done` gets a socket that is ready for requests, or an error."""
         dial_in_background(to, times, lambda made: on_done(self._ready(made, times.connect_s)))
 

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.errors import RpcError
-from libevrpc.net.dialer import DialTimes
+from libevrpc.net.dialer import DialOptions
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.events import MessageLimits
 
@@ -105,7 +105,7 @@ class ClientConnection(Protocol):
     def retire(self) -> None:
         """Take no further calls, and end with the last one in flight."""
 
-    def dial(self, times: DialTimes) -> None:
+    def dial(self, times: DialOptions) -> None:
         """Begin to connect. Once; other threads may have made calls before."""
 
 

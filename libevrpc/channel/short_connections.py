@@ -23,7 +23,7 @@ from libevrpc.channel.pending import (
     send_failure,
 )
 from libevrpc.errors import Errno
-from libevrpc.net.dialer import DialTimes, LoopDialer, Outcome
+from libevrpc.net.dialer import DialOptions, LoopDialer, Outcome
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import Transport
@@ -70,7 +70,7 @@ class ShortConnections(ConnectionState):
 
     # -- any thread ---------------------------------------------------------------------
 
-    def dial(self, times: DialTimes) -> None:
+    def dial(self, times: DialOptions) -> None:
         """Let calls connect from now on; those that were made earlier connect now."""
         dialer = LoopDialer(self._endpoint, times, self.loop)
         self.loop.post(lambda: self._use_dialer(dialer))

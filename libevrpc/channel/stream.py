@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable, Mapping
 from time import monotonic
 
-from libevrpc.call.link import Link
+from libevrpc.call.binding import Binding
 from libevrpc.call.stream import Stream
 from libevrpc.errors import RpcError
 from libevrpc.protocols.engine import ClientEngine
@@ -25,7 +25,7 @@ class ClientStream(Stream):
         on_headers: gets the server's initial metadata.
     """
 
-    _link: Link[ClientEngine] | None
+    _binding: Binding[ClientEngine] | None
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
         super().__init__(streams, message_bytes_max)
@@ -46,8 +46,8 @@ class ClientStream(Stream):
     def half_close(self) -> None:
         """Send no more messages, and go on receiving."""
         with self._changed:
-            if self._link is not None and not (self._sent_all or self._ended):
-                self._link.act(self._link.engine.end_stream, self._id)
+            if self._binding is not None and not (self._sent_all or self._ended):
+                self._binding.act(self._binding.engine.end_stream, self._id)
             self._sent_all = True
             self._begin_servers_turn()
             self._notify()
@@ -64,16 +64,16 @@ class ClientStream(Stream):
 
     # -- for connections and calls ------------------------------------------------------
 
-    def offer(self, link: Link[ClientEngine], call_id: int, send: Callable[[], bool]) -> bool:
+    def offer(self, binding: Binding[ClientEngine], call_id: int, send: Callable[[], bool]) -> bool:
         """Move to the connection of a new try, whose request `send` sends; return its result."""
         with self._changed:
             self._release()
-            self._join(link, call_id)
+            self._join(binding, call_id)
             sent = send()
             if self._ended or not sent:
                 self._release()
             elif self._sent_all:
-                link.act(link.engine.end_stream, call_id)
+                binding.act(binding.engine.end_stream, call_id)
             return sent
 
     def on_event(self, event: StreamEvent) -> None:
@@ -90,9 +90,9 @@ class ClientStream(Stream):
 
     def leave(self, error: RpcError) -> None:
         """Reset the stream, and wait for the server's confirmation as after `close`."""
-        if self._has_sent and self._link is not None:  # the program may take it for complete
+        if self._has_sent and self._binding is not None:  # the program may take it for complete
             text = "stream reset peer=%s: close a stream before its client to mark it as complete"
-            log.warning(text, self._link.transport.peer)
+            log.warning(text, self._binding.transport.peer)
         self._must_arrive = self._error_known = True
         self.end(error)
 

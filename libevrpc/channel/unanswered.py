@@ -7,7 +7,7 @@ from collections.abc import Callable
 from math import inf
 from time import monotonic
 
-from libevrpc.call.link import Link
+from libevrpc.call.binding import Binding
 from libevrpc.channel import closing
 from libevrpc.channel.heartbeats import IDLE_S
 from libevrpc.channel.interface import ClientConnection
@@ -27,7 +27,7 @@ class Unanswered:
         on_lost: gets the error of a raw stream that has failed after it was closed.
 
     Attributes:
-        link: set once there is a socket.
+        binding: set once there is a socket.
         has_calls, has_streams: there were one-way calls, and raw streams.
     """
 
@@ -38,27 +38,27 @@ class Unanswered:
         pending: PendingCalls,
         on_lost: Callable[[RpcError], object] | None,
     ) -> None:
-        self.link: Link[ClientEngine] | None = None
+        self.binding: Binding[ClientEngine] | None = None
         self.has_calls = self.has_streams = False
         self._connection, self._engine, self._pending = connection, engine, pending
         self._on_lost = on_lost
 
     def keep_open_for(self, stream_id: int, on_removed: Callable[[], object]) -> None:
         """Count a raw stream as a future in flight, to be read and drained. Reader only."""
-        link, engine = self.link, self._engine
-        assert link is not None
-        stream: ClientStream | None = link.streams.get(stream_id)
+        binding, engine = self.binding, self._engine
+        assert binding is not None
+        stream: ClientStream | None = binding.streams.get(stream_id)
         if stream is None or stream.streams != UNARY:
             return
 
         def on_done(call: ClientCall) -> None:
             text = "unexpected reply" if call.failure is None else call.failure.text
             stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, text))
-            link.act(engine.settle, stream_id, None if call.failure is None else text)
+            binding.act(engine.settle, stream_id, None if call.failure is None else text)
 
         def release(_: object) -> None:
-            if link.act(engine.unconfirmed_bytes, stream_id):
-                link.request(call, None)  # any reply shows that the server has read it all
+            if binding.act(engine.unconfirmed_bytes, stream_id):
+                binding.request(call, None)  # any reply shows that the server has read it all
             elif self._pending.take(call):
                 self._pending.forget(call)
                 on_removed()
@@ -72,17 +72,19 @@ class Unanswered:
 
     def report_loss(self, reason: str) -> None:
         """Report that the last messages of a closed stream may not have arrived."""
-        assert self.link is not None
-        text = f"the last messages of a stream to {self.link.transport.peer} may be lost: {reason}"
+        assert self.binding is not None
+        text = (
+            f"the last messages of a stream to {self.binding.transport.peer} may be lost: {reason}"
+        )
         if self._on_lost is not None:
             self._on_lost(RpcError(StatusCode.DATA_LOSS, text))
             log.warning("%s", text)
 
     def are_on_their_way(self) -> bool:
         """Return True if closing the connection now could lose a request or a message."""
-        if self.link is None or not (self.has_calls or self.has_streams):
+        if self.binding is None or not (self.has_calls or self.has_streams):
             return False
-        return self.link.transport.is_delivering() or self._unread_replies() > 0
+        return self.binding.transport.is_delivering() or self._unread_replies() > 0
 
     def drain(self, timeout_s: float) -> None:
         """Wait until the server has read everything; see `ClientConnection.drain_oneway`."""
@@ -92,23 +94,23 @@ class Unanswered:
             # The end of the connection would cancel the calls, so their replies are waited for.
             closing.wait_while_sending(
                 lambda: self._oneway_calls() + self._unread_replies(),
-                lambda: [] if self.link is None else [self.link.transport],
+                lambda: [] if self.binding is None else [self.binding.transport],
                 timeout_s,
             )
             return
         until_s = monotonic() + timeout_s
-        closing.wait_for(lambda: bool(self.link or not self._oneway_calls()), timeout_s)
-        if self.link is not None and not self._deliver(self.link, until_s):
+        closing.wait_for(lambda: bool(self.binding or not self._oneway_calls()), timeout_s)
+        if self.binding is not None and not self._deliver(self.binding, until_s):
             down = self._connection.down
             if down is None or down.errno != Errno.STOPPING:  # it was retired after the delivery
-                closing.warn_unread(self.link.transport.peer)
+                closing.warn_unread(self.binding.transport.peer)
 
-    def _deliver(self, link: Link[ClientEngine], until_s: float) -> bool:
-        connection, transport, began_s = self._connection, link.transport, monotonic()
-        for stream in list(link.streams.values()):
+    def _deliver(self, binding: Binding[ClientEngine], until_s: float) -> bool:
+        connection, transport, began_s = self._connection, binding.transport, monotonic()
+        for stream in list(binding.streams.values()):
             if stream.connected and stream.streams == UNARY:  # its messages must still arrive
                 stream.leave(RpcError.from_errno(Errno.FAILED_SOCKET, "client is closed"))
-        if not closing.deliver(link, began_s - until_s):
+        if not closing.deliver(binding, began_s - until_s):
             return False
         # The slower the delivery was, the longer the server needs for what its machine holds.
         took_s = monotonic() - began_s

@@ -45,7 +45,7 @@ from libevrpc.config.settings import ClientSettings, tls_mode
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
-from libevrpc.net.dialer import DialTimes, Secure
+from libevrpc.net.dialer import DialOptions, Secure
 from libevrpc.net.eventloop import LOOP_THREADS, EventLoop, on_any_loop
 from libevrpc.protocols.events import UNARY, MessageLimits
 from libevrpc.registry.base import ChoosingResolver, Resolver, open_resolver, require_adapter
@@ -318,7 +318,7 @@ class ClientBase:
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             on_stream_lost=self._lost_streams.append,
         )
-        times = DialTimes(
+        times = DialOptions(
             settings.resolve_timeout_s, settings.connect_timeout_s, secure=self._secure
         )
         connections = self.client_protocol.connections

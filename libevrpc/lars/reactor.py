@@ -22,7 +22,7 @@ from libevrpc.balancing.backoff import Backoff, BackoffPolicy
 from libevrpc.balancing.endpoints import Endpoint, format_address, parse_endpoint
 from libevrpc.errors import ConfigError, ProtocolError, UsageError
 from libevrpc.lars.service import JOIN_S, Counters, Service, check_security
-from libevrpc.net.dialer import DialTimes, LoopDialer, Outcome
+from libevrpc.net.dialer import DialOptions, LoopDialer, Outcome
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import FREE_PORTS_TRIED_MAX, bind_endpoints, listen_error
 from libevrpc.net.poller import READ
@@ -43,7 +43,7 @@ UDP_BUFFER_BYTES = 4 * 2**20
 """For bursts of datagrams; the kernel cuts it to net.core.rmem_max, see socket(7)."""
 LOOPS_MAX = 64
 RECONNECT = BackoffPolicy(first_s=0.05, max_s=1.0)
-DIAL_TIMES = DialTimes(resolve_s=2.0, connect_s=1.0)
+DIAL_TIMES = DialOptions(resolve_s=2.0, connect_s=1.0)
 STABLE_S = 5.0
 """A connection that ends sooner counts as a failed try: its end is not logged again."""
 

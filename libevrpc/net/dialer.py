@@ -56,7 +56,7 @@ Outcome = socket.socket | OSError
 
 
 @dataclass(frozen=True, slots=True)
-class DialTimes:
+class DialOptions:
     """Time limits in seconds: for the look-up, for all addresses together, and for both.
 
     Attributes:
@@ -69,7 +69,7 @@ class DialTimes:
     secure: Secure | None = None
 
 
-def dial(endpoint: Endpoint, times: DialTimes) -> socket.socket:
+def dial(endpoint: Endpoint, times: DialOptions) -> socket.socket:
     """Return a connected, tuned socket. Blocks: any thread but a loop's.
 
     Raises:
@@ -98,7 +98,7 @@ def dial(endpoint: Endpoint, times: DialTimes) -> socket.socket:
 
 
 def dial_in_background(
-    endpoint: Endpoint, times: DialTimes, on_done: Callable[[Outcome], object]
+    endpoint: Endpoint, times: DialOptions, on_done: Callable[[Outcome], object]
 ) -> None:
     """Dial on a new thread, which then calls `on_done`. Any thread.
 
@@ -224,7 +224,7 @@ class LoopDialer:
             Any thread may read it.
     """
 
-    def __init__(self, endpoint: Endpoint, times: DialTimes, loop: EventLoop) -> None:
+    def __init__(self, endpoint: Endpoint, times: DialOptions, loop: EventLoop) -> None:
         self.loop = loop
         self.times = times
         self.last_errno = 0

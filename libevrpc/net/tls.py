@@ -283,7 +283,7 @@ class ServerTls:
 
 
 class ClientTls:
-    """The TLS of outgoing connections; see `DialTimes.secure`. Thread-safe.
+    """The TLS of outgoing connections; see `DialOptions.secure`. Thread-safe.
 
     Args:
         settings: name the files.

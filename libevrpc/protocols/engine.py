@@ -1,7 +1,7 @@
 """What each protocol supplies for each end of a connection: an engine that translates bytes. Pure.
 
-An engine has no socket, lock or timer. Its methods are *steps*, which a `Link` runs under its lock.
-After each step the link sends `data_to_send` and passes on `take_events`.
+An engine has no socket, lock or timer. Its methods are *steps*, which a `Binding` runs under its
+lock. After each step the binding sends `data_to_send` and passes on `take_events`.
 """
 
 from __future__ import annotations

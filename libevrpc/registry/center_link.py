@@ -21,7 +21,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, StatusCode, status_of
 from libevrpc.gen import center_pb2
 from libevrpc.net.background_loop import acquire_loop, release_loop
-from libevrpc.net.dialer import DialTimes, Outcome, Secure, dial_in_background
+from libevrpc.net.dialer import DialOptions, Outcome, Secure, dial_in_background
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.prpc.codec import encode_request
 
@@ -74,7 +74,7 @@ class CenterLink:
         Args:
             on_lost: put into `events`, with the center's address, when a connection ends.
             token: returns the token to send to centers; None: none.
-            secure: see `DialTimes`.
+            secure: see `DialOptions`.
         """
         self._on_lost = on_lost
         self.events: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
@@ -83,7 +83,7 @@ class CenterLink:
         self._options = ConnectionOptions(
             MessageLimits(), CALLS_MAX, UNSENT_BYTES_MAX, read_token=token
         )
-        self._times = DialTimes(resolve_s=1.0, connect_s=0.5, secure=secure)
+        self._times = DialOptions(resolve_s=1.0, connect_s=0.5, secure=secure)
 
     def ask(
         self,

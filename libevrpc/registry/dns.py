@@ -18,7 +18,7 @@ from dataclasses import replace
 
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.config.settings import ClientSettings
-from libevrpc.net.dialer import DialTimes, dial
+from libevrpc.net.dialer import DialOptions, dial
 from libevrpc.registry.session import RegistryError, RetryDelay
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
@@ -184,7 +184,7 @@ class DnsWatchSession:
     def _accepts(self, address: str) -> bool:
         """Return whether a server accepts connections."""
         try:
-            dial(Endpoint(address, self._port), DialTimes(DIAL_S, DIAL_S)).close()
+            dial(Endpoint(address, self._port), DialOptions(DIAL_S, DIAL_S)).close()
         except OSError:
             return False
         return True

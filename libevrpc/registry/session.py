@@ -21,7 +21,7 @@ from typing import Any, Protocol
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import EvrpcError
-from libevrpc.net.dialer import DialTimes, dial
+from libevrpc.net.dialer import DialOptions, dial
 from libevrpc.registry.base import Announcement
 
 
@@ -206,7 +206,7 @@ def dial_by(endpoint: Endpoint, by_s: float, connect_s: float | None = None) -> 
         left_s = min(connect_s, left_s)
     if left_s <= 0.0:
         raise TimeoutError
-    made = DeadlineSocket(fileno=dial(endpoint, DialTimes(left_s, left_s, left_s)).detach())
+    made = DeadlineSocket(fileno=dial(endpoint, DialOptions(left_s, left_s, left_s)).detach())
     try:
         made.expect_by(by_s)
     except TimeoutError:

@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from libevrpc.call.link import Link, LinkOwner
+from libevrpc.call.binding import Binding, BindingOwner
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.detection import ProtocolAdapter, detect
 from libevrpc.protocols.engine import ServerEngine
 
 
 class Engines:
-    """The engines of one connection, each with its link. Loop thread only, but for `link_of`.
+    """The engines of one connection, each with its binding. Loop thread only, but for `binding_of`.
 
     Attributes:
         current: reads the next bytes; None while their protocol is not known.
-        links: in the order of their first messages.
+        bindings: in the order of their first messages.
         names: of their protocols; one that HTTP's CONNECT has led to is not listed.
         undecided: the first bytes of a message whose protocol is not known yet.
     """
 
-    __slots__ = ("_adapters", "_owner", "_transport", "current", "links", "names", "undecided")
+    __slots__ = ("_adapters", "_owner", "_transport", "bindings", "current", "names", "undecided")
 
     def __init__(
-        self, adapters: Sequence[ProtocolAdapter], transport: Transport, owner: LinkOwner
+        self, adapters: Sequence[ProtocolAdapter], transport: Transport, owner: BindingOwner
     ) -> None:
         self._adapters, self._transport, self._owner = adapters, transport, owner
         self.undecided = b""
-        self.current: Link[ServerEngine] | None = None
-        self.links: tuple[Link[ServerEngine], ...] = ()
+        self.current: Binding[ServerEngine] | None = None
+        self.bindings: tuple[Binding[ServerEngine], ...] = ()
         self.names: tuple[str, ...] = ()
 
     @property
@@ -39,28 +39,28 @@ class Engines:
     @property
     def greeted(self) -> bool:
         """True if the peer has sent a hello."""
-        return any(link.engine.greeted for link in self.links)
+        return any(binding.engine.greeted for binding in self.bindings)
 
     @property
     def lack_heartbeats(self) -> bool:
         """True if the peer has used a protocol without hello and heartbeats."""
-        return any(not link.engine.features.heartbeats for link in self.links)
+        return any(not binding.engine.features.heartbeats for binding in self.bindings)
 
     @property
     def unsent_bytes(self) -> int:
         """What waits in the engines for the peer's window."""
-        return sum(link.engine.unsent_bytes for link in self.links)
+        return sum(binding.engine.unsent_bytes for binding in self.bindings)
 
     @property
     def end_may_be_answer(self) -> bool:
         """True while the peer may be one that takes the end of the connection for an answer."""
-        return not self.links and any(adapter.resets for adapter in self._adapters)
+        return not self.bindings and any(adapter.resets for adapter in self._adapters)
 
-    def link_of(self, engine: ServerEngine) -> Link[ServerEngine]:
-        """Return the link of an engine. Thread-safe."""
-        for link in self.links:
-            if link.engine is engine:
-                return link
+    def binding_of(self, engine: ServerEngine) -> Binding[ServerEngine]:
+        """Return the binding of an engine. Thread-safe."""
+        for binding in self.bindings:
+            if binding.engine is engine:
+                return binding
         raise AssertionError("the engine is of another connection")
 
     def choose(self, data: bytes) -> bytes:
@@ -73,7 +73,7 @@ class Engines:
             ProtocolError: the message belongs to no protocol of this port.
         """
         data, self.undecided = self.undecided + data, b""
-        adapter = detect(self._adapters, data, not self.links)
+        adapter = detect(self._adapters, data, not self.bindings)
         if adapter is None:
             self.undecided = data
             return b""
@@ -82,13 +82,13 @@ class Engines:
         elif self.end_may_be_answer:
             self._transport.end_plainly()
         if adapter.name not in self.names:
-            self.links += (Link(adapter.open(), self._transport, self._owner),)
+            self.bindings += (Binding(adapter.open(), self._transport, self._owner),)
             self.names += (adapter.name,)
-        self.current = self.links[self.names.index(adapter.name)]
+        self.current = self.bindings[self.names.index(adapter.name)]
         return data
 
     def switch_to(self, engine: ServerEngine | None) -> None:
         """Let an engine read to the end of the connection; None: detect the next protocol."""
-        if engine is not None and all(link.engine is not engine for link in self.links):
-            self.links += (Link(engine, self._transport, self._owner),)
-        self.current = None if engine is None else self.link_of(engine)
+        if engine is not None and all(binding.engine is not engine for binding in self.bindings):
+            self.bindings += (Binding(engine, self._transport, self._owner),)
+        self.current = None if engine is None else self.binding_of(engine)

@@ -110,8 +110,8 @@ class Lifetime:
         if reason == IDLE and self.send_goaway(IDLE):
             self.timers.goaway_sent_s = self._transport.loop.now_s
             return True
-        link = self._engines.current
-        return link is not None and link.act(link.engine.time_out)
+        binding = self._engines.current
+        return binding is not None and binding.act(binding.engine.time_out)
 
     # -- idleness -----------------------------------------------------------------------
 
@@ -134,12 +134,12 @@ class Lifetime:
 
     def _unanswered(self, closed_streams: bool) -> int:
         """Count the calls, pages and streams that the connection still has to serve."""
-        count = self._calls.count_unanswered()  # first: a link gets busy before its call is done
+        count = self._calls.count_unanswered()  # first: a binding gets busy before its call is done
         streams = 0
-        for link in self._engines.links:
-            opened, closed = link.engine.stream_counts()
+        for binding in self._engines.bindings:
+            opened, closed = binding.engine.stream_counts()
             streams += opened + (closed if closed_streams else 0)
-            count += link.is_busy
+            count += binding.is_busy
         return max(count, streams)
 
     # -- the end ------------------------------------------------------------------------
@@ -151,7 +151,7 @@ class Lifetime:
 
     def send_goaway(self, reason: str = engine.STOPPING) -> bool:
         """Ask the peer to close the connection and to call elsewhere; return False if it cannot."""
-        sent = [link.act(link.engine.go_away, reason) for link in self._engines.links]
+        sent = [binding.act(binding.engine.go_away, reason) for binding in self._engines.bindings]
         if any(sent) and self._goaway_sent_s is None:
             self._goaway_sent_s = self._transport.loop.now_s
         return any(sent)

@@ -8,7 +8,7 @@ from math import inf
 from time import monotonic
 from typing import Any
 
-from libevrpc.call.link import Link
+from libevrpc.call.binding import Binding
 from libevrpc.errors import Errno, ProtocolError, RpcError
 from libevrpc.native import replaceable
 from libevrpc.net.pieces import LONG_BYTES
@@ -109,7 +109,7 @@ class SessionCore:
 
 
 class Session(SessionCore):
-    """See the module; also `TableOwner` and `LinkOwner`. Loop thread only, unless they say so."""
+    """See the module; also `TableOwner` and `BindingOwner`. Loop thread, unless they say so."""
 
     __slots__ = ("_drops", "_engines", "_host", "_paused", "_receiving", "lifetime")
 
@@ -134,13 +134,13 @@ class Session(SessionCore):
 
     # -- requests -----------------------------------------------------------------------
 
-    def receive(self, events: list[Event], data: bytes, link: Any = None) -> None:
+    def receive(self, events: list[Event], data: bytes, binding: Any = None) -> None:
         """Handle the events of the current engine, then read on with `data`.
 
         What is sent meanwhile shares its sends, and a refusal is counted before its peer has it.
         """
         engines, transport = self._engines, self.transport
-        link, progress = link or engines.current, False
+        binding, progress = binding or engines.current, False
         self._receiving = True
         transport.cork()
         try:
@@ -151,12 +151,12 @@ class Session(SessionCore):
                         engines.switch_to(event.engine)
                         data = event.rest
                     else:
-                        self._on_event(link, event)
+                        self._on_event(binding, event)
                 if engines.current is None and data and not transport.closed:
                     data = engines.choose(data)
-                if (link := engines.current) is None or not data:
+                if (binding := engines.current) is None or not data:
                     break
-                events, data = link.receive(data), b""
+                events, data = binding.receive(data), b""
         except ProtocolError as error:
             self._break(error)
         finally:
@@ -168,19 +168,19 @@ class Session(SessionCore):
         """Send the held replies, once the calls have run that this thread runs next."""
         self._host.calls.executors.uncork_after_calls(self.transport)
 
-    def on_events(self, link: Link[ServerEngine], events: list[Event]) -> None:
-        """See `LinkOwner`."""
+    def on_events(self, binding: Binding[ServerEngine], events: list[Event]) -> None:
+        """See `BindingOwner`."""
         if self._receiving or not self.transport.loop.on_loop():
-            link.post(lambda: self.receive(events, b"", link))
+            binding.post(lambda: self.receive(events, b"", binding))
         else:
-            self.receive(events, b"", link)
+            self.receive(events, b"", binding)
 
-    def _on_event(self, link: Link[ServerEngine], event: Event) -> None:
+    def _on_event(self, binding: Binding[ServerEngine], event: Event) -> None:
         calls, now_s = self.calls, self.poller.now_s
         if type(event) is Request:
             if event.oneway or not self.transport.closed:  # no caller waits for a one-way call
                 calls.admit(event)
-        elif not (link.take(event) or self.transport.closed):
+        elif not (binding.take(event) or self.transport.closed):
             match event:
                 case Rejected(request, error, answered):
                     calls.reject(request, error, answered)
@@ -192,15 +192,15 @@ class Session(SessionCore):
                 # Answered at once: the call that it came with may take an hour.
                 case Hello(_, token) if calls.credentials.accepts(token):
                     ending = calls.host.stopping or calls.credentials.revoked_s < inf
-                    link.act(link.engine.greet, calls.settings.client_timeout_s, ending)
+                    binding.act(binding.engine.greet, calls.settings.client_timeout_s, ending)
                 case PageRequest():
-                    self._start_page(link, event)
+                    self._start_page(binding, event)
                 case Dropped(reason):
                     self._drops = self._drops or Throttle()
                     self._log_drops(self._drops.due(now_s), reason)
                 case Broken(error):
                     refusal = RpcError.from_errno(Errno.BAD_REQUEST, str(error))
-                    calls.refuse(Request(link.engine, Head("", "")), refusal, answered=True)
+                    calls.refuse(Request(binding.engine, Head("", "")), refusal, answered=True)
                     self._break(error)
                 case Close(reset=True):
                     self.close("the protocol has no other way to report an error")
@@ -211,7 +211,7 @@ class Session(SessionCore):
 
     def _after_read(self, progress: bool) -> None:
         """Update the timers, and decide how the next bytes are read."""
-        timers, transport, link = self.timers, self.transport, self._engines.current
+        timers, transport, binding = self.timers, self.transport, self._engines.current
         credentials, partial = self.calls.credentials, self._engines.partial
         timers.message_received |= credentials.has_passed
         if credentials.ends_connection:
@@ -220,20 +220,22 @@ class Session(SessionCore):
             timers.partial_since_s = None
         elif progress or timers.partial_since_s is None:  # else the same message goes on
             timers.partial_since_s = self.poller.now_s
-        ready = link is not None and not partial and timers.message_received
-        self.frames = link.engine.frames if link and ready and credentials.settled else None
-        if link is not None and partial:
-            transport.expect(*link.engine.expected_bytes())
-        if (full := link is not None and link.engine.held_bytes > HELD_BYTES_MAX) != self._paused:
+        ready = binding is not None and not partial and timers.message_received
+        self.frames = binding.engine.frames if binding and ready and credentials.settled else None
+        if binding is not None and partial:
+            transport.expect(*binding.engine.expected_bytes())
+        if (
+            full := binding is not None and binding.engine.held_bytes > HELD_BYTES_MAX
+        ) != self._paused:
             self._paused = full
             (transport.pause_reading if full else transport.resume_reading)()
 
-    def _start_page(self, link: Link[ServerEngine], page: PageRequest) -> None:
+    def _start_page(self, binding: Binding[ServerEngine], page: PageRequest) -> None:
         def answer(made: object) -> None:
             self.timers.last_read_s = self.poller.now_s  # the connection is idle from here on
-            link.act(page.answer, made)
+            binding.act(page.answer, made)
 
-        page.start(link.poster(answer))
+        page.start(binding.poster(answer))
 
     def _break(self, error: ProtocolError) -> None:
         log.warning("closing peer=%s: %s", self.transport.peer, error)
@@ -250,25 +252,25 @@ class Session(SessionCore):
     def respond_by_engine(self, request: Request, outcome: Outcome) -> bool:
         """Do `respond` for any request and outcome."""
         engine: ServerEngine = request.engine
-        link, own_bytes = self._engines.link_of(engine), engine.features.call_buffer_bytes
+        binding, own_bytes = self._engines.binding_of(engine), engine.features.call_buffer_bytes
         if self.transport.closed:
             return True
         is_read = not isinstance(outcome, RpcError) and not request.oneway
-        if is_read and not link.has_room_for(len(outcome), own_bytes):  # type: ignore[arg-type]
+        if is_read and not binding.has_room_for(len(outcome), own_bytes):  # type: ignore[arg-type]
             return False
         if not engine.features.heartbeats:
             self.timers.last_read_s = monotonic()  # the connection is idle from the reply on
-        link.act(engine.respond, request, outcome)
+        binding.act(engine.respond, request, outcome)
         return True
 
     def open_stream(self, request: Request) -> ServerStream:
         """See `TableOwner`."""
-        return ServerStream(self._engines.link_of(request.engine), request)
+        return ServerStream(self._engines.binding_of(request.engine), request)
 
     def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
         """See `TableOwner`."""
-        link = self._engines.link_of(request.engine)
-        return link.act(link.engine.send_headers, request, fields)
+        binding = self._engines.binding_of(request.engine)
+        return binding.act(binding.engine.send_headers, request, fields)
 
     def expect_heartbeats(self) -> None:
         """Close the connection from now on if the peer is silent: it has sent a heartbeat.
@@ -297,8 +299,8 @@ class Session(SessionCore):
         self.lifetime.stop_timers()
         self.transport.release()
         self.calls.on_closed(reason)
-        for link in self._engines.links:
-            for stream in list(link.streams.values()):
+        for binding in self._engines.bindings:
+            for stream in list(binding.streams.values()):
                 stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, reason))
         self._log_drops(self._drops.count if self._drops else 0, "since the last warning")
         self._host.on_closed(self, reason)

@@ -151,7 +151,7 @@ def test_a_forked_child_drops_the_parents_coroutine_without_its_locks(site, desk
     async def main():
         held = asyncio.ensure_future(client.call("Desk.hold"))
         await asyncio.to_thread(desk.entered.wait, WAIT_S)
-        lock = connection_of(client)._link._lock  # noqa: SLF001
+        lock = connection_of(client)._binding._lock  # noqa: SLF001
         with ThreadPoolExecutor(1) as other:
             other.submit(lock.acquire).result()
             try:

@@ -16,7 +16,7 @@ from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
-from libevrpc.net.dialer import DialTimes
+from libevrpc.net.dialer import DialOptions
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.prpc.codec import encode_reply, encode_request
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, NOTICE_ID
@@ -25,7 +25,7 @@ from unit_test.support.net import dead_address
 from unit_test.support.rpc import WAIT_S, Serving, wait_until
 
 pytestmark = pytest.mark.live
-TIMES = DialTimes(resolve_s=1.0, connect_s=1.0)
+TIMES = DialOptions(resolve_s=1.0, connect_s=1.0)
 
 
 def goaway(sock: socket.socket) -> None:

@@ -455,9 +455,9 @@ def test_a_one_way_caller_does_not_get_the_error_of_a_dial_however_early(ends: E
 def test_a_step_does_not_wait_for_the_lock_of_another_stream(ends: Ends) -> None:
     """The thread that holds it may be in a step too, and wake the stream of this thread."""
     ends.connect()
-    link, threads = ends.connection._link, queue.SimpleQueue()  # noqa: SLF001
-    link.streams[7] = SimpleNamespace(on_event=lambda _: threads.put(threading.current_thread()))
-    link.act(lambda: link.engine._events.append(Writable(7)))  # noqa: SLF001
+    binding, threads = ends.connection._binding, queue.SimpleQueue()  # noqa: SLF001
+    binding.streams[7] = SimpleNamespace(on_event=lambda _: threads.put(threading.current_thread()))
+    binding.act(lambda: binding.engine._events.append(Writable(7)))  # noqa: SLF001
     assert threads.get(timeout=WAIT_S) is not threading.current_thread()
 
 

@@ -17,7 +17,7 @@ from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.channel.pending import ClientCall
 from libevrpc.channel.short_connections import ShortConnections
 from libevrpc.errors import Errno
-from libevrpc.net.dialer import DialTimes
+from libevrpc.net.dialer import DialOptions
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.events import MessageLimits
 from unit_test.support.net import dead_address
@@ -25,7 +25,7 @@ from unit_test.support.peers import Peers, full_queue, read_exactly, read_to_end
 from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
-TIMES = DialTimes(resolve_s=WAIT_S, connect_s=WAIT_S)
+TIMES = DialOptions(resolve_s=WAIT_S, connect_s=WAIT_S)
 ASKED = b"request"
 
 
@@ -41,7 +41,7 @@ class Line:
         address: str,
         *,
         calls_max: int = 4,
-        times: DialTimes = TIMES,
+        times: DialOptions = TIMES,
         order: str = "little",
     ) -> ShortConnections:
         options = ConnectionOptions(MessageLimits(8192), calls_max, 8 * 1024 * 1024)
@@ -114,7 +114,7 @@ def test_a_call_that_is_quicker_than_the_dial_waits_for_it(
     dial = ShortConnections.dial
     calls: list[tuple[ClientCall, threading.Event]] = []
 
-    def late(self: ShortConnections, times: DialTimes) -> None:
+    def late(self: ShortConnections, times: DialOptions) -> None:
         calls.append(started(self))
         wait_until(lambda: self._before_dial)
         if closed:
@@ -320,7 +320,7 @@ def test_a_connection_being_made_counts_though_its_call_is_over(line: Line) -> N
 
 def test_an_address_that_does_not_accept_in_time_is_given_up(line: Line) -> None:
     with full_queue() as port:
-        times = DialTimes(resolve_s=1.0, connect_s=0.05)
+        times = DialOptions(resolve_s=1.0, connect_s=0.05)
         failure = run(line.to(f"127.0.0.1:{port}", times=times)).failure
     assert failure is not None
     assert "Connection timed out" in failure.text

@@ -10,7 +10,7 @@ import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer
 from libevrpc.balancing.endpoints import Endpoint
-from libevrpc.call.link import Link
+from libevrpc.call.binding import Binding
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.channel.pending import ClientCall
@@ -155,7 +155,7 @@ def test_a_call_that_meets_the_end_before_it_is_written_was_not_sent(
         earlier, _ = ends.future()
         ends.connection.start(earlier, b"earlier")
     wait_until(lambda: ends.connection._reader.loop_reads)  # noqa: SLF001 - the loop reads
-    kind, name = (Link, "request") if first else (Transport, "send")
+    kind, name = (Binding, "request") if first else (Transport, "send")
     send = getattr(kind, name)
 
     def late(*given: object) -> bool:

@@ -11,12 +11,12 @@ import pytest
 from libevrpc import RpcClient, RpcError
 from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.net import dialer
-from libevrpc.net.dialer import DialTimes, dial, dial_in_background
+from libevrpc.net.dialer import DialOptions, dial, dial_in_background
 from unit_test.support.net import dead_address, free_port
 from unit_test.support.rpc import ECHO, WAIT_S, request
 
 pytestmark = pytest.mark.live
-TIMES = DialTimes(resolve_s=1.0, connect_s=1.0)
+TIMES = DialOptions(resolve_s=1.0, connect_s=1.0)
 
 
 def test_dial_raises_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,5 +82,5 @@ def test_slow_resolver_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(socket, "getaddrinfo", slow)
     with pytest.raises(OSError, match="no answer within 0.05 s"):
-        dial(parse_endpoint("some-name.invalid:1"), DialTimes(resolve_s=0.05, connect_s=0.1))
+        dial(parse_endpoint("some-name.invalid:1"), DialOptions(resolve_s=0.05, connect_s=0.1))
     release.set()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer, StatusCode
-from libevrpc.call.link import Link
+from libevrpc.call.binding import Binding
 from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.config.credentials import Tokens
 from libevrpc.errors import Errno
@@ -120,17 +120,17 @@ def test_a_call_that_finds_the_connection_just_opened_comes_after_the_token(
     guarded: Serving, file_with: Files, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client = guarded.client(token_file=file_with(TOKEN))
-    begin = Link.__init__
+    begin = Binding.__init__
     results: list[object] = []
     second = threading.Thread(target=lambda: results.append(client.call("Foo.Sum", 3, 4)))
 
-    def late(link: Link[Any], engine: Any, *others: Any) -> None:
-        begin(link, engine, *others)
+    def late(binding: Binding[Any], engine: Any, *others: Any) -> None:
+        begin(binding, engine, *others)
         if isinstance(engine, ClientEngine):  # it has made the token's frame, which is not sent yet
             second.start()
             second.join(0.2)  # time enough to overtake, were it allowed to
 
-    monkeypatch.setattr(Link, "__init__", late)
+    monkeypatch.setattr(Binding, "__init__", late)
     assert client.call("Foo.Sum", 1, 2) == 3
     second.join(WAIT_S)
     assert results == [7]

@@ -90,7 +90,7 @@ class CallCore:
         number: its key in `owner.in_flight`.
         deadline_s: monotonic instant at which the caller stops waiting.
         arrived_s, started_s, returned_s: when its stages began; 0: not yet.
-        scope: links the handler's own calls to this one.
+        scope: bindings the handler's own calls to this one.
         controller: of the handler; None while there is none, and once the call is released.
         screened: it has a log or a place in a limiter, so its end needs `record`.
     """

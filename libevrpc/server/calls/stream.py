@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from libevrpc.call.link import Link
+from libevrpc.call.binding import Binding
 from libevrpc.call.stream import Stream
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.protocols.engine import ServerEngine
@@ -15,14 +15,14 @@ from libevrpc.protocols.events import UNARY, Request
 class ServerStream(Stream):
     """The stream that a request has offered."""
 
-    def __init__(self, link: Link[ServerEngine], request: Request) -> None:
+    def __init__(self, binding: Binding[ServerEngine], request: Request) -> None:
         assert request.streams is not None
-        engine = link.engine
+        engine = binding.engine
         room_bytes = engine.features.message_room_bytes
         super().__init__(request.streams, engine.limits.body_bytes_max - room_bytes)
-        self._accept = partial(link.act, engine.accept_stream, request)
+        self._accept = partial(binding.act, engine.accept_stream, request)
         self._sent_all = not engine.accepts_messages(request)
-        self._join(link, request.stream_id)
+        self._join(binding, request.stream_id)
 
     def accept(self) -> None:
         """Let the client send: the handler begins."""

@@ -12,7 +12,7 @@ import pytest
 
 from libevrpc import Errno, RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.balancing.endpoints import Endpoint
-from libevrpc.net.dialer import DialTimes, dial_in_background
+from libevrpc.net.dialer import DialOptions, dial_in_background
 from libevrpc.protocols.tinyrpc.codec import FILLED_OPTION_BYTES, ServerCodec
 from unit_test.protocols.tinyrpc.tiny import Args, answered, call, failure, serve
 from unit_test.support.net import dead_address
@@ -165,7 +165,7 @@ def test_closing_ends_a_handshake_that_waits(begun: bool, monkeypatch: pytest.Mo
     """Or that has not begun: the connection has just been made."""
     dialled, goes_on, greeted, ended = (threading.Event() for _ in range(4))
 
-    def dial(endpoint: Endpoint, times: DialTimes, on_done: Callable[..., object]) -> None:
+    def dial(endpoint: Endpoint, times: DialOptions, on_done: Callable[..., object]) -> None:
         def done(outcome: object) -> None:
             dialled.set()
             assert goes_on.wait(WAIT_S)

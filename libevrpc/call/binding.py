@@ -1,4 +1,4 @@
-"""`Link`: runs an engine on a transport, for any number of threads."""
+"""`Binding`: runs an engine on a transport, for any number of threads."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ class StreamOwner(Protocol):
         """Take an event. Any thread."""
 
 
-class LinkOwner(Protocol):
+class BindingOwner(Protocol):
     """Takes the events that no read has caused, other than those of streams."""
 
-    def on_events(self, link: Any, events: list[Event]) -> None:
+    def on_events(self, binding: Any, events: list[Event]) -> None:
         """Take the events of a step. Any thread."""
 
 
-class Link(Generic[AnyEngine]):
+class Binding(Generic[AnyEngine]):
     """An engine, its transport and its streams. Thread-safe.
 
     One lock is held from a step of the engine until the transport has its bytes: HPACK and gob need
@@ -50,7 +50,7 @@ class Link(Generic[AnyEngine]):
 
     __slots__ = ("_lock", "_owner", "_posted", "_watching", "engine", "streams", "transport")
 
-    def __init__(self, engine: AnyEngine, transport: Transport, owner: LinkOwner) -> None:
+    def __init__(self, engine: AnyEngine, transport: Transport, owner: BindingOwner) -> None:
         self.engine, self.transport, self._owner = engine, transport, owner
         self.streams: dict[int, Any] = {}
         self._lock = threading.RLock()  # an HTTP page is made under it, and may answer calls
@@ -101,7 +101,7 @@ class Link(Generic[AnyEngine]):
             return True
         return self.take(event)
 
-    def request(self: Link[ClientEngine], call: Sender | None, prepared: Sized | None) -> bool:
+    def request(self: Binding[ClientEngine], call: Sender | None, prepared: Sized | None) -> bool:
         """Send a request, or a ping if `prepared` is None; return False if it is refused."""
 
         def step() -> bool:
@@ -116,11 +116,11 @@ class Link(Generic[AnyEngine]):
         return self.act(step)
 
     def post(self, job: Callable[[], object]) -> None:
-        """Run `job` on the loop; the link `is_busy` until then."""
+        """Run `job` on the loop; the binding `is_busy` until then."""
         self.poster(job)()
 
     def poster(self, job: Callable[..., object]) -> Callable[..., None]:
-        """Return a function that posts `job` with its arguments; the link `is_busy` from now on."""
+        """Return a function that posts `job` with its arguments; `is_busy` holds from now on."""
 
         def run(*arguments: object) -> None:
             self._count_posted(-1)
