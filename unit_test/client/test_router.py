@@ -58,3 +58,9 @@ def test_a_connection_that_breaks_late_does_not_look_slow(
     router.succeeded(ONE, 10.0, 0.01, "", 0.0)
     router.failed(ONE, GONE, 40.0, 30.0, broken=True)
     assert balancer.states()[0].latency_s(40.0, balancer.mean_s) == pytest.approx(0.01)
+
+
+def test_only_a_first_try_that_gets_a_server_earns_retries(router: Router) -> None:
+    router.update(EndpointSet(()))
+    assert router.pick(None, (), 0.1) is None
+    assert router.uncredited == 0
