@@ -12,7 +12,7 @@ from contextlib import closing
 import pytest
 
 from libevrpc import ClientController, ProtocolError, RpcClient, RpcError, UsageError, aio
-from libevrpc.call import link
+from libevrpc.call import binding
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta, StreamSettings
 from libevrpc.protocols.prpc import codec, streams
 from unit_test.support.rpc import ECHO, WAIT_S, Raw, echo_pb2, request, wait_until
@@ -111,7 +111,7 @@ def test_a_slow_reader_holds_the_sender_and_its_end_leaves_nothing(served, end):
 
 
 def test_many_streams_share_a_crowded_connection(rpc_serve, monkeypatch):
-    monkeypatch.setattr(link, "CROWDED_BYTES", 0)
+    monkeypatch.setattr(binding, "CROWDED_BYTES", 0)
     stub = rpc_serve(AsyncKinds()).async_client.stub(KINDS)
 
     async def main():

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import partitions.network
 import pytest
+from measure import partitions
 from measure.partitions.network import Network
 
 from libevrpc.clock import monotonic_s
