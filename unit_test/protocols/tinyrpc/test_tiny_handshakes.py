@@ -180,7 +180,7 @@ def test_closing_ends_a_handshake_that_waits(begun: bool, monkeypatch: pytest.Mo
         read_to_end(sock)
         ended.set()
 
-    monkeypatch.setattr("libevrpc.channel.connection.dial_in_background", dial)
+    monkeypatch.setattr("libevrpc.channel.handshake.dial_in_background", dial)
     with Peers(silent) as peers:
         client = RpcClient(peers.address, wire="tinyrpc", connect_timeout_s=600)
         future = client.future("Foo.Sum", Args(1, 2), timeout_s=600)
