@@ -137,7 +137,7 @@ class Session(SessionCore):
     def receive(self, events: list[Event], data: bytes, binding: Any = None) -> None:
         """Handle the events of the current engine, then read on with `data`.
 
-        What is sent meanwhile shares its sends, and a refusal is counted before its peer has it.
+        Output is held meanwhile. That saves sends, and a refusal is counted before its peer has it.
         """
         engines, transport = self._engines, self.transport
         binding, progress = binding or engines.current, False

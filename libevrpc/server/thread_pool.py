@@ -64,8 +64,12 @@ class PoolThread:
         self.loop = EventLoop(name)
         self.sessions: dict[Session, None] = {}
         self.accepted = self.closed = self.timed_out = 0
-        self._executors = Executors(self.loop, workers, start_tasks, self._check_drained)
-        self.calls = CallHost(settings, methods, policy, self.loop, self._executors, CallHistory())
+        self._executors = Executors(
+            self.loop, workers, start_tasks, self._check_drained, lambda: self.calls.calls
+        )
+        self.calls: CallHost = CallHost(
+            settings, methods, policy, self.loop, self._executors, CallHistory()
+        )
         limits = TimerLimits(
             handshake_s=settings.handshake_timeout_s,
             half_request_s=settings.half_request_timeout_s,

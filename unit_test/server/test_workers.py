@@ -1,5 +1,6 @@
 """The workers: how many are started, and what a handover of a loop may change for handlers."""
 
+import logging
 import os
 import random
 import select
@@ -43,6 +44,10 @@ class Service:
 
     def divide(self, number):
         return 6 // number
+
+    def repeat(self, data):
+        self.order.append(thread_name())
+        return data
 
     def work(self, wait_s=0):
         self.order.append("work")
@@ -209,6 +214,63 @@ def test_the_calls_of_a_lone_caller_stay_on_one_thread(start, threads):
             if number % 5 == 0:
                 assert client.call("Service.note").startswith("libevrpc-loop-")
     assert names == {"libevrpc-work-0"}
+
+
+@pytest.mark.usefixtures("no_takeover")
+def test_the_calls_of_a_lone_caller_stay_on_one_thread_with_long_replies(start, monkeypatch):
+    """Such a reply is sent at once, so the next call comes before the transport is uncorked."""
+
+    def uncork_late(transport):
+        threading.Event().wait(0.002)
+        return uncork(transport)
+
+    uncork = executors._Uncork.run  # noqa: SLF001
+    monkeypatch.setattr(executors._Uncork, "run", uncork_late)  # noqa: SLF001
+    service = start(3)
+    with RpcClient(service.server.address) as second:
+        for number in range(1000):
+            (second if number % 6 < 3 else service.client).call("Service.repeat", bytes(70_000))
+    assert set(service.order) == {"libevrpc-work-0"}
+
+
+@pytest.mark.parametrize(("number", "line"), [(0, "ZeroDivisionError"), (1, "OK")])
+def test_a_call_gets_another_worker_while_the_first_one_logs(start, monkeypatch, number, line):
+    """The first worker has left its handler, but the program's logging blocks it."""
+
+    class Blocking(logging.Handler):
+        def handle(self, record):
+            if line in self.format(record) and not logs.is_set():
+                logs.set()
+                released.wait(3 * WAIT_S)
+
+    logs, released, logger = threading.Event(), threading.Event(), logging.getLogger("libevrpc")
+    monkeypatch.setattr("libevrpc.server.executors.workers._PATIENCE_S", 3 * WAIT_S)
+    monkeypatch.setattr(logger, "handlers", [Blocking()])
+    service, level = start(log_calls=True), logger.level
+    logger.setLevel(logging.INFO)
+    try:
+        service.client.future("Service.divide", number)
+        assert logs.wait(WAIT_S)
+        assert service.client.call("Service.work") == "libevrpc-work-1"
+    finally:
+        released.set()
+        logger.setLevel(level)
+
+
+def test_a_lone_call_waits_for_a_worker_that_only_has_its_reply_to_send(monkeypatch):
+    monkeypatch.setattr("libevrpc.server.executors.workers._PATIENCE_S", WAIT_S)
+    pool, begun, released = WorkerPool(2, 10), threading.Event(), threading.Event()
+    job = SimpleNamespace(fast=True, may_block=False, returned_s=1.0)
+    job.run = lambda: begun.set() or released.wait(WAIT_S)
+    pool.submit([job])
+    assert begun.wait(WAIT_S)
+    pool.submit([job])
+    for _ in range(5):
+        pool.wake_if_stalled()
+    threads = pool.threads
+    released.set()
+    pool.stop()
+    assert threads == 1
 
 
 @pytest.mark.usefixtures("no_takeover")

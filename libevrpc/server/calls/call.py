@@ -90,7 +90,7 @@ class CallCore:
         number: its key in `owner.in_flight`.
         deadline_s: monotonic instant at which the caller stops waiting.
         arrived_s, started_s, returned_s: when its stages began; 0: not yet.
-        scope: bindings the handler's own calls to this one.
+        scope: links the handler's own calls to this one.
         controller: of the handler; None while there is none, and once the call is released.
         screened: it has a log or a place in a limiter, so its end needs `record`.
     """
@@ -204,8 +204,8 @@ class ServerCall(CallCore):
 
     @property
     def may_block(self) -> bool:
-        """See `workers.Job`."""
-        return not self.returned_s
+        """See `workers.Job`. Until the call is released, encoding and logging may take long too."""
+        return self.scope.call is not None
 
     @property
     def awaited(self) -> bool:

@@ -361,17 +361,19 @@ class CallTable(TableCore):
             history.add_error("failed", entry, self.peer, outcome, stages_s)
         elif now_s - call.arrived_s > self.settings.slow_call_s and not any(entry.streams):
             history.add_slow(entry, self.peer, stages_s)
-        call.release()  # before the answer: the caller's next request must find its place free
-        if isinstance(outcome, Interruption) and not outcome.answered:
+        unanswered = isinstance(outcome, Interruption) and not outcome.answered
+        try:
             if call.call_log is not None:
-                call.call_log.on_no_reply(outcome.text)
-            return None
-        if call.call_log is not None and isinstance(outcome, RpcError):
-            call.call_log.on_reply(outcome)
-        elif call.call_log is not None:  # the length is that of payload and attachment
-            has_length = call.request.engine.features.attachments
-            call.call_log.on_reply(len(outcome) if has_length else None)  # type: ignore[arg-type]
-        return outcome
+                if not isinstance(outcome, RpcError):  # the length includes an attachment
+                    has_length = call.request.engine.features.attachments
+                    call.call_log.on_reply(len(outcome) if has_length else None)
+                elif unanswered:
+                    call.call_log.on_no_reply(outcome.text)
+                else:
+                    call.call_log.on_reply(outcome)
+        finally:
+            call.release()  # before the answer: the caller's next request must find its place free
+        return None if unanswered else outcome
 
     def _within_limit(self, request: Request, outcome: Outcome) -> Outcome:
         """Return the outcome, or an error in place of a reply that is longer than peers accept."""

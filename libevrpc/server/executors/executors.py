@@ -40,6 +40,7 @@ class Executors:
     Args:
         start_tasks: starts the calls of async handlers; returns False if their loop is closed.
         after_turn: further work after each turn; see `EventLoop.call_after_turns`.
+        count_calls: returns how many calls the loop has admitted. Any thread.
     """
 
     def __init__(
@@ -48,8 +49,9 @@ class Executors:
         workers: WorkerPool,
         start_tasks: Callable[[list[ServerCall]], bool],
         after_turn: Callable[[], float | None],
+        count_calls: Callable[[], int],
     ) -> None:
-        self._loop, self._workers = loop, workers
+        self._loop, self._workers, self._count_calls = loop, workers, count_calls
         self._start_tasks, self._after_turn = start_tasks, after_turn
         self._handover: _Handover | None = None
         self._batch: list[ServerCall] = []  # for the workers, at the end of this turn
@@ -124,7 +126,7 @@ class Executors:
     def _hand_over(self, calls: list[ServerCall]) -> None:
         """Let a worker run the loop with `calls`, and wait; the list then has those that wait."""
         poller = self._loop.poller
-        handover = _Handover(self._loop, self._workers, poller.ticket + 1)
+        handover = _Handover(self._loop, self._workers, self._count_calls)
         poller.jobs.extend(calls)
         calls.clear()
         self._handover, poller.at_home, poller.takes_jobs = handover, False, True
@@ -162,9 +164,12 @@ class _Handover:
 
     fast = False
 
-    def __init__(self, loop: EventLoop, workers: WorkerPool, ticket: int) -> None:
-        self._loop, self._workers, self._ticket = loop, workers, ticket
-        self._recalled_at: int | None = None  # the poller's ticket at the recall
+    def __init__(
+        self, loop: EventLoop, workers: WorkerPool, count_calls: Callable[[], int]
+    ) -> None:
+        self._loop, self._workers, self._count_calls = loop, workers, count_calls
+        self._ticket = loop.poller.ticket + 1  # the pool thread leaves the loop next
+        self._recalled_at: int | None = None  # the count of calls at the recall
         self.overdue: ServerCall | None = None  # the call in which its worker has lost the loop
         self.returned_s = 0.0
 
@@ -176,7 +181,7 @@ class _Handover:
     def recall(self) -> None:
         """Have the worker give the loop back after its turn. Any thread."""
         if self._recalled_at is None:
-            self._recalled_at = self._loop.poller.ticket
+            self._recalled_at = self._count_calls()
             self._loop.wake()
 
     def run(self) -> None:
@@ -188,7 +193,7 @@ class _Handover:
             self._workers.begin_handover(self)
             if Context().run(self._loop.run_until, lambda: self._recalled_at is not None):
                 self.returned_s = monotonic()
-                if self._recalled_at not in (None, poller.ticket):  # calls have run since then
+                if self._recalled_at not in (None, self._count_calls()):  # calls have come since
                     self._workers.note_overlap()
             self._workers.end_handover(self, None)
         finally:

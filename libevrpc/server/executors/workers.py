@@ -5,7 +5,8 @@ Waking a sleeping thread costs more than most handlers, so few are woken:
 * a batch of calls wakes one worker, and none while another one is about to take a call: it was
   woken before, runs a handler known to be fast, or only has its reply left to send;
 * a worker that takes a call known to be slow wakes another one first if more calls wait;
-* if no call was taken within a millisecond and some wait, one more is woken (`wake_if_stalled`).
+* if no call was taken within a millisecond and some wait, one more is woken (`wake_if_stalled`),
+  unless a single call waits for a worker that only has a reply left to send.
 
 So the calls of a lone sequential caller stay on one thread, as a kept sqlite3 connection needs. For
 the same reason, a worker that runs a loop is recalled for such a caller's next call.
@@ -28,7 +29,7 @@ log = get_logger(__name__)
 
 _HAS_GIL = getattr(sys, "_is_gil_enabled", lambda: True)()
 _PATIENCE_S = 0.2
-"""How long a lone call waits for the worker of the call before, which is in no handler."""
+"""How long a lone call waits for the worker of the call before, which only sends its reply."""
 LONE_S = 1.0
 """After so long without two calls at once, calls count as those of a lone caller."""
 
@@ -48,7 +49,7 @@ class Job(Protocol):
 
     @property
     def may_block(self) -> bool:
-        """True while its worker may be in a handler."""
+        """True while its worker may run the program's code, or other work that takes long."""
 
     def run(self) -> None:
         """Do it."""
@@ -83,7 +84,8 @@ class WorkerPool:
         self._busy = 0  # workers that neither wait for calls nor run a loop
         self._busy_s = 0.0  # a worker subtracts the clock when it gets busy, and adds it afterwards
         self._taken: dict[int, Job] = {}  # the latest job of each worker that is awake
-        self._queued_s = self._overlap_s = -inf  # the latest job; two calls at once
+        self._queued_s = -inf  # when the latest job came
+        self._overlap_s = -inf  # when there last were two calls at once
         self._progressed = True  # a call was taken since the last `wake_if_stalled`
         self._stopping = False
 
