@@ -214,6 +214,8 @@ class Chain:
             try:
                 waits = type(made) is AsyncGeneratorType or type(made) is _AsyncExit
                 if await _leave_async(made, error) if waits else _leave(made, error):
+                    if type(made) is AsyncGeneratorType and not call._repeats_left:
+                        await made.aclose()  # `_repeat` can close only a plain generator
                     return _repeat(call, error)
                 error = None
             except BaseException as exc:  # noqa: BLE001 - it goes to the next interceptor

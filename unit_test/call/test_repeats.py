@@ -218,3 +218,31 @@ def test_the_error_of_a_stream_stands(site):
     site.serve(Refusing())
     with pytest.raises(RpcError, match="the token has expired"):
         list(site.client(interceptors=[refreshing("fresh")]).stub(KINDS).Down(message()))
+
+
+def test_an_async_interceptor_that_cannot_repeat_is_left_before_the_outer_ones(site):
+    class Refusing(Kinds):
+        def Down(self, request, controller):  # noqa: N802 - as in the service
+            raise RpcError(StatusCode.UNAUTHENTICATED, "the token has expired")
+
+    def named(name, tries):
+        async def interceptor(call):
+            try:
+                if tries > 1:
+                    with contextlib.suppress(RpcError):
+                        yield
+                yield
+            finally:
+                left.append(name)
+
+        return interceptor
+
+    async def main():
+        client = site.async_client(interceptors=[named("outer", 1), named("inner", 2)])
+        with pytest.raises(RpcError, match="the token has expired"):
+            await anext(client.stub(KINDS).Down(message()))
+        assert left == ["inner", "outer"]
+
+    left = []
+    site.serve(Refusing())
+    asyncio.run(main())
