@@ -208,7 +208,7 @@ class Connection(ConnectionState):
     def on_bytes(self, data: bytes) -> None:
         """Take what the loop has read; see `TransportOwner`."""
         pending, transport = self.pending, self._reader.transport
-        if pending.futures:  # what their `on_done` sends shares its sends
+        if pending.futures:  # the requests that their callbacks make are sent together
             transport.corked = True
             self._loop.poller.corked.append(transport)
         self._reader.take(data)
@@ -315,9 +315,7 @@ class Connection(ConnectionState):
             self._queued.clear()
         self._dial.abort()
         if (binding := self._binding) is not None:
-            binding.transport.close(
-                failure.text
-            )  # first: what has not been sent by now never will be
+            binding.transport.close(failure.text)  # first, so that nothing more is sent
             binding.act(self._engine.settle, None, failure.text)
         else:
             self._loop.post(self.pending.stop_timer)

@@ -302,6 +302,7 @@ class PendingCalls(PendingCore):
             self._expires_s, self._timer = earliest_s, self._loop.call_at(earliest_s, self._expire)
 
     def _expire(self) -> None:
+        self._expires_s = inf  # if this method fails, the next call sets the timer again
         if self.awaited and self.read_arrived is not None:
             self.read_arrived()
         self._set_timer()

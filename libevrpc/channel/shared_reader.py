@@ -48,7 +48,7 @@ _FRESH_S = 0.001
 _WAKE_S = 0.5
 """How often a reader checks whether another thread has ended its call."""
 _READS_MAX = 16
-"""Most reads before calls expire: the loop has other connections too."""
+"""The socket is read at most this often before calls expire: the loop has other connections too."""
 _INTERRUPTED = CallFailure(Errno.FAILED_SOCKET, "a caller was interrupted", sent=True)
 
 
@@ -387,6 +387,9 @@ class SharedReader(ReaderCore):
                     self.read()
                     if self.last_read_s == before_s or self.owner.down is not None:
                         break
+            except BaseException:  # see `clean_up`
+                self.owner.end(_INTERRUPTED)
+                raise
             finally:
                 self.release()
 

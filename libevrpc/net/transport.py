@@ -554,7 +554,8 @@ class Transport(TransportCore):
 
     def _rewatch(self) -> None:
         """Watch the socket for what is needed now. Loop thread."""
-        waiting_bytes = self.unsent_bytes if self._unsent else 0  # `uncork` would not end a pause
+        # Frames that are only held do not count, since `uncork` would not end a pause.
+        waiting_bytes = self.unsent_bytes if self._unsent else 0
         if waiting_bytes > self._unsent_pause_bytes:
             self._paused = True
         elif waiting_bytes <= self._unsent_pause_bytes // 2:

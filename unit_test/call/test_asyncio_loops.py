@@ -115,6 +115,31 @@ def test_a_reply_that_is_in_time_counts_although_the_loop_is_blocked(site, desk,
     assert asyncio.run(blocked())
 
 
+def test_a_failed_read_before_a_deadline_ends_the_connection(site, desk, monkeypatch, caplog):
+    """Otherwise its timer would not be set again, and later calls would never expire."""
+
+    def read(reader):
+        raise MemoryError
+
+    async def blocked():
+        await client.call("Desk.echo", 1)
+        connection = connection_of(client)
+        held = asyncio.ensure_future(client.call("Desk.hold", timeout_s=0.5))
+        await asyncio.sleep(0)
+        with monkeypatch.context() as patch:
+            patch.setattr(SharedReader, "read", read)
+            wait_until(lambda: connection.down)
+        with pytest.raises(RpcError):
+            await held
+        return await client.call("Desk.echo", 2)
+
+    # pytest would keep the record, and its traceback the connection and the asyncio loop.
+    caplog.set_level("CRITICAL", "libevrpc.net.eventloop")
+    monkeypatch.setattr(SharedReader, "read_on_loop_if_free", lambda _: None)
+    client = site.async_client()
+    assert asyncio.run(blocked()) == 2
+
+
 def test_a_blocked_loop_delays_no_other(site, desk, run):
     async def blocked():
         held = asyncio.ensure_future(client.call("Desk.hold"))

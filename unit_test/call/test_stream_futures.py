@@ -101,6 +101,8 @@ class Greeter:
         for word in request.value.split():
             if word == b"greet":
                 context.send_initial_metadata([("hello", "early")])
+            elif word == b"again":
+                context.send_initial_metadata([("bye", "late")])
             elif word == b"sign":
                 context.set_trailing_metadata({"bye": "late"})
             elif word == b"wait":
@@ -138,9 +140,10 @@ def test_initial_metadata_arrives_before_the_first_response(site, greeter):
     assert call.initial_metadata(0.0)["hello"] == "early"
 
 
-def test_trailing_metadata_does_not_change_the_initial_metadata(site, greeter):
+@pytest.mark.parametrize("words", [b"greet a sign", b"greet again a sign"])
+def test_later_metadata_does_not_change_the_initial_metadata(site, greeter, words):
     controller = ClientController()
-    call = site.client().stub(KINDS).Down(message(b"greet a sign"), controller=controller)
+    call = site.client().stub(KINDS).Down(message(words), controller=controller)
     assert [each.value for each in call] == [b"a"]
     assert controller.response_metadata["bye"] == "late"
     assert call.initial_metadata(0.0).keys() & {"hello", "bye"} == {"hello"}
