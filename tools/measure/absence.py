@@ -74,9 +74,13 @@ def start_server(cluster: CenterCluster, listen: str = "127.0.0.1:0") -> str:
 
 
 def stamps_of(cluster: CenterCluster) -> list[tuple[int, int]]:
-    """Return (epoch, version) of the map that each center serves, (0, 0) for none."""
+    """Return (epoch, version) of the maps that the centers serve.
+
+    A center that was killed before it knew its newest map to be committed starts without a map.
+    It is left out: it gives clients nothing older.
+    """
     maps = [cluster.map(each) for each in cluster.ids]
-    return [(0, 0) if found is None else found.stamp for found in maps]
+    return [found.stamp for found in maps if found is not None]
 
 
 def play(given: argparse.Namespace, folder: Path) -> dict[str, object]:
