@@ -218,7 +218,7 @@ def main() -> int:
     if not (given.silence or given.dark or any(given.only in name for name in names)):
         parser.error(f"no fault has {given.only!r} in its name; there are: {', '.join(names)}")
     if why_not := missing():
-        print(f"measure_partitions: {why_not}", file=sys.stderr)
+        print(f"{parser.prog}: {why_not}", file=sys.stderr)
         return 2
     rows = []
     for centers, disk_kib, faults in (
