@@ -39,7 +39,7 @@ production nodes under a virtual clock, and its trace lies in `traces/`.
 Without a counterpart, and what stands there instead:
 
 * F12: there is no older form of a message; one of another version is refused when it is
-  decoded (`center/core/test_codec.py`). Played is a member with another epoch.
+  decoded (`unit_test/center/core/test_codec.py`). Played is a member with another epoch.
 * F14, and the weights and groups of F31 (QuorumHierarchical): every center of the list has
   one vote. The one that may never lead is the one that has lost its memory.
 * F20 (CnxManagerTest): sockets are ZeroMQ's. Peers that accept and stay silent, junk, resets,
