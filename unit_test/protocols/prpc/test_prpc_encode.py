@@ -7,6 +7,7 @@ import tracemalloc
 import pytest
 
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, RpcError
+from libevrpc.protocols.engine import RequestExtras
 from libevrpc.protocols.prpc import codec as prpc_encode
 from libevrpc.protocols.prpc.codec import PrpcEncoder, encode_error, encode_reply
 from unit_test.protocols.prpc.prpc_frames import decode
@@ -33,6 +34,16 @@ def test_plain_request_has_the_bytes_of_brpc() -> None:
     for _ in range(2):
         data = encoder.encode(7, bytes.fromhex("0a026869"), 777, None, None)
         assert data == bytes.fromhex(REQUEST_HEX)
+
+
+@pytest.mark.parametrize("attachment", [b"", b"beside"])
+def test_a_oneway_request_keeps_its_metadata_and_attachment(attachment: bytes) -> None:
+    extras = RequestExtras(attachment, oneway=True)
+    frame = PrpcEncoder("S", "m").encode(7, b"body", 100, {"key": "value"}, extras)
+    [(_, *fields)] = decode("server", frame)
+    request = dict(fields)
+    assert (request["payload"], request["attachment"]) == (b"body", attachment)
+    assert request["user_fields"] == {"key": "value", prpc_encode.ONEWAY_FIELD: "1"}
 
 
 def test_plain_reply_says_success_by_an_empty_response() -> None:
