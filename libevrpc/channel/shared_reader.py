@@ -210,6 +210,7 @@ class SharedReader(ReaderCore):
         self.owner, self._loop = owner, loop
         self._reading_over = False  # no thread will read again
         self._shut = False  # the transport has shut the socket
+        self._choice_lock = threading.RLock()  # reentrant for signal handlers that make calls
         self._watch_lock = threading.Lock()  # of the next two, and of closing the descriptor
         self._watchers: weakref.WeakSet[Any] = weakref.WeakSet()  # asyncio loops
         self._paused_watchers: weakref.WeakSet[Any] = weakref.WeakSet()  # they found a reader
@@ -231,12 +232,12 @@ class SharedReader(ReaderCore):
                 return
             if pending.waiters:
                 self.wanted = True
-                try:
-                    waiter, _ = pending.waiters.popitem()
-                except KeyError:  # the last one has just left
-                    continue
-                self.reader = None
-                waiter.made_reader = True
+                with self._choice_lock:  # a waiter that leaves meanwhile must find `made_reader`
+                    try:
+                        waiter, _ = pending.waiters.popitem()
+                    except KeyError:  # the last one has just left
+                        continue
+                    self.reader, waiter.made_reader = None, True
                 assert waiter.wakeup is not None
                 waiter.wakeup.release()
                 if waiter.stage is CallStage.INTERRUPTED:
@@ -286,8 +287,9 @@ class SharedReader(ReaderCore):
         do: the other thread may be interrupted before it releases it. In that case the connection
         ends, which sets `done`.
         """
-        if self.pending.waiters.pop(call, self) is None:
-            return True
+        with self._choice_lock:
+            if self.pending.waiters.pop(call, self) is None:
+                return True
         assert call.wakeup is not None
         while not (call.done or call.made_reader):
             call.wakeup.acquire(timeout=0.001)

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from time import monotonic
 
 import pytest
 
@@ -165,3 +166,31 @@ def test_callers_interrupted_anywhere_block_no_other(serve: Callable[..., Servin
         words, env=environ, capture_output=True, text=True, timeout=40, check=False
     )
     assert done.returncode == 0, done.stderr
+
+
+def test_a_waiter_that_leaves_while_it_is_made_the_reader_hands_over(ends: Ends) -> None:
+    """Its call ends, and its wait runs out, between the choice of a waiter and the notice."""
+
+    class Waiters(dict):
+        def popitem(self):
+            chosen = super().popitem()
+            ends.connection.cancel(waiter)
+            waiting.join(1.5)
+            return chosen
+
+    ends.connection.connected(ends.near)
+    assert ends.oneway(b"hi") is None
+    connection, first, waiter = ends.connection, ends.call(), ends.call()
+    connection.pending.waiters = Waiters()
+    reading = threading.Thread(target=connection.run, args=(first, b"x"))
+    reading.start()
+    wait_until(lambda: ends.in_flight == 1)
+    waiter.deadline_s = monotonic() + 1.0
+    waiting = threading.Thread(target=connection.run, args=(waiter, b"x"))
+    waiting.start()
+    wait_until(lambda: ends.in_flight == 2)
+    ends.far.sendall(encode_reply(first.correlation_id, b""))
+    for thread in (reading, waiting):
+        thread.join(WAIT_S)
+    connection.close("closed")
+    wait_until(lambda: ends.near.fileno() == -1)
