@@ -31,7 +31,6 @@ import threading
 from collections.abc import Iterable
 from dataclasses import dataclass
 from time import monotonic
-from types import TracebackType
 from typing import Any, Final, Self
 
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet, parse_endpoint
@@ -158,12 +157,7 @@ class _BaseClient:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        value: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, value: object, trace: object) -> None:
         self.Close()
 
     def _open(self) -> RpcClient:

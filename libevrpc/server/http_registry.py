@@ -11,7 +11,6 @@ import secrets
 import threading
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
 from libevrpc.clock import monotonic_s
@@ -129,12 +128,7 @@ class HttpRegistry:
     def __enter__(self) -> HttpRegistry:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        value: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind: object, value: object, trace: object) -> None:
         self.close()
 
     @property
