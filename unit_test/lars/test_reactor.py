@@ -55,6 +55,24 @@ def test_faults_are_counted_and_logged_once(site, caplog):
     assert len(caplog.records) == 3
 
 
+def test_a_body_that_looks_like_a_message_stays_a_body(site):
+    server = site.enter_context(TcpServer(FREE))
+    server.add_handler(1, lambda peer, body: peer.send(1, body))
+    peer, body = site.connect(server), codec.encode_frame(1, b"inner")
+    frame = codec.encode_frame(1, body)
+    peer.sock.sendall(codec.encode_frame(1, b"first") + frame[: -len(body)])
+    assert peer.receive() == (1, b"first")  # so the header has been read without its body
+    peer.sock.sendall(body)
+    assert peer.receive() == (1, body)
+
+
+def test_a_body_that_no_frame_holds_is_refused(site):
+    opened = queue.SimpleQueue()
+    site.connect(site.enter_context(TcpServer(FREE, on_open=opened.put)))
+    with pytest.raises(UsageError, match="65528 bytes; at most 65527"):
+        opened.get(timeout=WAIT_S).send(1, bytes(codec.BODY_BYTES_MAX + 1))
+
+
 def test_each_of_many_peers_gets_what_was_sent_before_its_close(site):
     server = site.enter_context(TcpServer(FREE))
     server.add_handler(1, lambda peer, body: peer.send(1, b"%d" % peer.unsent_bytes))

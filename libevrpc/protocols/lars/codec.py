@@ -40,7 +40,7 @@ Route = tuple[int, ...]
 """The hosts of a module. A host is one number, ``ip << 16 | port``, which takes little memory."""
 
 _HEADER = struct.Struct("<ii")
-_pack_header, _unpack_header = _HEADER.pack, _HEADER.unpack_from
+pack_header, unpack_header = _HEADER.pack, _HEADER.unpack_from
 _MASK = 0xFFFFFFFF
 
 
@@ -66,8 +66,13 @@ def encode_frame(message_id: int, body: bytes) -> bytes:
         UsageError: the body is too long.
     """
     if len(body) > BODY_BYTES_MAX:
-        raise UsageError(f"a message of {len(body)} bytes; at most {BODY_BYTES_MAX} are possible")
-    return _pack_header(message_id, len(body)) + body
+        raise too_long(body)
+    return pack_header(message_id, len(body)) + body
+
+
+def too_long(body: bytes) -> UsageError:
+    """Return the error of a body that no frame can hold."""
+    return UsageError(f"a message of {len(body)} bytes; at most {BODY_BYTES_MAX} are possible")
 
 
 def encode_body(message: Message) -> bytes:
@@ -86,33 +91,26 @@ def decode_datagram(data: bytes) -> tuple[int, bytes]:
         ProtocolError: the datagram is not exactly one frame.
     """
     if len(data) >= HEADER_BYTES:
-        message_id, length = _unpack_header(data)
+        message_id, length = unpack_header(data)
         if length == len(data) - HEADER_BYTES:
             return message_id, data[HEADER_BYTES:]
     raise ProtocolError(f"a datagram of {len(data)} bytes is not one whole message")
 
 
 class StreamDecoder:
-    """Cuts the bytes of a connection into messages; keeps less than one frame."""
+    """Cuts the bytes of a connection into messages; `rest` keeps less than one frame."""
 
-    _rest = b""
+    rest = b""
 
-    def receive_data(self, data: bytes) -> Iterable[tuple[int, bytes]]:
-        """Return id and body of each message that is complete now.
+    def receive_data(self, data: bytes) -> Iterator[tuple[int, bytes]]:
+        """Yield id and body of each message that is complete now.
 
         Raises:
-            ProtocolError: during the iteration, at a header with an impossible length.
+            ProtocolError: at a header with an impossible length.
         """
-        if not self._rest and HEADER_BYTES <= len(data) <= FRAME_BYTES_MAX:
-            message_id, length = _unpack_header(data)
-            if length == len(data) - HEADER_BYTES:  # most reads are one message
-                return ((message_id, data[HEADER_BYTES:]),)
-        return self._cut(data)
-
-    def _cut(self, data: bytes) -> Iterator[tuple[int, bytes]]:
-        data, start = self._rest + data, 0
+        data, start = self.rest + data, 0
         while len(data) - start >= HEADER_BYTES:
-            message_id, length = _unpack_header(data, start)
+            message_id, length = unpack_header(data, start)
             if not 0 <= length <= BODY_BYTES_MAX:
                 raise ProtocolError(f"a header announces {length} bytes, limit {BODY_BYTES_MAX}")
             end = start + HEADER_BYTES + length
@@ -120,7 +118,7 @@ class StreamDecoder:
                 break
             yield message_id, data[end - length : end]
             start = end
-        self._rest = data[start:]
+        self.rest = data[start:]
 
 
 def parse_module(text: str) -> Module | None:
