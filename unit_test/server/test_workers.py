@@ -304,15 +304,20 @@ def test_a_handover_that_fails_leaves_the_loop_running(start, monkeypatch, caplo
     def fail(*ignored):
         raise MemoryError
 
+    def has_failed():
+        error = service.client.future("Service.work").exception()
+        assert error is None or error.code is StatusCode.UNAVAILABLE
+        return logged in caplog.text
+
+    # A takeover would make the method slow until its next run, and without `submit` none follows.
+    monkeypatch.setattr(MethodEntry, "note_overdue", lambda _: None)
     service = start()
     for _ in range(2):  # the method counts as fast, and the pool thread has its loop
         service.client.call("Service.work")
         service.client.call("Service.note")
     with monkeypatch.context() as patch:
         patch.setattr(WorkerPool, step, fail)
-        while logged not in caplog.text:
-            error = service.client.future("Service.work").exception()
-            assert error is None or error.code is StatusCode.UNAVAILABLE
+        wait_until(has_failed)
     assert service.client.call("Service.divide", 2) == 3
 
 
