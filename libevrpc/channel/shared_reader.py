@@ -46,10 +46,10 @@ from libevrpc.protocols.events import Reply
 _FRESH_S = 0.001
 """A connection that was read this recently is not read again before a request is sent."""
 _WAKE_S = 0.5
-"""How often a reader checks whether another thread has ended its call."""
+"""How often a reader or a waiter checks whether another thread has ended its call."""
 _READS_MAX = 16
 """The socket is read at most this often before calls expire: the loop has other connections too."""
-_INTERRUPTED = CallFailure(Errno.FAILED_SOCKET, "a caller was interrupted", sent=True)
+_INTERRUPTED = CallFailure(Errno.FAILED_SOCKET, "a caller or reader was interrupted", sent=True)
 
 
 class ReaderOwner(Protocol):
@@ -271,9 +271,13 @@ class SharedReader(ReaderCore):
                 self.hand_over()
         else:
             call.stage = CallStage.WAITING
-            in_time = wakeup.acquire(timeout=max(0.0, call.deadline_s - monotonic()))
+            while True:  # in steps: the thread that has to wake this one may be interrupted
+                left_s = max(0.0, call.deadline_s - monotonic())
+                woken = wakeup.acquire(timeout=min(left_s, _WAKE_S))
+                if woken or call.done or left_s <= _WAKE_S:
+                    break
             call.stage = CallStage.RUNNING
-            if not in_time and self._leave_waiters(call):
+            if not woken and self._leave_waiters(call) and not call.done:
                 self.expire(call)
             elif call.made_reader:
                 self.reader, call.made_reader = call, False
@@ -287,10 +291,11 @@ class SharedReader(ReaderCore):
         do: the other thread may be interrupted before it releases it. In that case the connection
         ends, which sets `done`.
         """
-        with self._choice_lock:
-            if self.pending.waiters.pop(call, self) is None:
-                return True
-        assert call.wakeup is not None
+        # Outside of the lock: a signal handler that makes a call here would block the reader.
+        if self.pending.waiters.pop(call, self) is None:
+            return True
+        with self._choice_lock:  # wait until a thread that has chosen it has set `made_reader`
+            assert call.wakeup is not None
         while not (call.done or call.made_reader):
             call.wakeup.acquire(timeout=0.001)
         return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -9,10 +10,10 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from time import monotonic
 
 import pytest
 
+from libevrpc.channel.pending import CallStage
 from libevrpc.protocols.prpc.codec import encode_reply
 from unit_test.support.channel import Ends
 from unit_test.support.rpc import WAIT_S, Serving, wait_until
@@ -82,11 +83,11 @@ def test_interrupted_caller_is_not_made_the_reader(
     waits_for = 1 if place == "reader" else 2
 
     def ready() -> bool:
-        if ends.in_flight != waits_for:
+        if ends.in_flight != waits_for or call.stage is CallStage.RUNNING:
             return False
         if place == "waiter made the reader" and not other.done:
             ends.far.sendall(encode_reply(other.correlation_id, b""))  # its reader leaves
-            wait_until(lambda: connection._reader.reader is call)  # noqa: SLF001
+            wait_until(lambda: call.stage is CallStage.READING)
         return True
 
     interrupt(ready)
@@ -168,7 +169,37 @@ def test_callers_interrupted_anywhere_block_no_other(serve: Callable[..., Servin
     assert done.returncode == 0, done.stderr
 
 
-def test_a_waiter_that_leaves_while_it_is_made_the_reader_hands_over(ends: Ends) -> None:
+@pytest.fixture
+def reader_leaves(ends: Ends, monkeypatch) -> Callable[[], None]:
+    """Make a thread the reader; give a function that answers its call and waits for its end."""
+    monkeypatch.setattr("libevrpc.channel.heartbeats.IDLE_S", 10 * WAIT_S)
+    ends.connect()
+    first = ends.call()
+    thread = threading.Thread(target=run_unless_interrupted, args=(ends, first))
+    thread.start()
+    wait_until(lambda: first.stage is CallStage.READING)
+
+    def leave():
+        ends.far.sendall(encode_reply(first.correlation_id, b""))
+        thread.join(WAIT_S / 2)
+        assert not thread.is_alive()
+
+    return leave
+
+
+def run_unless_interrupted(ends: Ends, call) -> None:
+    with contextlib.suppress(KeyboardInterrupt):
+        ends.connection.run(call, b"x")
+
+
+def start_waiter(ends: Ends, call) -> threading.Thread:
+    thread = threading.Thread(target=ends.connection.run, args=(call, b"x"))
+    thread.start()
+    wait_until(lambda: call.stage in (CallStage.WAITING, CallStage.FINISHED))
+    return thread
+
+
+def test_a_waiter_that_leaves_while_it_is_made_the_reader_hands_over(ends: Ends, reader_leaves):
     """Its call ends, and its wait runs out, between the choice of a waiter and the notice."""
 
     class Waiters(dict):
@@ -178,19 +209,46 @@ def test_a_waiter_that_leaves_while_it_is_made_the_reader_hands_over(ends: Ends)
             waiting.join(1.5)
             return chosen
 
-    ends.connection.connected(ends.near)
-    assert ends.oneway(b"hi") is None
-    connection, first, waiter = ends.connection, ends.call(), ends.call()
-    connection.pending.waiters = Waiters()
-    reading = threading.Thread(target=connection.run, args=(first, b"x"))
-    reading.start()
-    wait_until(lambda: ends.in_flight == 1)
-    waiter.deadline_s = monotonic() + 1.0
-    waiting = threading.Thread(target=connection.run, args=(waiter, b"x"))
-    waiting.start()
-    wait_until(lambda: ends.in_flight == 2)
-    ends.far.sendall(encode_reply(first.correlation_id, b""))
-    for thread in (reading, waiting):
-        thread.join(WAIT_S)
-    connection.close("closed")
+    ends.connection.pending.waiters, waiter = Waiters(), ends.call()
+    waiting = start_waiter(ends, waiter)
+    reader_leaves()
+    waiting.join(WAIT_S)
+    ends.connection.close("closed")
     wait_until(lambda: ends.near.fileno() == -1)
+
+
+def test_a_waiter_returns_if_the_reader_is_interrupted_before_it_wakes_it(ends, reader_leaves):
+    class Waiters(dict):
+        def popitem(self):
+            super().popitem()
+            raise KeyboardInterrupt
+
+    ends.connection.pending.waiters, waiter = Waiters(), ends.call(2 * WAIT_S)
+    waiting = start_waiter(ends, waiter)
+    reader_leaves()
+    waiting.join(WAIT_S)
+    assert not waiting.is_alive()
+    assert "interrupted" in waiter.failure.text
+
+
+def test_a_signal_handler_in_a_waiter_that_leaves_does_not_block_the_reader(ends, reader_leaves):
+    """The handler runs just after the call was removed from the waiters, and makes a call."""
+
+    class Waiters(dict):
+        def pop(self, call, default):
+            popped = super().pop(call, default)
+            if call is outer and not inner.done:
+                helper.start()
+                ends.connection.run(inner, b"x")
+            return popped
+
+    def answer():
+        wait_until(lambda: inner.stage is CallStage.WAITING)
+        reader_leaves()
+        ends.far.sendall(encode_reply(inner.correlation_id, b""))
+
+    outer, inner, helper = ends.call(0.01), ends.call(), threading.Thread(target=answer)
+    ends.connection.pending.waiters, ends.connection.pending.calls_max = Waiters(), 3
+    ends.connection.run(outer, b"x")
+    helper.join()
+    assert inner.reply is not None
