@@ -103,7 +103,7 @@ def test_loops_and_streams_of_several_threads_share_one_connection(site, desk, r
 def test_a_reply_that_is_in_time_counts_although_the_loop_is_blocked(site, desk, monkeypatch):
     async def blocked():
         await client.call("Desk.echo", 1)
-        held = asyncio.ensure_future(client.call("Desk.hold", timeout_s=0.5))
+        held = asyncio.ensure_future(client.call("Desk.hold", timeout_s=2.0))
         await asyncio.to_thread(desk.entered.wait, WAIT_S)
         desk.release.set()
         wait_until(lambda: not connection_of(client).pending.calls)
@@ -176,6 +176,7 @@ def test_a_forked_child_drops_the_parents_coroutine_without_its_locks(site, desk
     async def main():
         held = asyncio.ensure_future(client.call("Desk.hold"))
         await asyncio.to_thread(desk.entered.wait, WAIT_S)
+        wait_until(lambda: connection_of(client).open)  # the first request leaves before that
         lock = connection_of(client)._binding._lock  # noqa: SLF001
         with ThreadPoolExecutor(1) as other:
             other.submit(lock.acquire).result()

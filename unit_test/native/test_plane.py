@@ -117,9 +117,17 @@ def test_a_thread_that_gives_up_the_gil_only_under_the_lock_lets_a_waiter_in():
 
 
 def test_ctrl_c_ends_the_wait_for_a_lock():
+    def interrupt_once(*ignored):
+        if not raised:
+            raised.append(True)
+            raise KeyboardInterrupt
+
+    def interrupt():  # a signal that comes just before the system call does not end it
+        wait_until(lambda: raised or signal.pthread_kill(main, signal.SIGUSR1))
+
     (lock := native.Lock()).acquire()
-    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
-    timer = threading.Timer(0.05, signal.pthread_kill, [threading.get_ident(), signal.SIGUSR1])
+    main, raised, timer = threading.get_ident(), [], threading.Timer(0.05, interrupt)
+    before = signal.signal(signal.SIGUSR1, interrupt_once)
     try:
         with pytest.raises(KeyboardInterrupt):
             (timer.start(), lock.acquire())
