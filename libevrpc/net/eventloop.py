@@ -234,6 +234,7 @@ class EventLoop:
                     again_s = hook()
                 except BaseException as exc:  # noqa: BLE001 - it is logged
                     self._report(hook, exc)
+                    longest_s = _FAILED_TURN_S  # it may have work left, and no event may come
                 else:
                     if again_s is None:
                         self._end_turn = None

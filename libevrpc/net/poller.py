@@ -123,7 +123,12 @@ class Poller:
     def _run_jobs(self) -> bool:
         while self.jobs:
             job = self.running = self.jobs.popleft()
-            ticket = self.leave()
+            try:
+                ticket = self.leave()
+            except MemoryError:  # the job runs in the next turn
+                self.jobs.appendleft(job)
+                self.running = None
+                raise
             try:
                 job.run()
             except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the loop

@@ -1,21 +1,24 @@
 """The workers: how many are started, and what a handover of a loop may change for handlers."""
 
+import itertools
 import logging
 import os
 import random
 import select
 import signal
 import socket
+import sys
 import threading
 from collections import Counter
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from types import SimpleNamespace
 
 import pytest
 
 from libevrpc import RpcClient, RpcServer, StatusCode, inline
-from libevrpc.net.eventloop import on_any_loop
+from libevrpc.net.eventloop import EventLoop, on_any_loop
 from libevrpc.protocols.prpc.codec import encode_request
+from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.executors import executors
 from libevrpc.server.executors.workers import WorkerPool
@@ -139,6 +142,7 @@ def test_the_requests_around_one_that_blocks_are_answered_at_once(start):
     while True:
         service.raw.send(frames(("divide", b"[1]"), ("act", b"[]"), ("divide", b"[2]")))
         numbers = [service.raw.reply().correlation_id for _ in range(2)]
+        wait_until(lambda: not (service.action and service.server.statistics().in_flight))
         if not service.action:
             break
         service.raw.reply()
@@ -233,8 +237,28 @@ def test_the_calls_of_a_lone_caller_stay_on_one_thread_with_long_replies(start, 
     assert set(service.order) == {"libevrpc-work-0"}
 
 
+@pytest.mark.parametrize("paused", ["with a handover", "after a reply"])
+def test_a_lone_caller_keeps_a_worker_that_loses_the_processor(start, monkeypatch, paused):
+    def pause(*ignored):
+        threading.Event().wait(10 * executors.TAKEOVER_S)
+        return False
+
+    run = ServerCall.run
+    monkeypatch.setattr("libevrpc.server.executors.workers._PATIENCE_S", WAIT_S)
+    if paused == "with a handover":
+        monkeypatch.setattr(executors._Handover, "fast", property(pause))  # noqa: SLF001
+    else:  # the data plane does not call a patched `run` on a worker that has the loop
+        monkeypatch.setattr(WorkerPool, "can_run_loop", lambda *_: False)
+        monkeypatch.setattr(ServerCall, "run", lambda call: pause(run(call)))
+    service = start()
+    assert {service.client.call("Service.work") for _ in range(20)} == {"libevrpc-work-0"}
+
+
+@pytest.mark.parametrize("cancelled", [False, True])
 @pytest.mark.parametrize(("number", "line"), [(0, "ZeroDivisionError"), (1, "OK")])
-def test_a_call_gets_another_worker_while_the_first_one_logs(start, monkeypatch, number, line):
+def test_a_call_gets_another_worker_while_the_first_one_logs(
+    start, monkeypatch, number, line, cancelled
+):
     """The first worker has left its handler, but the program's logging blocks it."""
 
     class Blocking(logging.Handler):
@@ -249,8 +273,11 @@ def test_a_call_gets_another_worker_while_the_first_one_logs(start, monkeypatch,
     service, level = start(log_calls=True), logger.level
     logger.setLevel(logging.INFO)
     try:
-        service.client.future("Service.divide", number)
+        future = service.client.future("Service.divide", number)
         assert logs.wait(WAIT_S)
+        if cancelled:
+            future.cancel()
+            wait_until(lambda: not service.server.statistics().in_flight)
         assert service.client.call("Service.work") == "libevrpc-work-1"
     finally:
         released.set()
@@ -319,6 +346,51 @@ def test_a_handover_that_fails_leaves_the_loop_running(start, monkeypatch, caplo
         patch.setattr(WorkerPool, step, fail)
         wait_until(has_failed)
     assert service.client.call("Service.divide", 2) == 3
+
+
+@pytest.mark.usefixtures("no_takeover")
+def test_a_worker_that_lacks_memory_still_gives_the_loop_back(start, monkeypatch):
+    def fail_once(loop):
+        if sys._getframe(1).f_code.co_name == "run" and failures:  # noqa: SLF001
+            raise failures.pop()
+        return on_loop(loop)
+
+    service, on_loop, failures = start(), EventLoop.on_loop, [MemoryError]
+    hand_over(service)
+    monkeypatch.setattr(EventLoop, "on_loop", fail_once)
+    assert service.client.call("Service.note").startswith("libevrpc-loop-")
+    assert not failures
+
+
+@pytest.mark.parametrize("failing", range(24))
+def test_the_only_worker_and_its_loop_outlive_a_lack_of_memory(start, monkeypatch, failing):
+    """A `with` statement needs memory, so each locked step of the worker pool fails in one run."""
+
+    class Lock:
+        def __enter__(self):
+            if next(steps) == failing:
+                raise MemoryError
+            lock.acquire()
+
+        def __exit__(self, *ignored):
+            lock.release()
+
+    def make_pool(pool, *arguments):
+        init(pool, *arguments)
+        pool._lock = Lock()  # noqa: SLF001
+
+    init, lock, steps = WorkerPool.__init__, threading.Lock(), itertools.count(-1, 0)
+    monkeypatch.setattr(WorkerPool, "__init__", make_pool)
+    service = start(workers=1)
+    steps = itertools.count()
+    for name in ["work", "work", "note"] * 8:
+        with closing(Raw(service.server.address)) as raw, suppress(AssertionError, ConnectionError):
+            raw.send(frames((name, b"[]")))
+            raw.reply()  # the connection may end, but a time-out fails the test
+    steps = itertools.count(-1, 0)
+    assert service.client.call("Service.divide", 2) == 3
+    busy_s = lambda: service.server.statistics().worker_busy_s  # noqa: E731
+    wait_until(lambda: busy_s() == busy_s())
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

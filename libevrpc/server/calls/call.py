@@ -204,8 +204,11 @@ class ServerCall(CallCore):
 
     @property
     def may_block(self) -> bool:
-        """See `workers.Job`. Until the call is released, encoding and logging may take long too."""
-        return self.scope.call is not None
+        """See `workers.Job`. Until the call is released, encoding and logging may take long too.
+
+        If its own run has not ended the call, it may be released while that run goes on.
+        """
+        return self.scope.call is not None or self.cancelled or self.replied_early
 
     @property
     def awaited(self) -> bool:

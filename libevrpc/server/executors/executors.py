@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from contextvars import Context
 from dataclasses import dataclass
@@ -84,8 +85,8 @@ class Executors:
             return
         else:
             poller.takes_jobs = False
+            self._handover.recall()  # first: without it, nothing would empty `_inline`
             self._inline.setdefault(call.owner, []).append(call)
-            self._handover.recall()
         self._loop.call_after_turns(self.end_turn)
 
     def uncork_after_calls(self, transport: Transport) -> None:
@@ -100,11 +101,9 @@ class Executors:
         if self._inline:  # an inline call ends before any later request of its connection starts
             return 0.0
         if self._coroutines:
-            calls, self._coroutines = self._coroutines, []
-            _submit(self._start_tasks, calls, "the server's asyncio loop is closed")
+            _submit(self._start_tasks, self._coroutines, "the server's asyncio loop is closed")
         if self._batch:
-            calls, self._batch = self._batch, []
-            _submit(self._start_on_workers, calls, "the server's workers have stopped")
+            _submit(self._start_on_workers, self._batch, "the server's workers have stopped")
             self._loop.poller.takes_jobs = self._handover is not None
         else:
             self._workers.wake_if_stalled()
@@ -139,24 +138,30 @@ class Executors:
             try:
                 if not self._loop.on_loop():
                     poller.stand_by(TAKEOVER_S)
-                break
-            except MemoryError:  # leaving now would give the loop a second owner
+                self._take_back(handover, calls)
+                return
+            except MemoryError:  # leaving now would give the loop a second owner, or lose calls
                 continue
+
+    def _take_back(self, handover: _Handover, calls: list[ServerCall]) -> None:
+        """End a handover, move its waiting calls to `calls`, and run inline ones. Repeatable."""
+        poller = self._loop.poller
         poller.at_home, poller.takes_jobs, self._handover = True, False, None
-        overdue = poller.running if isinstance(poller.running, ServerCall) else None
+        if isinstance(poller.running, ServerCall):
+            handover.overdue = poller.running
+            handover.overdue.entry.note_overdue()
         poller.running = None
-        if overdue is not None:
-            handover.overdue = overdue
-            overdue.entry.note_overdue()
-        self._workers.end_handover(handover, overdue)
+        self._workers.end_handover(handover, handover.overdue)
         while poller.jobs:
-            if isinstance(job := poller.jobs.popleft(), ServerCall):
+            if isinstance(job := poller.jobs[0], ServerCall):
                 calls.append(job)
+                poller.jobs.popleft()
             else:
-                job.run()
-        inline, self._inline = self._inline, {}
-        for call in chain.from_iterable(inline.values()):
-            call.run()
+                poller.jobs.popleft().run()
+        inline = deque(chain.from_iterable(self._inline.values()))
+        self._inline.clear()
+        while inline:
+            inline.popleft().run()
 
 
 class _Handover:
@@ -197,8 +202,13 @@ class _Handover:
                     self._workers.note_overlap()
             self._workers.end_handover(self, None)
         finally:
-            if self._loop.on_loop():
-                poller.give_back()
+            while True:
+                try:
+                    if self._loop.on_loop():
+                        poller.give_back()
+                    break
+                except MemoryError:  # leaving now, this thread would own the loop for ever
+                    continue
 
 
 @dataclass(slots=True)
@@ -216,8 +226,13 @@ def _runs_inline(entry: MethodEntry, request: Request) -> bool:
     return len(request.payload) <= _INLINE_BYTES_MAX or not request.engine.features.slow_bodies
 
 
-def _submit(start: Callable[[list[ServerCall]], bool], calls: list[ServerCall], text: str) -> None:
-    """Start calls; if no thread takes them, fail them with `text`, so that clients repeat them."""
+def _submit(start: Callable[[list[ServerCall]], bool], batch: list[ServerCall], text: str) -> None:
+    """Empty a batch and start its calls; if no thread takes them, fail them with `text`.
+
+    Clients repeat calls that fail so.
+    """
+    calls = batch.copy()  # if memory runs out up to here, the batch is left for the next turn
+    batch.clear()
     try:
         if start(calls):
             return

@@ -79,11 +79,10 @@ class WorkerPool:
         self._handovers: dict[Handover, None] = {}  # whose workers run a loop
         self._threads: list[threading.Thread] = []
         self._searching = False  # a worker was woken and has not looked at the queue yet
-        self._running_fast = 0  # busy workers without a slow handler: they take a call soon
+        self._running_fast: set[int] = set()  # busy without a slow handler: they take a call soon
         self._last_slow: Job | None = None  # the slow job that began last, while it runs
-        self._busy = 0  # workers that neither wait for calls nor run a loop
-        self._busy_s = 0.0  # a worker subtracts the clock when it gets busy, and adds it afterwards
-        self._taken: dict[int, Job] = {}  # the latest job of each worker that is awake
+        self._busy_s = self._counted_s = 0.0  # the time of all busy workers, and until when
+        self._taken: dict[int, Job | None] = {}  # the latest job of each worker that is awake
         self._queued_s = -inf  # when the latest job came
         self._overlap_s = -inf  # when there last were two calls at once
         self._progressed = True  # a call was taken since the last `wake_if_stalled`
@@ -103,7 +102,8 @@ class WorkerPool:
     def busy_s(self) -> float:
         """Seconds that all workers have spent on calls, except while they ran a loop."""
         with self._lock:
-            return self._busy_s + self._busy * monotonic()
+            self._count_busy_time()
+            return self._busy_s
 
     def has_room(self, announced: int) -> bool:
         """Return whether a call may wait behind `announced` others that are submitted with it."""
@@ -159,8 +159,8 @@ class WorkerPool:
     def begin_handover(self, handover: Handover) -> None:
         """Count the calling worker as one that runs a loop."""
         with self._lock:
+            self._count_busy_time()
             self._handovers[handover] = None
-            self._add_busy(-1)
             wake = None if self._has_taker() else self._next_wakeup()
         if wake is not None:
             wake()
@@ -168,8 +168,8 @@ class WorkerPool:
     def end_handover(self, handover: Handover, overdue: Job | None) -> None:
         """Count its worker as busy again, with `overdue` after a takeover. Repeatable."""
         with self._lock:
+            self._count_busy_time()
             if self._handovers.pop(handover, self) is None:
-                self._add_busy(1)
                 self._last_slow, self._searching = overdue or handover, False
             with contextlib.suppress(ValueError):  # a worker has taken it
                 self._jobs.remove(handover)
@@ -203,10 +203,15 @@ class WorkerPool:
 
     # -- inside: under the lock ---------------------------------------------------------
 
+    @property
+    def _busy(self) -> int:
+        """The workers that neither wait for calls nor run a loop."""
+        return len(self._taken) - len(self._handovers)
+
     def _has_taker(self) -> bool:
         """Return True if a busy worker is about to look at the queue."""
         last = self._last_slow
-        return self._running_fast > 0 or (last is not None and last.returned_s > 0.0)
+        return bool(self._running_fast) or (last is not None and last.returned_s > 0.0)
 
     def _is_lone(self) -> bool:
         """Return True if one job waits, and the one worker that is awake only lacks a processor."""
@@ -214,11 +219,13 @@ class WorkerPool:
             return False
         if not self._busy:
             return self._searching
-        return not any(job.may_block for job in list(self._taken.values()))
+        return not any(job and job.may_block for job in list(self._taken.values()))
 
-    def _add_busy(self, count: int) -> None:
-        self._busy += count
-        self._busy_s -= count * monotonic()
+    def _count_busy_time(self) -> None:
+        """Bring `_busy_s` up to date, as is needed before `_busy` changes."""
+        now_s = monotonic()
+        self._busy_s += max(0, self._busy) * (now_s - self._counted_s)
+        self._counted_s = now_s
 
     def _next_wakeup(self) -> Callable[[], object] | None:
         """Return what wakes or recalls a worker; None if there is no need, or one is started."""
@@ -227,15 +234,14 @@ class WorkerPool:
         if self._busy:
             self.note_overlap()
         has_other = self._idle or len(self._threads) < self._size
+        wake: Callable[[], object] | None = None
         if self._handovers and (not has_other or monotonic() - self._overlap_s > LONE_S):
-            self._searching = True
-            return next(reversed(self._handovers)).recall
-        if self._idle:
-            self._searching = True
-            return self._idle.pop()
-        if has_other:
+            wake, self._searching = next(reversed(self._handovers)).recall, True
+        elif self._idle:
+            wake, self._searching = self._idle.pop(), True
+        elif has_other:
             self._start_thread()
-        return None
+        return wake
 
     def _start_thread(self) -> None:
         number = len(self._threads)
@@ -252,35 +258,40 @@ class WorkerPool:
     # -- a worker -----------------------------------------------------------------------
 
     def _work(self) -> None:
-        """Run jobs until the pool stops. A worker sleeps on a lock of its own."""
-        sleep = threading.Lock()
+        """Run jobs until the pool stops. A worker sleeps on a lock of its own.
+
+        Any step may fail for lack of memory. The worker then begins again, so the steps that record
+        its state can be repeated: they add and remove its id, and change no counter.
+        """
+        sleep, worker = threading.Lock(), threading.get_ident()
         sleep.acquire()
         wake = sleep.release
         while True:
-            with self._lock:
-                self._searching = False
-                self._running_fast += 1
-                self._add_busy(1)
-            while True:
-                try:
-                    self._run_queued()
-                except BaseException:  # noqa: BLE001 - it is logged
-                    log_failure(log, "worker failed outside of a handler")
+            try:
                 with self._lock:
-                    if self._jobs:
-                        continue
-                    self._taken.pop(threading.get_ident(), None)
-                    self._running_fast -= 1
-                    self._add_busy(-1)
-                    if self._stopping:
-                        return
-                    self._idle.append(wake)
-                    break
-            sleep.acquire()
+                    self._count_busy_time()
+                    self._taken[worker], self._searching = None, False
+                    self._running_fast.add(worker)
+                while True:
+                    self._run_queued(worker)
+                    with self._lock:
+                        if self._jobs:
+                            continue
+                        self._count_busy_time()
+                        del self._taken[worker]
+                        self._running_fast.discard(worker)
+                        if self._stopping:
+                            return
+                        self._idle.append(wake)
+                        break
+                sleep.acquire()
+            except BaseException:  # noqa: BLE001 - it is logged
+                self._last_slow = None  # it may be this worker's, which `_has_taker` would wait for
+                log_failure(log, "worker failed outside of a handler")
 
-    def _run_queued(self) -> None:
+    def _run_queued(self, worker: int) -> None:
         """Run jobs until the queue is empty; fast ones without the lock."""
-        jobs, worker = self._jobs, threading.get_ident()
+        jobs = self._jobs
         while jobs:
             try:
                 job = jobs.popleft()
@@ -290,17 +301,17 @@ class WorkerPool:
             if job.fast:
                 job.run()
                 continue
-            with self._lock:
-                self._running_fast -= 1
-                self._last_slow = job
-                wake = self._next_wakeup()
-            if wake is not None:
-                wake()
             try:
-                job.run()
-            finally:
                 with self._lock:
-                    self._running_fast += 1
-                    last: Job | None = self._last_slow
-                    if last is job or (last is not None and last.returned_s):
-                        self._last_slow = None
+                    self._running_fast.discard(worker)
+                    self._last_slow = job
+                    wake = None if self._is_lone() else self._next_wakeup()
+                if wake is not None:
+                    wake()
+            finally:  # the job has left the queue, so no other worker would run it
+                job.run()
+            with self._lock:
+                self._running_fast.add(worker)
+                last: Job | None = self._last_slow
+                if last is job or (last is not None and last.returned_s):
+                    self._last_slow = None
