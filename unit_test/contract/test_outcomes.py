@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import queue
 import threading
-from collections import Counter
 
 import grpc
 import pytest
@@ -146,20 +145,20 @@ def test_metadata_belongs_to_one_call(way):
 
 @over(WITH_STATUS, OFF_THE_LOOP)
 def test_a_call_ends_at_its_deadline_and_its_late_result_is_dropped(way):
-    release = threading.Event()
-    way.behave(lambda text, _: text if text == "next" else str(release.wait(WAIT_S)))
-    before = Counter(way.site.counters())
+    def added(*names):
+        return sum(way.site.counters()[name] - before[name] for name in names)
+
+    @way.behave
+    def _(text, controller):  # the server may read the request after the client has given up
+        wait_until(lambda: text == "next" or added("expired", "cancelled"))
+        return text
+
+    before = way.site.counters()
     way.fails(StatusCode.DEADLINE_EXCEEDED, timeout_s=0.03)
     wait_until(lambda: not way.site.server.statistics().in_flight)
-    release.set()
     assert way.call("next") == "next"
-
-    def is_counted_once():
-        # On a busy machine the request may not be sent in time, or be cancelled before it expires.
-        added = Counter(way.site.counters()) - before
-        return (added["calls"] - 1, added["failed"]) == (added["expired"] + added["cancelled"], 0)
-
-    wait_until(is_counted_once)
+    # On a busy machine the request may not be sent in time, or be cancelled before it expires.
+    wait_until(lambda: (added("calls") - 1, added("failed")) == (added("expired", "cancelled"), 0))
 
 
 @over(WITH_STREAMS, WITH_CONTROLLER[1:])

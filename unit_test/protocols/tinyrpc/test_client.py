@@ -335,7 +335,7 @@ def test_what_the_protocol_cannot_carry_is_refused(address: str) -> None:
 def test_a_reply_beyond_the_limit_breaks_the_connection(address: str) -> None:
     with RpcClient(address, wire="tinyrpc", body_bytes_max=65536) as client:
         with pytest.raises(RpcError, match="limit 65536") as caught:
-            client.call("Foo.Friends", 20_000)
+            client.call("Foo.Friends", 20_000, timeout_s=WAIT_S)
         assert caught.value.errno == Errno.BAD_RESPONSE
         assert client.call("Foo.Sum", Args(1, 2), result=int) == 3
 
