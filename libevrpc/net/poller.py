@@ -144,7 +144,7 @@ class Poller:
         self.owner, self.ticket = 0, ticket
         if self._parked:  # read after `ticket` is set; `stand_by` does the reverse
             self._parked = False
-            self._alarm.put(None)
+            self._wake_stand_by()
         return ticket
 
     def claim(self, ticket: int) -> bool:
@@ -162,7 +162,16 @@ class Poller:
     def give_back(self) -> None:
         """Leave the loop to the thread that stands by."""
         self._given_back = self.leave()
-        self._alarm.put(None)
+        self._wake_stand_by()
+
+    def _wake_stand_by(self) -> None:
+        """Wake the thread that stands by. This must not fail, since the loop has no owner."""
+        while True:
+            try:
+                self._alarm.put(None)
+                return
+            except MemoryError:
+                continue
 
     def stand_by(self, tick_s: float) -> None:
         """Block until the loop is given back or stays left for `tick_s`; then be its owner."""
