@@ -113,11 +113,11 @@ def cuts(rng: Random, data: bytes) -> list[bytes]:
             return [data[a:b] for a, b in zip([0, *places], [*places, len(data)], strict=True)]
 
 
-def until(seconds: float, step: Callable[[], None]) -> int:
-    """Repeat `step` for a duration; return the number of repetitions."""
+def until(seconds: float, count_min: int, step: Callable[[], None]) -> int:
+    """Repeat `step` for a duration and at least `count_min` times; return the repetitions."""
     end_s = time.monotonic() + seconds
     count = 0
-    while time.monotonic() < end_s:
+    while time.monotonic() < end_s or count < count_min:
         step()
         count += 1
     return count
@@ -140,7 +140,7 @@ def fuzz_readers(rng: Random, seeds: Sequence[bytes], wires: Sequence[str], seco
         if (took_s := time.thread_time() - began_s) > SLOW_S:
             raise FaultError("reader", pieces, f"busy for {took_s:.1f} s")
 
-    streams = until(seconds, step)
+    streams = until(seconds, 200, step)
     return {
         "reader_streams": streams,
         "reader_requests": requests,
@@ -161,7 +161,7 @@ def fuzz_server(rng: Random, seeds: Sequence[bytes], wires: Sequence[str], secon
             last.clear()
 
     try:
-        streams = until(seconds, step)
+        streams = until(seconds, 30, step)
         live.check()
         return {"server_streams": streams, **live.close()}
     except Exception as exc:

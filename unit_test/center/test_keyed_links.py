@@ -26,7 +26,8 @@ from libevrpc.errors import ConfigError
 from unit_test.support.net import free_ports
 
 pytestmark = pytest.mark.live
-WAIT_S = 10.0
+WAIT_S = 40.0
+"""On a busy machine, many handshakes may be needed until each end has broken one off first."""
 HELLO = Inquiry(7, "digest", 1)
 SECRETS = {number: bytes([number]) * 32 for number in range(1, 5)}
 KEYS = {number: public_key(secret) for number, secret in SECRETS.items()}

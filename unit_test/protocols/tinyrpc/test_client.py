@@ -87,7 +87,7 @@ codecs = pytest.mark.parametrize("codec", ["gob", "json", "msgpack"])
 @ways
 @codecs
 def test_typed_calls_of_a_real_server(address: str, wire: str, codec: str) -> None:
-    with RpcClient(address, wire=wire, codec=codec) as client:
+    with RpcClient(address, wire=wire, codec=codec, timeout_s=WAIT_S) as client:
         assert client.call("Foo.Sum", Args(1, 3), result=int) == 4
         assert client.call("Foo.Sum", SimpleNamespace(Num1=1, Num2=3)) == 4
         future = client.future("Foo.Friends", 3, result=Friends)
