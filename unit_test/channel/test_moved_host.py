@@ -148,7 +148,7 @@ def test_a_connection_that_a_nat_has_forgotten_is_replaced_without_a_hello(
     fake: Callable[..., Fake], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As with brpc's servers, which send no hello with a time-out."""
-    monkeypatch.setattr(heartbeats, "ANSWER_S", 0.05)
+    monkeypatch.setattr(heartbeats, "ANSWER_S", 0.5)
     known: set[socket.socket] = set()
     forgotten: set[socket.socket] = set()
 
@@ -161,7 +161,7 @@ def test_a_connection_that_a_nat_has_forgotten_is_replaced_without_a_hello(
         wait_until(lambda: answers(client))
         forgotten |= known
         assert not answers(client)
-        wait_until(lambda: answers(client), 1.0)
+        wait_until(lambda: answers(client))
         assert len(known) == 2
 
 

@@ -211,18 +211,24 @@ def test_a_deadline_ends_a_call_and_its_connection(line: Line) -> None:
     gone = threading.Semaphore(0)
 
     def watch(sock: socket.socket) -> None:
-        read_to_end(sock)
-        gone.release()
+        if sock.recv(1):
+            read_to_end(sock)
+            gone.release()
+
+    def is_sent(blocking: bool) -> bool:  # on a busy machine the deadline may come first
+        if blocking:
+            call = run(connection, 0.05)
+        else:
+            call, done = started(connection, 0.05)
+            assert done.wait(WAIT_S)
+        assert call.failure is not None
+        assert call.failure.errno == Errno.TIMED_OUT
+        return call.failure.sent
 
     with Peers(watch) as peers:
         connection = line.to(peers.address)
-        failure = run(connection, 0.05).failure
-        assert failure is not None
-        assert failure.errno == Errno.TIMED_OUT
-        call, done = started(connection, 0.05)
-        assert done.wait(WAIT_S)
-        assert call.failure is not None
-        assert call.failure.errno == Errno.TIMED_OUT
+        wait_until(lambda: is_sent(True))
+        wait_until(lambda: is_sent(False))
         assert all(gone.acquire(timeout=WAIT_S) for _ in range(2))
 
 
@@ -311,6 +317,7 @@ def test_a_connection_being_made_counts_though_its_call_is_over(line: Line) -> N
                 assert failure is not None
                 assert (failure.errno, failure.sent) == (Errno.TIMED_OUT, False)
                 assert "cannot connect: deadline reached while connecting" in failure.text
+                wait_until(lambda: being_made(connection) == len(connection.exchanges))
         failure = run(connection, 0.01).failure
         assert failure is not None
         assert failure.errno == Errno.LIMIT

@@ -118,7 +118,8 @@ def test_a_thread_that_gives_up_the_gil_only_under_the_lock_lets_a_waiter_in():
 
 def test_ctrl_c_ends_the_wait_for_a_lock():
     def interrupt_once(*ignored):
-        if not raised:
+        if armed:
+            armed.clear()
             raised.append(True)
             raise KeyboardInterrupt
 
@@ -126,11 +127,12 @@ def test_ctrl_c_ends_the_wait_for_a_lock():
         wait_until(lambda: raised or signal.pthread_kill(main, signal.SIGUSR1))
 
     (lock := native.Lock()).acquire()
-    main, raised, timer = threading.get_ident(), [], threading.Timer(0.05, interrupt)
+    main, armed, raised, timer = threading.get_ident(), [], [], threading.Timer(0.05, interrupt)
     before = signal.signal(signal.SIGUSR1, interrupt_once)
     try:
+        timer.start()
         with pytest.raises(KeyboardInterrupt):
-            (timer.start(), lock.acquire())
+            (armed.append(True), lock.acquire())
     finally:
         timer.join()
         signal.signal(signal.SIGUSR1, before)
