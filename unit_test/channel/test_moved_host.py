@@ -98,7 +98,7 @@ def test_a_host_that_returns_with_another_address_is_called_there(
         host.gone.set()
         assert not answers(client)
         named[0] = "127.0.0.3"
-        wait_until(lambda: answers(client), 1.0)
+        wait_until(lambda: answers(client), WAIT_S / 2)
 
 
 @pytest.fixture
@@ -141,7 +141,7 @@ def test_callers_that_cancel_instead_of_a_deadline_are_served_there_too(
         host.gone.set()
         assert not answered()
         named[0] = "127.0.0.3"
-        wait_until(answered, 1.0)
+        wait_until(answered, WAIT_S / 2)
 
 
 def test_a_connection_that_a_nat_has_forgotten_is_replaced_without_a_hello(
@@ -200,6 +200,6 @@ def test_a_center_that_has_moved_is_asked_at_its_new_address(
         host.gone.set()
         assert not answered()
         named[0] = "127.0.0.3"
-        wait_until(answered, 1.0)
+        wait_until(answered, WAIT_S / 2)
     finally:
         link.close()
