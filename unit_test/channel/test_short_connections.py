@@ -215,7 +215,7 @@ def test_a_deadline_ends_a_call_and_its_connection(line: Line) -> None:
             read_to_end(sock)
             gone.release()
 
-    def is_sent(blocking: bool) -> bool:  # on a busy machine the deadline may come first
+    def hangs_up(blocking: bool) -> bool:  # on a busy machine the deadline may precede the request
         if blocking:
             call = run(connection, 0.05)
         else:
@@ -223,13 +223,12 @@ def test_a_deadline_ends_a_call_and_its_connection(line: Line) -> None:
             assert done.wait(WAIT_S)
         assert call.failure is not None
         assert call.failure.errno == Errno.TIMED_OUT
-        return call.failure.sent
+        return gone.acquire(timeout=1.0)
 
     with Peers(watch) as peers:
         connection = line.to(peers.address)
-        wait_until(lambda: is_sent(True))
-        wait_until(lambda: is_sent(False))
-        assert all(gone.acquire(timeout=WAIT_S) for _ in range(2))
+        wait_until(lambda: hangs_up(True))
+        wait_until(lambda: hangs_up(False))
 
 
 def test_a_cancelled_call_hangs_up(line: Line) -> None:

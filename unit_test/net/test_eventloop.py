@@ -192,6 +192,19 @@ def test_the_end_of_turn_is_repeated_until_it_returns_none(loop, caplog) -> None
     assert (answers, caplog.text) == ([], "")
 
 
+def test_a_hook_that_fails_is_called_again_without_an_event(loop: EventLoop, monkeypatch) -> None:
+    failures, over = [MemoryError] * 2, threading.Event()
+
+    def end_turn():
+        if failures:
+            raise failures.pop()
+        over.set()
+
+    monkeypatch.setattr("libevrpc.net.eventloop._SLEEP_S_MAX", 3 * WAIT_S)
+    loop.post(lambda: loop.call_after_turns(end_turn))
+    assert over.wait(WAIT_S)
+
+
 def test_callbacks_that_exit_do_not_end_the_loop(
     loop: EventLoop, socket_pair: tuple[socket.socket, socket.socket]
 ) -> None:

@@ -1,11 +1,15 @@
 """A loop has one owner at a time, and the thread that stands by takes it over from a slow job."""
 
+import runpy
 import select
+import sys
 import threading
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
+from libevrpc import native
 from libevrpc.net.poller import Poller
 from unit_test.support.rpc import WAIT_S
 
@@ -59,3 +63,31 @@ def test_the_loop_returns_to_the_thread_that_stands_by(poller, blocks):
     worker.join()
     assert (poller.owner, kept) == (threading.get_ident(), [not blocks])
     assert (poller.running, list(poller.jobs)) == ((slow, [later]) if blocks else (None, []))
+
+
+def test_a_lack_of_memory_loses_neither_a_job_nor_a_wake_up():
+    """Only in Python do these steps need memory, so the test loads a copy without C."""
+
+    class Unclaimed(dict):
+        def __setitem__(self, *item):
+            fail_once()
+            super().__setitem__(*item)
+
+    def fail_once():
+        if lacks:
+            raise lacks.pop()
+
+    with mock.patch.object(native, "replaceable", lambda reference: reference):
+        reference = runpy.run_path(sys.modules["libevrpc.net.poller"].__file__)["Poller"]
+    lacks, done = [MemoryError], []
+    poller = reference(SimpleNamespace(poll=lambda *_: []), None)
+    poller._unclaimed = Unclaimed()  # noqa: SLF001
+    poller.jobs.append(SimpleNamespace(run=lambda: done.append("job")))
+    with pytest.raises(MemoryError):
+        poller.poll(0.0, True)
+    assert poller.poll(0.0, True)
+    lacks.append(MemoryError)
+    poller._unclaimed = {}  # noqa: SLF001
+    poller._alarm = SimpleNamespace(put=lambda _: fail_once() or done.append("wake-up"))  # noqa: SLF001
+    poller.give_back()
+    assert done == ["job", "wake-up"]

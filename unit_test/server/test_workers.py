@@ -17,6 +17,7 @@ import pytest
 
 from libevrpc import RpcClient, RpcServer, StatusCode, inline
 from libevrpc.net.eventloop import EventLoop, on_any_loop
+from libevrpc.net.transport import Transport
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.methods import MethodEntry
@@ -172,7 +173,7 @@ def test_no_more_handlers_run_than_there_are_workers(start, workers):
 
 
 def test_a_worker_that_is_slow_to_wake_counts_against_the_limit(monkeypatch):
-    monkeypatch.setattr(WorkerPool, "_work", lambda _: None)
+    monkeypatch.setattr(WorkerPool, "_work", lambda *_: None)
     pool = WorkerPool(2, 10)
     pool.submit([None] * 5)
     for _ in range(5):
@@ -181,7 +182,7 @@ def test_a_worker_that_is_slow_to_wake_counts_against_the_limit(monkeypatch):
 
 
 def test_a_lone_call_waits_for_a_worker_that_is_slow_to_wake(monkeypatch):
-    monkeypatch.setattr(WorkerPool, "_work", lambda _: None)
+    monkeypatch.setattr(WorkerPool, "_work", lambda *_: None)
     monkeypatch.setattr("libevrpc.server.executors.workers._PATIENCE_S", WAIT_S)
     pool = WorkerPool(2, 10)
     pool.submit([None])
@@ -252,6 +253,38 @@ def test_a_lone_caller_keeps_a_worker_that_loses_the_processor(start, monkeypatc
         monkeypatch.setattr(ServerCall, "run", lambda call: pause(run(call)))
     service = start()
     assert {service.client.call("Service.work") for _ in range(20)} == {"libevrpc-work-0"}
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+def test_a_worker_gets_the_call_after_a_deferred_reply_unless_it_blocks(start, monkeypatch, blocks):
+    """After the reply, the worker either runs an interceptor that blocks or loses the processor."""
+
+    def answer(controller):
+        controller.defer().reply(thread_name())
+
+    def interceptor(call):
+        yield
+        if blocks and not held.is_set():
+            held.set()
+            released.wait(3 * WAIT_S)
+
+    def run_then_pause(call):
+        run(call)
+        held.set()
+        threading.Event().wait(0.02)
+
+    run, held, released = ServerCall.run, threading.Event(), threading.Event()
+    monkeypatch.setattr("libevrpc.server.executors.workers._PATIENCE_S", 3 * WAIT_S)
+    monkeypatch.setattr(WorkerPool, "can_run_loop", lambda *_: False)
+    monkeypatch.setattr(ServerCall, "run", run_then_pause)
+    service = start(interceptors=[interceptor])
+    service.server.add_object(SimpleNamespace(answer=answer), "Other")
+    try:
+        assert service.client.call("Other.answer") == "libevrpc-work-0"
+        assert held.wait(WAIT_S)
+        assert service.client.call("Service.work") == f"libevrpc-work-{blocks:d}"
+    finally:
+        released.set()
 
 
 @pytest.mark.parametrize("cancelled", [False, True])
@@ -360,6 +393,18 @@ def test_a_worker_that_lacks_memory_still_gives_the_loop_back(start, monkeypatch
     monkeypatch.setattr(EventLoop, "on_loop", fail_once)
     assert service.client.call("Service.note").startswith("libevrpc-loop-")
     assert not failures
+
+
+@pytest.mark.usefixtures("no_takeover")
+def test_replies_that_a_worker_cannot_send_end_their_connection(start, monkeypatch):
+    def fail(transport):
+        raise MemoryError
+
+    service = start()
+    hand_over(service)
+    monkeypatch.setattr(Transport, "uncork", fail)
+    service.raw.send(frames(("work", b"[]"), ("work", b"[]")))
+    assert service.raw.closed()
 
 
 @pytest.mark.parametrize("failing", range(24))

@@ -182,13 +182,14 @@ class ServerCall(CallCore):
         failed: its outcome is an error of its own.
         replied_early: a deferred reply was sent, so the handler may outlive its call.
         failure_replaced: an interceptor has replaced the controller's failure by a response.
+        run_over: its run has ended without finishing it.
         token_name: of the request's own token.
         on_release: called once when the call has ended and its handler is done.
         on_cancel: cancels its task.
         rest: of its interceptors, which see a deferred reply after it was sent.
     """
 
-    cancelled = failed = replied_early = failure_replaced = False
+    cancelled = failed = replied_early = failure_replaced = run_over = False
     token_name = ""
     stream: ServerStream | None = None
     call_log: ServerCallLog | None = None
@@ -208,7 +209,8 @@ class ServerCall(CallCore):
 
         If its own run has not ended the call, it may be released while that run goes on.
         """
-        return self.scope.call is not None or self.cancelled or self.replied_early
+        goes_on = self.scope.call is not None or self.cancelled or self.replied_early
+        return goes_on and not self.run_over
 
     @property
     def awaited(self) -> bool:
@@ -278,6 +280,7 @@ class ServerCall(CallCore):
             # Only now: a context is entered by one thread at a time.
             self.rest = None
             self.after_deferred(lambda: context.run(rest))
+        self.run_over = True
 
     def release(self) -> None:
         """Give back what a call holds that has ended, if its handler is done. Thread-safe.

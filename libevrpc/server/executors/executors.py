@@ -216,7 +216,11 @@ class _Uncork:
     transport: Transport
 
     def run(self) -> None:
-        self.transport.uncork()
+        try:
+            self.transport.uncork()
+        except MemoryError:  # the held replies may be lost, and their callers would wait
+            self.transport.close("its replies could not be sent")
+            log_failure(log, "replies cannot be sent peer=%s", self.transport.peer)
 
 
 def _runs_inline(entry: MethodEntry, request: Request) -> bool:

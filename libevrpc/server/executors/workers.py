@@ -79,10 +79,10 @@ class WorkerPool:
         self._handovers: dict[Handover, None] = {}  # whose workers run a loop
         self._threads: list[threading.Thread] = []
         self._searching = False  # a worker was woken and has not looked at the queue yet
-        self._running_fast: set[int] = set()  # busy without a slow handler: they take a call soon
+        self._running_fast: set[object] = set()  # busy without a slow handler: free again soon
         self._last_slow: Job | None = None  # the slow job that began last, while it runs
         self._busy_s = self._counted_s = 0.0  # the time of all busy workers, and until when
-        self._taken: dict[int, Job | None] = {}  # the latest job of each worker that is awake
+        self._taken: dict[object, Job | None] = {}  # the latest job of each worker that is awake
         self._queued_s = -inf  # when the latest job came
         self._overlap_s = -inf  # when there last were two calls at once
         self._progressed = True  # a call was taken since the last `wake_if_stalled`
@@ -244,8 +244,12 @@ class WorkerPool:
         return wake
 
     def _start_thread(self) -> None:
-        number = len(self._threads)
-        thread = threading.Thread(target=self._work, name=f"libevrpc-work-{number}", daemon=True)
+        number, sleep = len(self._threads), threading.Lock()
+        sleep.acquire()
+        thread = threading.Thread(
+            target=self._work, args=(sleep, sleep.release), name=f"libevrpc-work-{number}"
+        )
+        thread.daemon = True
         self._searching = True
         try:
             thread.start()
@@ -257,15 +261,12 @@ class WorkerPool:
 
     # -- a worker -----------------------------------------------------------------------
 
-    def _work(self) -> None:
-        """Run jobs until the pool stops. A worker sleeps on a lock of its own.
+    def _work(self, worker: threading.Lock, wake: Callable[[], object]) -> None:
+        """Run jobs until the pool stops. A worker sleeps on a lock of its own, which is its id too.
 
         Any step may fail for lack of memory. The worker then begins again, so the steps that record
         its state can be repeated: they add and remove its id, and change no counter.
         """
-        sleep, worker = threading.Lock(), threading.get_ident()
-        sleep.acquire()
-        wake = sleep.release
         while True:
             try:
                 with self._lock:
@@ -284,12 +285,12 @@ class WorkerPool:
                             return
                         self._idle.append(wake)
                         break
-                sleep.acquire()
+                worker.acquire()
             except BaseException:  # noqa: BLE001 - it is logged
                 self._last_slow = None  # it may be this worker's, which `_has_taker` would wait for
                 log_failure(log, "worker failed outside of a handler")
 
-    def _run_queued(self, worker: int) -> None:
+    def _run_queued(self, worker: object) -> None:
         """Run jobs until the queue is empty; fast ones without the lock."""
         jobs = self._jobs
         while jobs:
