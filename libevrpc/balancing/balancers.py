@@ -524,16 +524,7 @@ class WeightedBalancer(Balancer):
 
     _now_turn = 0.0
     _prepared: Sequence[EndpointState] = ()
-
-    def __init__(
-        self,
-        rng: Randomness,
-        *,
-        policy: BreakerPolicy | None = None,
-        probe_by_calls: bool = True,
-    ) -> None:
-        super().__init__(rng, policy=policy, probe_by_calls=probe_by_calls)
-        self._turns: list[tuple[float, int]] = []
+    _turns: list[tuple[float, int]] = []  # noqa: RUF012 - `refreshed` replaces it before any change
 
     def refreshed(self, ready: Sequence[EndpointState], endpoints: EndpointSet) -> None:
         """Queue the turns of the new list; endpoints that stay keep theirs."""
