@@ -21,7 +21,13 @@ from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.http import ASK_S, HEARTBEATS_PER_EXPIRY, WAIT_MAX_S, WARNED_MAX, HttpLink
 from libevrpc.registry.record import announcement_of, endpoint_of
-from libevrpc.registry.session import EntryRefusedError, RegistryError, RetryDelay, attempt_all
+from libevrpc.registry.session import (
+    ConnectionlessSession,
+    EntryRefusedError,
+    RegistryError,
+    RetryDelay,
+    attempt_all,
+)
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver
@@ -149,12 +155,13 @@ class ConsulAnnounceSession:
             raise EntryRefusedError(f"{exc} (service {service_id})") from None
 
 
-class ConsulWatchSession:
+class ConsulWatchSession(ConnectionlessSession):
     """Follows the healthy instances of one service by blocking queries. See `WatchSession`."""
 
     polled = False
 
     def __init__(self, target: Target, service: str, token: Reloading[bytes]) -> None:
+        super().__init__()
         self._link = HttpLink(target.endpoints[0], "/v1/", token)
         self._name = target.query.get("name", service)
         self._datacenter = {"dc": target.query["dc"]} if "dc" in target.query else {}
@@ -162,10 +169,6 @@ class ConsulWatchSession:
         self._awaited: list[Any] | None = None
         """The entries that `wait` received, which save `fetch` its request."""
         self._warned: set[str] = set()
-        self._delay = RetryDelay()
-
-    def open(self) -> None:
-        """See `WatchSession.open`."""
 
     def fetch(self) -> tuple[Endpoint, ...]:
         """See `WatchSession.fetch`."""
@@ -178,28 +181,21 @@ class ConsulWatchSession:
         services, _ = self._get("catalog/services", {}, dict)
         return set(services) - {self._name, "consul"}
 
-    def pending_error(self) -> str:
-        """See `WatchSession.pending_error`: `fetch` itself reports errors at once."""
-        return ""
-
     def wait(self, timeout_s: float) -> bool:
         """See `WatchSession.wait`."""
         try:
             self._awaited = self._instances(self._index, min(timeout_s, WAIT_MAX_S))
         except RegistryError:
-            if not self._delay.wait(0.0):
+            if not self._retry_delay.wait(0.0):
                 raise
             self._link.clear_interrupt()
             return False
         # Also without a change: "Blocking Queries" asks for a rate limit, and fetches have one.
         return True
 
-    def close(self) -> None:
-        """See `WatchSession.close`."""
-
     def wake(self) -> None:
         """See `WatchSession.wake`. It also ends a fetch."""
-        self._delay.wake()
+        super().wake()
         self._link.interrupt()
 
     def _instances(self, index: int, wait_s: float) -> list[Any]:

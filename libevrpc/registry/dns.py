@@ -19,7 +19,7 @@ from dataclasses import replace
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.config.settings import ClientSettings
 from libevrpc.net.dialer import DialOptions, dial
-from libevrpc.registry.session import RegistryError, RetryDelay
+from libevrpc.registry.session import ConnectionlessSession, RegistryError, RetryDelay
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
@@ -113,7 +113,7 @@ class _Lookup:
         self.done.wake()
 
 
-class DnsWatchSession:
+class DnsWatchSession(ConnectionlessSession):
     """Looks up the addresses of one name. See `WatchSession`.
 
     Args:
@@ -123,17 +123,12 @@ class DnsWatchSession:
             family, see `_one_family`.
     """
 
-    polled = True
-
     def __init__(self, host: str, port: int, family: str = "") -> None:
+        super().__init__()
         self._host = host
         self._port = port
         self._family = family
-        self._retry_delay = RetryDelay()
         self._lookup: _Lookup | None = None
-
-    def open(self) -> None:
-        """See `WatchSession.open`: there is no connection."""
 
     def fetch(self) -> tuple[Endpoint, ...]:
         """See `WatchSession.fetch`. If a look-up takes too long, the next fetch uses its answer."""
@@ -189,25 +184,8 @@ class DnsWatchSession:
             return False
         return True
 
-    def others(self) -> tuple[str, ...]:
-        """See `WatchSession.others`: DNS has no services."""
-        return ()
-
-    def pending_error(self) -> str:
-        """See `WatchSession.pending_error`."""
-        return ""
-
-    def wait(self, timeout_s: float) -> bool:
-        """See `WatchSession.wait`: only the next look-up shows a change."""
-        self._retry_delay.wait(timeout_s)
-        return False
-
-    def close(self) -> None:
-        """See `WatchSession.close`. A look-up that still runs ends by itself."""
-
     def wake(self) -> None:
-        """See `WatchSession.wake`."""
-        self._retry_delay.wake()
-        lookup = self._lookup
-        if lookup is not None:
+        """See `WatchSession.wake`. A look-up that still runs then ends by itself."""
+        super().wake()
+        if (lookup := self._lookup) is not None:
             lookup.done.wake()

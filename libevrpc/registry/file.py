@@ -29,7 +29,7 @@ from libevrpc.config.textfile import decode_text
 from libevrpc.errors import ConfigError
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.registry.record import announcement_of, endpoint_of
-from libevrpc.registry.session import RegistryError, RetryDelay
+from libevrpc.registry.session import ConnectionlessSession, RegistryError
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
@@ -59,7 +59,7 @@ def resolver(target: Target, service: str, settings: ClientSettings) -> SessionR
     )
 
 
-class FileWatchSession:
+class FileWatchSession(ConnectionlessSession):
     """Reads a list from a file, and again when the file has changed. See `WatchSession`.
 
     Args:
@@ -68,17 +68,12 @@ class FileWatchSession:
         every_s: how often the file is checked for a change.
     """
 
-    polled = True
-
     def __init__(self, path: str, service: str, every_s: float = EVERY_S) -> None:
+        super().__init__()
         self._path = path
         self._service = service
         self._every_s = every_s
-        self._retry_delay = RetryDelay()
         self._read_version: _Version | None = None
-
-    def open(self) -> None:
-        """See `WatchSession.open`: each fetch opens the file."""
 
     def fetch(self) -> tuple[Endpoint, ...]:
         """See `WatchSession.fetch`."""
@@ -94,10 +89,6 @@ class FileWatchSession:
         """See `WatchSession.others`."""
         return services_of(self._read()[0])
 
-    def pending_error(self) -> str:
-        """See `WatchSession.pending_error`."""
-        return ""
-
     def wait(self, timeout_s: float) -> bool:
         """See `WatchSession.wait`."""
         left_s = timeout_s
@@ -108,13 +99,6 @@ class FileWatchSession:
                 return False
             left_s -= self._every_s
         return self._version() != self._read_version
-
-    def close(self) -> None:
-        """See `WatchSession.close`."""
-
-    def wake(self) -> None:
-        """See `WatchSession.wake`."""
-        self._retry_delay.wake()
 
     def _version(self) -> _Version | None:
         """Return the file's present version; None: it does not exist."""

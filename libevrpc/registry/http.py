@@ -36,7 +36,7 @@ from libevrpc.registry.http_table import (
     read_list,
 )
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
-from libevrpc.registry.session import RegistryError, RetryDelay, dial_by
+from libevrpc.registry.session import ConnectionlessSession, RegistryError, RetryDelay, dial_by
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
@@ -349,7 +349,7 @@ class HttpAnnounceSession:
             removing.interrupt()
 
 
-class HttpWatchSession:
+class HttpWatchSession(ConnectionlessSession):
     """Lists the servers of one service at all registries. See `WatchSession`.
 
     If a registry does not answer, its last list is used, without the servers that other registries
@@ -367,12 +367,12 @@ class HttpWatchSession:
             warned: unreadable entries that the log has already, kept from session to session.
             token: sent with each request.
         """
+        super().__init__()
         self._dialect = DIALECTS[target.query.get("dialect", "tinyrpc")]
         self._every_s = target.seconds("every", EVERY_S)
         self._service = service
         self._registries = _registries_of(target, token)
         self._warned = warned
-        self._retry_delay = RetryDelay()
         self._waiting: HttpLink | None = None
         self._woken = False
         self._services: set[str] = set()
@@ -381,9 +381,6 @@ class HttpWatchSession:
     def polled(self) -> bool:
         """See `WatchSession.polled`: only a single registry of ours sends changes."""
         return len(self._registries) > 1 or not self._registries[0].version
-
-    def open(self) -> None:
-        """See `WatchSession.open`."""
 
     def fetch(self) -> tuple[Endpoint, ...]:
         """See `WatchSession.fetch`. A wake ends it."""
@@ -528,15 +525,11 @@ class HttpWatchSession:
             self._retry_delay.wait(min(left_s, RETRY_S, self._every_s))
         return changed or len(self._registries) > 1
 
-    def close(self) -> None:
-        """See `WatchSession.close`."""
-
     def wake(self) -> None:
         """See `WatchSession.wake`."""
-        self._retry_delay.wake()
+        super().wake()
         self._woken = True
-        waiting = self._waiting
-        if waiting is not None:
+        if (waiting := self._waiting) is not None:
             waiting.interrupt()
 
 

@@ -10,7 +10,7 @@ from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.protocols.lars.client import LarsClient
 from libevrpc.protocols.lars.codec import Module, parse_module
-from libevrpc.registry.session import RegistryError, RetryDelay
+from libevrpc.registry.session import ConnectionlessSession, RegistryError
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
@@ -86,40 +86,19 @@ class _AgentBalancer(LarsBalancer):
             self._agent.report(*self._module, endpoint.host, endpoint.port, int(not ok))
 
 
-class _AgentSession:
+class _AgentSession(ConnectionlessSession):
     """Polls the route of one module; there is no connection. See `WatchSession`."""
 
-    polled = True
-
     def __init__(self, agent: LarsClient, module: Module) -> None:
+        super().__init__()
         self._agent = agent
         self._module = module
-        self._delay = RetryDelay()
-
-    def open(self) -> None:
-        pass
 
     def fetch(self) -> tuple[Endpoint, ...]:
         try:
             return tuple(Endpoint(*each) for each in self._agent.get_route(*self._module))
         except RpcError as exc:
             raise RegistryError(exc.text) from None
-
-    def others(self) -> tuple[str, ...]:
-        return ()
-
-    def pending_error(self) -> str:
-        return ""
-
-    def wait(self, timeout_s: float) -> bool:
-        self._delay.wait(timeout_s)
-        return False
-
-    def close(self) -> None:
-        pass
-
-    def wake(self) -> None:
-        self._delay.wake()
 
 
 resolver = LarsResolver

@@ -157,6 +157,41 @@ class RetryDelay:
         self._event.set()
 
 
+class ConnectionlessSession:
+    """The base of a `WatchSession` that keeps no connection; by default it polls."""
+
+    def __init__(self) -> None:
+        self._retry_delay = RetryDelay()
+
+    @property
+    def polled(self) -> bool:
+        """See `WatchSession.polled`."""
+        return True
+
+    def open(self) -> None:
+        """See `WatchSession.open`."""
+
+    def others(self) -> Collection[str]:
+        """See `WatchSession.others`."""
+        return ()
+
+    def pending_error(self) -> str:
+        """See `WatchSession.pending_error`."""
+        return ""
+
+    def wait(self, timeout_s: float) -> bool:
+        """See `WatchSession.wait`: only the next fetch shows a change."""
+        self._retry_delay.wait(timeout_s)
+        return False
+
+    def close(self) -> None:
+        """See `WatchSession.close`."""
+
+    def wake(self) -> None:
+        """See `WatchSession.wake`."""
+        self._retry_delay.wake()
+
+
 class DeadlineSocket(socket.socket):
     """A blocking socket with one deadline for all reads and writes of a request. One thread.
 
