@@ -48,10 +48,10 @@ class Binding(Generic[AnyEngine]):
         streams: by their ids.
     """
 
-    __slots__ = ("_lock", "_owner", "_posted", "_watching", "engine", "streams", "transport")
+    __slots__ = ("_lock", "_posted", "_watching", "engine", "owner", "streams", "transport")
 
     def __init__(self, engine: AnyEngine, transport: Transport, owner: BindingOwner) -> None:
-        self.engine, self.transport, self._owner = engine, transport, owner
+        self.engine, self.transport, self.owner = engine, transport, owner
         self.streams: dict[int, Any] = {}
         self._lock = threading.RLock()  # an HTTP page is made under it, and may answer calls
         self._posted = 0  # jobs of `poster`
@@ -90,7 +90,7 @@ class Binding(Generic[AnyEngine]):
             self._flush()
             events = self.engine.take_events()
         if events and (others := [event for event in events if not self._take_after_step(event)]):
-            self._owner.on_events(self, others)
+            self.owner.on_events(self, others)
         return result
 
     def _take_after_step(self, event: Event) -> bool:

@@ -201,7 +201,7 @@ static PyObject *count_unanswered(Table *self, PyObject *Py_UNUSED(none)) {
 }
 
 static PyMemberDef Table_members[] = {
-    FIXED(Table, owner),
+    OBJECT(Table, owner), /* replaced only while no call is in flight or being finished */
     FIXED(Table, host),
     FIXED(Table, poller),
     FIXED(Table, context),

@@ -13,18 +13,12 @@ _COMPACT_AT = 64
 class Timer:
     """One timer. The caller needs it only to cancel it."""
 
-    __slots__ = ("callback", "deadline_s", "in_heap", "order")
+    __slots__ = ("callback", "deadline_s", "in_heap")
 
-    def __init__(self, deadline_s: float, order: int, callback: Callable[[], object]) -> None:
+    def __init__(self, deadline_s: float, callback: Callable[[], object]) -> None:
         self.deadline_s = deadline_s
-        self.order = order
         self.callback: Callable[[], object] | None = callback
         self.in_heap = True
-
-    def __lt__(self, other: Timer) -> bool:
-        if self.deadline_s == other.deadline_s:
-            return self.order < other.order
-        return self.deadline_s < other.deadline_s
 
 
 class TimerHeap:
@@ -41,7 +35,7 @@ class TimerHeap:
 
     def __init__(self) -> None:
         self.earliest_s = inf
-        self._heap: list[Timer] = []
+        self._heap: list[tuple[float, int, Timer]] = []  # tuples are compared in C
         self._order = 0
         self._cancelled = 0
 
@@ -52,8 +46,8 @@ class TimerHeap:
     def arm(self, deadline_s: float, callback: Callable[[], object]) -> Timer:
         """Add a timer for `callback`; timers with equal deadlines keep their order."""
         self._order += 1
-        timer = Timer(deadline_s, self._order, callback)
-        heappush(self._heap, timer)
+        timer = Timer(deadline_s, callback)
+        heappush(self._heap, (deadline_s, self._order, timer))
         self.earliest_s = min(self.earliest_s, deadline_s)
         return timer
 
@@ -66,17 +60,17 @@ class TimerHeap:
             return
         self._cancelled += 1
         if self._cancelled >= _COMPACT_AT and self._cancelled * 2 > len(self._heap):
-            self._heap = [entry for entry in self._heap if entry.callback is not None]
+            self._heap = [entry for entry in self._heap if entry[2].callback is not None]
             heapify(self._heap)
             self._cancelled = 0
 
     def next_deadline_s(self) -> float | None:
         """Return the earliest deadline; None if no timer is armed."""
         heap = self._heap
-        while heap and heap[0].callback is None:
+        while heap and heap[0][2].callback is None:
             heappop(heap)
             self._cancelled -= 1
-        return heap[0].deadline_s if heap else None
+        return heap[0][0] if heap else None
 
     def pop_due(self, now_s: float) -> Iterator[Callable[[], object]]:
         """Remove the timers that are due at `now_s`; yield their callbacks, earliest first.
@@ -87,8 +81,8 @@ class TimerHeap:
         """
         due: list[Timer] = []
         heap = self._heap
-        while heap and heap[0].deadline_s <= now_s:
-            timer = heappop(heap)
+        while heap and heap[0][0] <= now_s:
+            timer = heappop(heap)[2]
             timer.in_heap = False
             if timer.callback is None:
                 self._cancelled -= 1

@@ -295,6 +295,9 @@ class ServerEngine(Engine):
         """Ask the peer to close the connection; return False if that is not possible now."""
         return False
 
+    def on_closed(self) -> None:
+        """Drop the references that make a cycle: the connection has ended."""
+
     def time_out(self) -> bool:
         """Answer a request that takes too long to arrive, and close; False: there is no answer."""
         return False

@@ -56,6 +56,13 @@ class Engines:
         """True while the peer may be one that takes the end of the connection for an answer."""
         return not self.bindings and any(adapter.resets for adapter in self._adapters)
 
+    def on_closed(self, owner: BindingOwner) -> None:
+        """Send further events of the engines to another owner: the connection has ended."""
+        self._owner = owner
+        for binding in self.bindings:
+            binding.owner = owner
+            binding.engine.on_closed()
+
     def binding_of(self, engine: ServerEngine) -> Binding[ServerEngine]:
         """Return the binding of an engine. Thread-safe."""
         for binding in self.bindings:

@@ -305,3 +305,20 @@ class Session(SessionCore):
         self._log_drops(self._drops.count if self._drops else 0, "since the last warning")
         self._host.on_closed(self, reason)
         self.calls.end_hooks.run()
+        self.transport.loop.post(self._end_cycles)
+
+    def _end_cycles(self) -> None:
+        """Let reference counting free the connection: see `center/memory.py` for the reason."""
+        if not self.calls.count_unanswered():  # else a one-way call still runs
+            self.calls.owner = self.transport.owner = _CLOSED
+            self._engines.on_closed(_CLOSED)
+
+
+class _Closed:
+    """The owner of the parts of a closed session. Controllers may still reach them."""
+
+    def __getattr__(self, name: str) -> Callable[..., bool]:
+        return lambda *arguments: False
+
+
+_CLOSED: Any = _Closed()

@@ -112,6 +112,10 @@ class PrpcEngine(Engine):
         self._open: dict[int, Any] = {}
         self._closing: dict[int, Any] = {}
 
+    def on_closed(self) -> None:
+        """See `ServerEngine`: a server's decoder refers to its engine."""
+        self.frames = self._decoder = PrpcDecoder("server", self.limits)
+
     def receive(self, data: bytes) -> None:
         """See `Engine`."""
         for event in self._decoder.receive_data(data):

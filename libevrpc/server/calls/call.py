@@ -263,7 +263,7 @@ class ServerCall(CallCore):
             end_child(error)
         if error is None and controller is not None and not self.failure_replaced:
             error = controller.failure
-            if error is None and controller.deferred is not None:
+            if error is None and controller.deferred:
                 return False
         if error is not None:
             return self.owner.finish(self, self.error_of(error, controller, False))
@@ -360,6 +360,7 @@ class ServerCall(CallCore):
             outcome = self.error_of(error, controller, False)
         if sent := self.owner.finish(self, outcome):
             self.replied_early = True
+            controller.drop_cancel_hooks()
             self._settle(result, error)
         return sent
 

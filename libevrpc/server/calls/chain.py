@@ -115,7 +115,7 @@ def _serve(call: ServerCall, arguments: Any, seen: Call | None = None) -> Any:
             for message in result:
                 stream.send(_encode(call, seen, message))
         result = END_OF_STREAM
-    elif controller is not None and controller.deferred is not None and not controller.failed():
+    elif controller is not None and controller.deferred and not controller.failed():
         return DEFERRED
     return _checked(call, controller, result)
 
@@ -136,7 +136,7 @@ async def _serve_async(call: ServerCall, arguments: Any, seen: Call | None = Non
                 async for message in result:
                     await stream.send_async(_encode(call, seen, message))
             result = END_OF_STREAM
-        elif controller is not None and controller.deferred is not None and not controller.failed():
+        elif controller is not None and controller.deferred and not controller.failed():
             from libevrpc.net.asyncio_bridge import Waiter
 
             call.after_deferred((waiter := Waiter()).wake)

@@ -50,7 +50,7 @@ class ServerController(GrpcioContext):
     _call: Controlled
     _cancel_hooks: list[Callable[[], object]] | None = None
     _cancel_event: threading.Event | None = None  # made when needed: it is expensive
-    deferred: Deferred | None = None
+    deferred = False  # not the `Deferred` itself, which would make a cycle
     response_attachment = b""
     """Raw bytes to send beside the reply."""
     compress_type = 0
@@ -158,6 +158,10 @@ class ServerController(GrpcioContext):
                 return
             hook()
 
+    def drop_cancel_hooks(self) -> None:
+        """Forget the hooks of an answered call: they often refer to it. For `ServerCall`."""
+        vars(self).get("_cancel_hooks", []).clear()
+
     def on_disconnect(self, key: object, hook: Callable[[], object]) -> bool:
         """Run `hook` once when the caller's connection ends, also after this call.
 
@@ -180,8 +184,8 @@ class ServerController(GrpcioContext):
         try:
             super().abort(code, details, trailing_metadata)
         except RpcError as error:
-            if self.deferred is not None:
-                self.deferred.fail(error)
+            if self.deferred:
+                self.defer().fail(error)
             raise
 
     def failed(self) -> bool:
@@ -202,9 +206,8 @@ class ServerController(GrpcioContext):
 
         Return the object to reply with, from any thread. The deadline still holds.
         """
-        if self.deferred is None:
-            self.deferred = Deferred(self._call, self)
-        return self.deferred
+        self.deferred = True
+        return Deferred(self._call, self)
 
     def accept_stream(self, *response: Any) -> Stream:
         """Accept the raw stream that the caller has offered; it outlives the call.
