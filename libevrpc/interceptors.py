@@ -139,9 +139,12 @@ class Tracing:
 
         serves, code = call.side == "server", StatusCode.OK
         parent = propagate.extract(call.metadata) if serves else None
-        names = {"rpc.system": "libevrpc", "rpc.service": call.service, "rpc.method": call.method}
+        # The names of opentelemetry.semconv.attributes.rpc_attributes, then two deprecated ones.
+        method = f"{call.service}/{call.method}"
+        names = {"rpc.system.name": "libevrpc", "rpc.method": method}
+        names |= {"rpc.system": "libevrpc", "rpc.service": call.service}
         kind = trace.SpanKind.SERVER if serves else trace.SpanKind.CLIENT
-        span = self._tracer.start_span(f"{call.service}/{call.method}", parent, kind, names)
+        span = self._tracer.start_span(method, parent, kind, names)
         token = context.attach(trace.set_span_in_context(span, parent))
         try:
             if not serves:
@@ -151,6 +154,7 @@ class Tracing:
             code = status_of(exc)
             if not serves or code in _SERVER_FAULTS:
                 span.set_status(trace.StatusCode.ERROR, one_line(str(exc)))
+                span.set_attribute("error.type", code.name)
             raise
         finally:
             context.detach(token)
@@ -160,5 +164,5 @@ class Tracing:
                 span.set_attributes(
                     {f"{other}.address": host.strip("[]"), f"{other}.port": int(port)}
                 )
-            span.set_attribute("rpc.grpc.status_code", int(code))
+            span.set_attributes({"rpc.status_code": code.name, "rpc.grpc.status_code": int(code)})
             span.end()

@@ -8,7 +8,8 @@ A balancer takes no lock: **its methods are called under the client's lock**.
 
 For each call the client calls ``pick``, ``started`` and ``finished``, and ``set_aside`` where the
 connection failed. With any balancer, a call with a key goes to the owner of the key's slot, or to
-one of its backups.
+one of its backups. Of the other calls, servers with a share get that share, and the balancer
+chooses among the other servers.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.balancing.outliers import Outliers, Results
 from libevrpc.balancing.overload import HostQueues
 from libevrpc.balancing.slots import SlotTable
+from libevrpc.balancing.tags import share_of
 from libevrpc.config.settings import AgentSettings
 from libevrpc.errors import ConfigError, StatusCode, UsageError
 
@@ -60,6 +62,7 @@ class EndpointState:
         limit: most calls in flight there; 0: any number.
         tier: a bit for each preferred tag that it lacks, see `Balancer.prefer_tags`; lower is
             better.
+        share: 0..1 of the calls without a key, as its reserved tag has it; 0: it has none.
         in_flight: this client's calls that have started and not finished.
         peak_s: the latency when it was last measured; see `latency_s`.
         calls, failures: since the endpoint was first seen.
@@ -77,6 +80,7 @@ class EndpointState:
         "limit",
         "peak_s",
         "results",
+        "share",
         "tier",
         "weight",
     )
@@ -87,6 +91,7 @@ class EndpointState:
         self.weight = endpoint.weight
         self.limit = endpoint.limit
         self.tier = 0
+        self.share = 0.0
         self.in_flight = 0
         self.calls = 0
         self.failures = 0
@@ -100,6 +105,7 @@ class EndpointState:
         self.endpoint = endpoint
         self.weight = weight
         self.limit = endpoint.limit
+        self.share = share_of(endpoint.tags)
 
     @property
     def full(self) -> bool:
@@ -180,6 +186,8 @@ class Balancer:
         self._states: dict[str, EndpointState] = {}
         self._ready: list[EndpointState] = []
         self._later: list[list[EndpointState]] = []
+        self._sharing: list[EndpointState] = []  # drawn by their shares; not in `_ready`
+        self._share_sums: list[float] = []
         self._aside: list[EndpointState] = []
         self._probe_due_s = NEVER_S
         self._limited = False
@@ -235,8 +243,9 @@ class Balancer:
         """Return the endpoint for the next call.
 
         In this order: an endpoint whose probe is due; the owner of the key's slot, then its
-        backups; the result of `choose`; endpoints of weight 0; of those set aside the one whose
-        probe is due soonest. `prefer_tags` counts in all steps but the first and the last.
+        backups; an endpoint drawn by its share; the result of `choose`; endpoints of weight 0; of
+        those set aside the one whose probe is due soonest. `prefer_tags` counts in all steps but
+        the first and the last.
 
         Args:
             now_s: the present.
@@ -262,6 +271,10 @@ class Balancer:
                 return probe.endpoint
         elif self._outliers is not None and now_s >= self._outliers.due_s and not tried:
             return self._check_outliers(self._outliers, now_s)
+        if self._sharing and not tried:
+            drawn = bisect(self._share_sums, self.rng.random())
+            if drawn < len(self._sharing) and not self._sharing[drawn].full:
+                return self._sharing[drawn].endpoint
         if ready:
             return self.choose(ready, now_s).endpoint
         return self._last_resort(now_s, excluded)
@@ -409,6 +422,7 @@ class Balancer:
         self._ready = [
             each for each in self._compared if each.results.probe_s == NEVER_S
         ] or self._compared
+        self._separate_shares()
         self._aside = [state for state in states if not state.breaker.closed]
         self._plan_probe()
         try:
@@ -417,6 +431,21 @@ class Balancer:
             if self.on_error is None:
                 raise
             self.on_error(exc)
+
+    def _separate_shares(self) -> None:
+        """Take the endpoints with a share out of `_ready`, which leaves them first for retries.
+
+        Shares are scaled to add up to all calls if they are more, or if no other endpoint is ready.
+        """
+        self._sharing = [each for each in self._ready if each.share]
+        if not self._sharing:
+            return
+        rest = [each for each in self._ready if not each.share]
+        sums = list(accumulate(each.share for each in self._sharing))
+        whole = max(1.0, sums[-1]) if rest else sums[-1]
+        self._share_sums = [each / whole for each in sums]
+        if rest:
+            self._ready, self._later = rest, [self._sharing, *self._later]
 
     def _plan_probe(self) -> None:
         """Set the time of the next probe."""

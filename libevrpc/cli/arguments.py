@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import math
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from libevrpc import RpcClient
+from libevrpc.config.loading import load_settings
+from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import UsageError
 
 
@@ -24,7 +26,10 @@ class Parser(argparse.ArgumentParser):
 
 def add_client_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the options of every command that calls a server."""
-    parser.epilog = "For TLS set LIBEVRPC_CLIENT_TLS_CA_FILE and the client's other variables."
+    parser.epilog = "For TLS use --config, or variables such as LIBEVRPC_CLIENT_TLS_CA_FILE."
+    parser.add_argument(
+        "--config", metavar="FILE", help="ini file with the client's settings, section [client]"
+    )
     parser.add_argument(
         "--timeout",
         type=seconds,
@@ -51,9 +56,18 @@ def add_log_level(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def open_client(target: str, given: argparse.Namespace) -> RpcClient:
-    """Return a client with the options that `add_client_arguments` has added."""
-    return RpcClient(target, timeout_s=given.timeout, token_file=given.token_file)
+def open_client(target: str, given: argparse.Namespace, **settings: Any) -> RpcClient:
+    """Return a client with the options that `add_client_arguments` has added, and `settings`."""
+    return RpcClient(target, config=given.config, **_options(given) | settings)
+
+
+def client_settings(given: argparse.Namespace) -> ClientSettings:
+    """Return the settings of such a client."""
+    return load_settings(ClientSettings, config=given.config, arguments=_options(given))
+
+
+def _options(given: argparse.Namespace) -> dict[str, Any]:
+    return {"timeout_s": given.timeout, "token_file": given.token_file}
 
 
 def add_target(parser: argparse.ArgumentParser) -> None:

@@ -8,10 +8,10 @@ from contextlib import ExitStack, suppress
 from typing import TypeVar
 
 from libevrpc import RpcClient, Stub
+from libevrpc.cli.arguments import client_settings, open_client
 from libevrpc.cli.output import ExitStatus, status_of_error
 from libevrpc.cluster.clustermap import ClusterMap
-from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.settings import tls_mode
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.gen import center_pb2
 from libevrpc.registry.center_link import hint_of
@@ -100,9 +100,10 @@ def unknown_service(target: Target, service: str, known: Sequence[str]) -> RpcEr
 
 def _open_center(address: str, given: argparse.Namespace, timeout_s: float | None) -> RpcClient:
     """Return a client of one center, for which `registry_tls` decides about TLS."""
-    mode = load_settings(ClientSettings).registry_tls
-    tls = None if mode == "auto" else mode
-    return RpcClient(address, timeout_s=timeout_s, token_file=given.token_file, tls=tls)
+    settings = client_settings(given)
+    tls = tls_mode(settings) if settings.registry_tls == "auto" else settings.registry_tls
+    # `tls_server_name` is the name of the servers; a center's certificate names its host.
+    return open_client(address, given, timeout_s=timeout_s, tls=tls, tls_server_name="")
 
 
 def _ask_first(target: Target, given: argparse.Namespace, ask: Callable[[Stub], Answer]) -> Answer:

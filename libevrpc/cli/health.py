@@ -52,15 +52,16 @@ def run(given: argparse.Namespace) -> ExitStatus:
 def _ask(client: RpcClient, service: str) -> tuple[str, str]:
     """Return the state of a server that answers, and the reason."""
     try:
-        offered = [each.name for each in describe(client).services]
+        description = describe(client)
     except RpcError as exc:
         if exc.errno not in (Errno.NO_SERVICE, Errno.NO_METHOD):
             raise
         # The refusal by a server of another framework still proves that it reads requests.
         return "UNKNOWN" if service else "SERVING", "does not describe its services"
+    offered = [each.name for each in description.services]
     if service and not named(service, offered):
         return "NO_SERVICE", f"services: {', '.join(offered) or 'none'}"
-    return "SERVING", ""
+    return "NOT_SERVING" if description.not_ready else "SERVING", description.not_ready
 
 
 def _state(error: RpcError) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import secrets
 import sys
@@ -30,6 +31,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--name", help="of a token: the identity of the callers that send it")
     parser.add_argument(
+        "--bare",
+        metavar="FILE",
+        help="of a token: a second file, with nothing but the token, as Prometheus's"
+        " credentials_file needs it",
+    )
+    parser.add_argument(
         "--json", action="store_true", help="print the result, or the error, as JSON"
     )
 
@@ -44,12 +51,27 @@ def run(given: argparse.Namespace) -> ExitStatus:
         if given.name and not re.fullmatch(r"[\w.:/@-]+", given.name, re.ASCII):
             raise ConfigError(f"--name {given.name!r}: write one word, such as billing")
         named = f"\n# name: {given.name}" if given.name else ""
-        write_secret(given.file, NOTES["token_file"] + named, secrets.token_urlsafe(TOKEN_BYTES))
+        if given.bare == given.file:
+            raise ConfigError("--bare takes the name of a second file")
+        token = secrets.token_urlsafe(TOKEN_BYTES)
+        write_secret(given.file, NOTES["token_file"] + named, token)
+        try:
+            if given.bare:
+                write_secret(given.bare, "", token)
+        except ConfigError:
+            os.unlink(given.file)  # so that the corrected command can make both
+            raise
         if given.json:
-            print_json({"token_file": given.file})
+            print_json(
+                {"token_file": given.file} | ({"bare_file": given.bare} if given.bare else {})
+            )
         else:
-            print(f"wrote {given.file}: set token_file to it", file=sys.stderr)
+            also = " for that caller, and append it to the token files of the others" * bool(named)
+            also += f"; {given.bare} has the token alone" if given.bare else ""
+            print(f"wrote {given.file}: set token_file to it{also}", file=sys.stderr)
         return ExitStatus.OK
+    if given.bare:
+        raise ConfigError("--bare is for a token")
 
     import zmq
     from zmq.utils import z85

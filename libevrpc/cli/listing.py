@@ -6,12 +6,13 @@ import argparse
 from dataclasses import dataclass
 from typing import Any
 
+from libevrpc.balancing.tags import own_tags
 from libevrpc.cli.arguments import add_client_arguments, add_target, open_client
 from libevrpc.cli.centers import ask_map, services_of, unknown_service
 from libevrpc.cli.descriptions import describe
 from libevrpc.cli.output import ExitStatus, print_json, print_line
 from libevrpc.cli.progress import progress
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, tags_and_limit
+from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState
 from libevrpc.errors import ConfigError, RpcError
 from libevrpc.gen import internal_pb2
 from libevrpc.registry.targets import Target, parse_target
@@ -143,7 +144,7 @@ def _to_json(service: ListedService) -> dict[str, Any]:
             {
                 "address": each.address,
                 "state": each.state.name,
-                "tags": list(tags_and_limit(each.tags)[0]),
+                "tags": list(own_tags(each.tags)),
             }
             for each in service.servers
         ]

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import argparse
-import queue
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 
-from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.cli.arguments import client_settings
 from libevrpc.cli.centers import ask_map, services_of, unknown_service
 from libevrpc.cli.descriptions import named, refuse_service
 from libevrpc.client.method import split_method
-from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import ClientSettings
-from libevrpc.errors import ConfigError, Errno, RpcError
+from libevrpc.errors import ConfigError, RpcError
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
-from libevrpc.registry.base import open_resolver
+from libevrpc.registry.base import look_up
 from libevrpc.registry.targets import Target, parse_target
-from libevrpc.registry.watcher import SessionResolver
 
 LOOKUP_S = 2.0
 """Longest wait for a registry. Without its answer the call may succeed with cached endpoints."""
@@ -120,15 +116,6 @@ def _ask_registry(
     Raises:
         RpcError: the registry does not answer within `wait_s` (None: the time-out of a call).
     """
-    answers: queue.SimpleQueue[EndpointSet] = queue.SimpleQueue()
-    settings = load_settings(ClientSettings, arguments={"token_file": given.token_file})
-    with closing(open_resolver(target, service, settings)) as resolver:
-        resolver.start(lambda found: None if found.remembered else answers.put(found))
-        try:
-            answer = answers.get(timeout=wait_s or settings.timeout_s)
-        except queue.Empty:
-            error = resolver.error_state()
-            text = error.text if error else f"registry {target.text} does not answer"
-            raise RpcError.from_errno(Errno.FAILED_SOCKET, text) from None
-        others = resolver.other_services if isinstance(resolver, SessionResolver) else ()
-        return [each.address for each in answer.endpoints], sorted(others)
+    settings = client_settings(given)
+    endpoints, others = look_up(target, service, settings, wait_s or settings.timeout_s)
+    return [each.address for each in endpoints], others

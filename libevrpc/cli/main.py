@@ -22,6 +22,7 @@ from libevrpc.cli import (
     registry,
     routes,
     status,
+    steer,
 )
 from libevrpc.cli.arguments import Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
@@ -45,6 +46,10 @@ COMMANDS: dict[str, tuple[Command, str]] = {
     "health": (health, "ask every server of a target whether it serves"),
     "bench": (bench, "measure how fast calls of one method are answered"),
     "status": (status, "show the state of a cluster: its centers and servers"),
+    "drain": (steer.DRAIN, "send the clients of a server to the other servers"),
+    "resume": (steer.RESUME, "let a drained server get calls again"),
+    "weight": (steer.WEIGHT, "set the weight of a running server"),
+    "share": (steer.SHARE, "give a running server a fixed share of the calls, as for a canary"),
     "registry": (registry, "run an HTTP registry for servers of libevrpc, TinyRPC and gee-rpc"),
     "keygen": (keygen, "make the key of a center, or the token of a cluster"),
     "gen": (gen, "write messages, typed clients and service bases for .proto files"),

@@ -164,5 +164,6 @@ _COLOURS = {
     "OBSERVING": "yellow",
     "SUSPECT": "yellow",
     "DRAINING": "yellow",
+    "NOT_READY": "yellow",
     "UNKNOWN": "red",
 }

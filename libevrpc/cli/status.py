@@ -6,12 +6,15 @@ import argparse
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from libevrpc.balancing.tags import own_tags, share_of, withheld_services
 from libevrpc.cli.arguments import add_client_arguments, seconds
 from libevrpc.cli.centers import ask_others, ask_status
+from libevrpc.cli.descriptions import named
 from libevrpc.cli.output import (
     ExitStatus,
     can_redraw,
@@ -20,7 +23,6 @@ from libevrpc.cli.output import (
     print_line,
     print_table,
 )
-from libevrpc.cluster.clustermap import tags_and_limit
 from libevrpc.errors import ConfigError, RpcError
 from libevrpc.gen import center_pb2
 from libevrpc.registry.targets import Target, parse_target
@@ -47,6 +49,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="print one line only; exit status 0: the cluster has no problem, 1: it has one,"
         " 3: no center was reached",
+    )
+    parser.add_argument(
+        "--service",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="it is a problem if this service has no server that is up; may be repeated",
     )
     parser.add_argument("--watch", action="store_true", help="ask again and again, until Ctrl-C")
     parser.add_argument(
@@ -108,7 +117,11 @@ def _report(
 ) -> ExitStatus:
     _add_figures(status, others)
     estimated = _take_from_leader(status, others)
+    for server in status.servers:
+        _complete(server)
     problems = problems_of(status, others)
+    services = " ".join(given.service).replace(",", " ").split()
+    problems += filter(None, (_service_problem(status, each) for each in services))
     if given.json:
         print_json({**_to_json(status), "problems": problems})
     elif given.check:
@@ -119,10 +132,34 @@ def _report(
     return ExitStatus.FAILED if given.check and problems else ExitStatus.OK
 
 
+def _complete(server: center_pb2.ServerView) -> None:
+    """Give a server its newest load and, if it is not ready, that state and its services."""
+    if server.figures.HasField("load"):
+        server.load = server.figures.load
+    if withheld := withheld_services(server.tags):
+        server.services[:] = withheld
+        server.state = server.state if server.state == "SUSPECT" else "NOT_READY"
+
+
+def _service_problem(status: center_pb2.StatusResponse, service: str) -> str:
+    """Return why a service, by its full or short name, cannot be called; empty if it can."""
+    known = sorted({name for each in status.servers for name in each.services})
+    if not (names := named(service, known)):
+        listed = ", ".join(known[:NAMED_MAX]) + ", ..." * (len(known) > NAMED_MAX)
+        return f"service {service} has no server; services: {listed or 'none'}"
+    if len(names) > 1:
+        return f"service {service} is ambiguous: {', '.join(names)}"
+    states = Counter(each.state for each in status.servers if names[0] in each.services)
+    if states["UP"]:
+        return ""
+    others = ", ".join(f"{count} {state}" for state, count in sorted(states.items()))
+    return f"service {service} has no server that is up: {others}"
+
+
 def _add_figures(
     status: center_pb2.StatusResponse, others: Sequence[center_pb2.StatusResponse]
 ) -> None:
-    """Add the figures of servers that report to another center: only that one has them."""
+    """Add the figures of servers that report to another center, if this one lacks them."""
     lacking = {each.address: each for each in status.servers if not each.HasField("figures")}
     for server in (each for other in others for each in other.servers):
         if server.HasField("figures") and server.address in lacking:
@@ -170,8 +207,8 @@ def problems_of(
     suspected = [each.address for each in best.servers if each.state == "SUSPECT"]
     if suspected:
         more = len(suspected) - NAMED_MAX
-        named = ", ".join(suspected[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
-        problems.append(f"servers suspected: {named}")
+        first = ", ".join(suspected[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+        problems.append(f"servers suspected: {first}")
     return problems
 
 
@@ -221,8 +258,9 @@ def _to_json(status: center_pb2.StatusResponse) -> dict[str, Any]:
             "state": each.state,
             "age_s": round(each.age_s, 3),
             "load": round(each.load, 3),
-            "tags": list(tags_and_limit(tuple(each.tags))[0]),
+            "tags": list(own_tags(each.tags)),
             **_figures(each),
+            "share_percent": round(100.0 * share_of(each.tags), 3) or None,
         }
         for each in status.servers
     ]
@@ -289,7 +327,7 @@ def _show(status: center_pb2.StatusResponse, problems: list[str], estimated: set
             each["address"],
             each["state"],
             "-" if each["address"] in estimated else f"{each['load']:.0%}",
-            f"{each['weight']:g}",
+            f"{each['weight']:g}" + _shown(each["share_percent"], " (share {:g} %)").strip("-"),
             "-" if each["address"] in estimated else f"{each['age_s']:.1f} s ago",
             " ".join(each["services"]),
             ", ".join(each["tags"]),

@@ -9,11 +9,11 @@ from contextlib import ExitStack
 from typing import TypeVar
 
 from libevrpc import RpcClient
+from libevrpc.cli.arguments import client_settings, open_client
 from libevrpc.cli.progress import progress
 from libevrpc.client.broadcast import AT_ONCE_MAX
 from libevrpc.clock import monotonic_s
-from libevrpc.config.loading import load_settings
-from libevrpc.config.settings import ClientSettings, tls_mode
+from libevrpc.config.settings import tls_mode
 from libevrpc.errors import RpcError
 from libevrpc.registry.dns import identity_of
 from libevrpc.registry.targets import parse_target
@@ -34,8 +34,7 @@ def ask_all(
             except RpcError as exc:
                 return address, exc, monotonic_s() - began_s
 
-    settings = {"timeout_s": given.timeout, "token_file": given.token_file}
-    loaded = load_settings(ClientSettings, arguments=settings)
+    settings, loaded = {}, client_settings(given)
     if tls_mode(loaded) != "off" and not loaded.tls_server_name:
         settings["tls_server_name"] = identity_of(parse_target(given.target), loaded)
     futures: list[Future[tuple[str, Answer | RpcError, float]]] = []
@@ -43,6 +42,6 @@ def ask_all(
     # The clients close first: after Ctrl-C that ends the calls for which the pool waits.
     with bar, ThreadPoolExecutor(AT_ONCE_MAX) as pool, ExitStack() as clients:
         for address in addresses:
-            client = RpcClient(address, wire="prpc", retries_max=0, **settings)
+            client = open_client(address, given, wire="prpc", retries_max=0, **settings)
             futures.append(pool.submit(timed, address, clients.enter_context(client)))
         return [each.result() for each in futures]

@@ -13,6 +13,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
+from operator import attrgetter
 from typing import Any
 
 import msgpack
@@ -25,10 +26,13 @@ from libevrpc.balancing.endpoints import (
     parse_endpoint,
 )
 from libevrpc.balancing.slots import MEMBERS_MAX, SLOTS_MAX, SlotTable, slots_of_client
+from libevrpc.balancing.tags import LIMIT
 from libevrpc.errors import ConfigError, ProtocolError, UsageError
 
 FORMAT = 1
 """First element of an encoded map; any other format is refused."""
+NAMES_BYTES_MAX = 8192
+"""Most bytes of the services, tags and session of one server together."""
 MAP_BYTES_MAX = 4 << 20
 """Largest encoded map; encoding and decoding refuse more."""
 SERVERS_MAX = MEMBERS_MAX
@@ -40,9 +44,8 @@ AGE_S_MAX = 6553.5
 STAMP_MAX = (1 << 63) - 1
 """Largest epoch or version."""
 _NARROW_MAX = 256
+_FIELDS = attrgetter("address", "services", "weight", "state", "age_s", "load", "tags")
 _LIMIT_DIGITS = re.compile("[0-9]{1,7}")
-_LIMIT_TAG = "evrpc-limit="
-"""A server's limit is sent as a tag: older clients would refuse a map with another column."""
 
 
 class ServerState(IntEnum):
@@ -52,7 +55,7 @@ class ServerState(IntEnum):
     SUSPECT = 1
     """Silent at the same time as many others: kept, but called only if no other server is left."""
     DRAINING = 2
-    """Stopping: it finishes its calls and takes no new ones."""
+    """Drained by an operator: called only if no other server is left."""
 
 
 _STATES = tuple(ServerState)
@@ -164,11 +167,11 @@ class ClusterMap:
             self.cluster_id,
             self.epoch,
             self.version,
-            "\n".join(entry.address for entry in servers),
-            _u16(round(entry.weight * 1000) for entry in servers),
-            bytes(entry.state for entry in servers),
-            _u16(round(entry.age_s * 10) for entry in servers),
-            _u16(round(entry.load * 1000) for entry in servers),
+            "\n".join([entry.address for entry in servers]),
+            _u16([int(entry.weight * 1000 + 0.5) for entry in servers]),
+            bytes([entry.state for entry in servers]),
+            _u16([int(entry.age_s * 10 + 0.5) for entry in servers]),
+            _u16([int(entry.load * 1000 + 0.5) for entry in servers]),
             service_sets,
             service_column,
             tag_sets,
@@ -178,8 +181,8 @@ class ClusterMap:
         ]
 
     @classmethod
-    def decode(cls, encoded: bytes) -> ClusterMap:
-        """Read what `encode` wrote.
+    def decode(cls, encoded: bytes, like: ClusterMap | None = None) -> ClusterMap:
+        """Read what `encode` wrote. Servers that are the same in `like` take a tenth of the time.
 
         Raises:
             ProtocolError: the bytes are no valid map; no other exception.
@@ -187,7 +190,7 @@ class ClusterMap:
         if len(encoded) > MAP_BYTES_MAX:
             raise ProtocolError(f"map of {len(encoded)} bytes, at most {MAP_BYTES_MAX} are allowed")
         try:
-            return _map_of(msgpack.unpackb(encoded))
+            return _map_of(msgpack.unpackb(encoded), like.servers if like else ())
         except ProtocolError:
             raise
         except (ValueError, TypeError, IndexError, struct.error, ConfigError) as exc:
@@ -235,7 +238,7 @@ class ClusterMap:
 
 def tags_with_limit(tags: tuple[str, ...], limit: int) -> tuple[str, ...]:
     """Return a server's tags with its limit as one more tag. Any thread."""
-    return (*tags, f"{_LIMIT_TAG}{limit}") if limit else tags
+    return (*tags, f"{LIMIT}{limit}") if limit else tags
 
 
 def tags_and_limit(tags: tuple[str, ...]) -> tuple[tuple[str, ...], int]:
@@ -243,7 +246,7 @@ def tags_and_limit(tags: tuple[str, ...]) -> tuple[tuple[str, ...], int]:
     limit = 0
     plain = []
     for tag in tags:
-        digits = tag.removeprefix(_LIMIT_TAG)
+        digits = tag.removeprefix(LIMIT)
         if digits != tag and _LIMIT_DIGITS.fullmatch(digits):
             limit = min(int(digits), LIMIT_MAX)
         else:
@@ -258,8 +261,7 @@ def _endpoint_of(entry: ServerEntry) -> Endpoint:
     return replace(endpoint, weight=weight, tags=tags, limit=limit, load=entry.load)
 
 
-def _u16(values: Any) -> bytes:
-    numbers = list(values)
+def _u16(numbers: Sequence[int]) -> bytes:
     return struct.pack(f"<{len(numbers)}H", *numbers)
 
 
@@ -299,7 +301,7 @@ def _rows_of(distinct: Any, column: bytes, count: int) -> list[tuple[str, ...]]:
 
 
 def _pack_table(table: ServiceTable, servers: int) -> list[Any]:
-    all_servers = table.members == tuple(range(servers))
+    all_servers = len(table.members) == servers and table.members == tuple(range(servers))
     return [
         list(table.services),
         None if all_servers else _u16(table.members),
@@ -326,18 +328,29 @@ def _table_of(packed: Any, servers: int) -> ServiceTable:
         members = tuple(range(servers))
     else:
         members = _from_u16(members_column, len(members_column) // 2)
+    if not isinstance(owners_column, bytes):
+        raise ProtocolError("no cluster map: the owners of a table are not bytes")
     owners = _unpack_indexes(owners_column, len(members))
     slots = len(owners) // 2
-    if len(set(members)) != len(members) or any(member >= servers for member in members):
+    if len(set(members)) != len(members) or max(members, default=-1) >= servers:
         raise ProtocolError("no cluster map: a table names a server twice, or an unknown one")
     if len(owners) % 2 or slots & (slots - 1) or slots > SLOTS_MAX or (members and not slots):
         raise ProtocolError(f"no cluster map: table of {len(owners)} bytes")
-    if any(owner >= len(members) for owner in set(_from_u16(owners, slots))):
+    if len(members) <= _NARROW_MAX:  # a hundred times as fast as looking at each owner
+        unknown = bool(owners_column.translate(None, bytes(range(len(members)))))
+    else:
+        unknown = max(_from_u16(owners, slots)) >= len(members)
+    if unknown:
         raise ProtocolError("no cluster map: the owner of a slot is unknown")
     return ServiceTable(_names(services), members, owners)
 
 
-def _map_of(columns: Any) -> ClusterMap:
+def _entry_of(address: str, *fields: Any) -> ServerEntry:
+    canonical = address if is_canonical_ipv4(address) else parse_endpoint(address).address
+    return ServerEntry(canonical, *fields)
+
+
+def _map_of(columns: Any, like: Sequence[ServerEntry]) -> ClusterMap:
     if not isinstance(columns, list) or not columns or columns[0] != FORMAT:
         raise ProtocolError(f"no cluster map of format {FORMAT}")
     (_, cluster_id, epoch, version, joined, weights, states, ages, loads) = columns[:9]
@@ -349,7 +362,7 @@ def _map_of(columns: Any) -> ClusterMap:
     if count > SERVERS_MAX or len(set(addresses)) != count or len(states) != count:
         raise ProtocolError(f"no cluster map: {count} servers: too many, or one of them twice")
     rows = zip(
-        (each if is_canonical_ipv4(each) else parse_endpoint(each).address for each in addresses),
+        addresses,
         _rows_of(service_sets, service_column, count),
         _figures(_from_u16(weights, count), 1000),
         map(_STATES.__getitem__, bytes(states)),
@@ -358,11 +371,12 @@ def _map_of(columns: Any) -> ClusterMap:
         _rows_of(tag_sets, tag_column, count),
         strict=True,
     )
+    known = dict(zip(map(_FIELDS, like), like, strict=True))
     return ClusterMap(
         cluster_id,
         _number(epoch),
         _number(version),
-        tuple(ServerEntry(*row) for row in rows),
+        tuple([known.get(row) or _entry_of(*row) for row in rows]),
         tuple(_table_of(table, count) for table in tables),
         tuple(_number(center) for center in centers),
     )

@@ -12,9 +12,9 @@ production, the simulator in tests. It guarantees:
   how a cluster looks after its centers lost their disks.
 * While no center answers the map stays as it is, without a time limit.
 
-The client pulls the map every 30 to 60 s, with jitter. In between it keeps a long-poll open, a
-request that the center answers as soon as it has a newer map. If that fails it is repeated after a
-back-off, at the next center; the pulls go on regardless.
+The client pulls the map, with the servers' loads, every 30 to 60 s. In between it keeps a long-poll
+open, a request that the center answers as soon as the service has changed in more than its loads.
+If that fails it is repeated after a back-off, at the next center; the pulls go on regardless.
 
 Each client asks the centers in an order of its own, or all would use the first one of their target.
 The order is random until the answer to a pull names the centers that serve this client. Pulls go to
@@ -69,6 +69,9 @@ DIALLED_MAX = 32
 """Known servers, drawn at random, that are dialled to see whether any still runs."""
 REFRESH_MIN_S = 1.0
 """Shortest time between a pull and another one that failing calls cause."""
+SPREAD_MAX_S = 30.0
+FULL_NOTE_S = 600.0
+"""How often the log has that a center had no place for the long-poll."""
 RECORD_FORMAT = 1
 
 
@@ -100,12 +103,16 @@ class MapAnswer:
         centers: the addresses of all centers.
         stale: the center follows no leader, so a newer map may exist.
         places: the centers that serve this client, owner first; empty: not given.
+        retry_after_s: not 0: the center has no place for a long-poll, and asks for this pause.
+        spread_s: when this center fails, its clients move to others over this time.
     """
 
     map: ClusterMap | None
     centers: tuple[str, ...] = ()
     stale: bool = False
     places: tuple[str, ...] = ()
+    retry_after_s: float = 0.0
+    spread_s: float = 0.0
 
 
 Answer = MapAnswer | NotReady | Failed
@@ -116,13 +123,12 @@ def pull_answer(response: center_pb2.PullResponse) -> Answer:
     centers = tuple(response.centers)
     if response.not_ready:
         return NotReady(centers) if response.stale else NotReady(centers, "it has no map yet")
-    if not response.map:
-        return MapAnswer(None, centers, response.stale, tuple(response.places))
     try:
-        found = ClusterMap.decode(response.map)
-        return MapAnswer(found, centers, response.stale, tuple(response.places))
+        found = ClusterMap.decode(response.map) if response.map else None
     except ProtocolError as exc:
         return Failed(str(exc))
+    pauses_s = response.retry_after_ms / 1000.0, response.spread_ms / 1000.0
+    return MapAnswer(found, centers, response.stale, tuple(response.places), *pauses_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,6 +195,7 @@ class _Request:
     center: str
     started_s: float
     deadline_s: float
+    stamp: tuple[int, int]
 
 
 class MapCache:
@@ -243,6 +250,8 @@ class MapCache:
         self._poll: _Request | None = None
         self._poll_due_s = NEVER_S
         self._poll_backoff = Backoff(self._policy.backoff, rng)
+        self._full_noted_s = -NEVER_S
+        self._spread_s = 0.0
         self._round: dict[str, Answer] = {}
         """Answers to the present pull, by center, while none was from our cluster."""
         self._other_id = ""
@@ -321,7 +330,7 @@ class MapCache:
             cluster_id, stamp = self.map.cluster_id, self.map.stamp
         actions.append(Pull(self._numbers, center, cluster_id, stamp, wait_s))
         deadline_s = now_s + wait_s + self._policy.pull_timeout_s
-        return _Request(self._numbers, center, now_s, deadline_s)
+        return _Request(self._numbers, center, now_s, deadline_s, stamp)
 
     def _center_to_pull(self) -> str:
         """Return the next center of this round: the owner, the one in use, then all others."""
@@ -372,7 +381,9 @@ class MapCache:
         newer = self._take_ours(answer, actions)
         self._note_error(request.center, answer, newer is not None)
         held = now_s - request.started_s >= self._policy.long_poll_s / 2
-        if newer or (newer is not None and held):
+        # A pull may have brought the same map a moment earlier.
+        news = isinstance(answer, MapAnswer) and answer.map and answer.map.stamp > request.stamp
+        if newer is not None and (newer or news or held):
             self._poll_backoff.succeeded()
             self._poll_due_s = now_s
             return
@@ -380,6 +391,15 @@ class MapCache:
             self._dial_servers(actions)
         self._advance_from(request.center)
         self._poll_due_s = now_s + self._poll_backoff.failed()
+        if newer is None and (spread_s := min(self._spread_s, SPREAD_MAX_S)):
+            self._poll_due_s, self._spread_s = self._poll_due_s + spread_s * self._rng.random(), 0.0
+        if isinstance(answer, MapAnswer) and answer.retry_after_s:
+            pause_s = min(answer.retry_after_s, self._policy.pull_max_s)
+            self._poll_due_s = now_s + pause_s * (0.5 + self._rng.random())
+            if now_s - self._full_noted_s >= FULL_NOTE_S:
+                self._full_noted_s = now_s
+                text = f"center {request.center} has too many waiting clients (clients_max)"
+                actions.append(Note(f"{text}: changes arrive about {pause_s:g} s late"))
 
     def _note_error(self, center: str, answer: Answer, ours: bool) -> None:
         """Keep an answer that was of no use, or forget the center's last error."""
@@ -400,11 +420,11 @@ class MapCache:
         Returns True if its map is newer, False if not, None if the answer is of no use.
         """
         match answer:
-            case MapAnswer(found, centers, stale, places):
+            case MapAnswer(found, centers, stale, places, _, spread_s):
                 if found is not None and self.map and found.cluster_id != self.map.cluster_id:
                     return None
                 newer = found is not None and (self.map is None or found.stamp > self.map.stamp)
-                changed = self._name_centers(centers, places)
+                changed, self._spread_s = self._name_centers(centers, places), spread_s
                 if found is not None and newer:
                     self._adopt(found, actions)
                 elif changed:

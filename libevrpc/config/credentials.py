@@ -81,7 +81,7 @@ def read_secrets(path: str | Path, what: str, *, comments: bool = False) -> list
 
 
 def write_secret(path: str | Path, about: str, secret: str) -> None:
-    """Create a file that only its owner can read, and write a secret to it.
+    """Create a file that only its owner can read, and write a secret to it, below any `about`.
 
     Raises:
         ConfigError: the file exists already, or cannot be written.
@@ -96,7 +96,7 @@ def write_secret(path: str | Path, about: str, secret: str) -> None:
         raise ConfigError(f"{path}: cannot make it: {exc.strerror or exc}") from None
     try:
         with os.fdopen(descriptor, "w", encoding="ascii") as file:
-            file.write(f"# {about}\n{secret}\n")
+            file.write(f"# {about}\n" * bool(about) + f"{secret}\n")
             file.flush()
             os.fsync(file.fileno())
     except OSError as exc:

@@ -220,6 +220,21 @@ class ServerSettings(Settings):
         " other machines can reach; none: listen anywhere, unprotected"
     )
     stream_buffer_bytes_max: int = rules.stream_buffer()
+    share_percent: float = rules.setting(
+        0.0,
+        "share of its services' calls without a key that the server gets, whatever the load;"
+        " 0: as its weight says",
+        0.0,
+        100.0,
+    )
+    adapt_weight: bool = rules.setting(
+        True, "centers adjust the weight to the load; false: it stays, and so do the server's keys"
+    )
+    admins: tuple[str, ...] = rules.setting(
+        (),
+        "the identities that may use the commands drain, resume, weight and share; empty: nobody",
+    )
+    ready_check_s: float = rules.span(1.0, "how often the function ready_check is called", 0.01)
 
     def _check_together(self) -> None:
         require(bool(self.listen), "listen: at least one address", "listen")
@@ -293,7 +308,9 @@ class ClientSettings(Settings):
     )
     pull_min_s: float = rules.span(30.0, "shortest time between two requests for the centers' map")
     pull_max_s: float = rules.span(60.0, "longest time between two requests for the centers' map")
-    long_poll: bool = rules.setting(True, "get a new map at once, besides these requests")
+    long_poll: bool = rules.setting(
+        True, "learn of a change of the service at once, besides these requests"
+    )
     body_bytes_max: int = rules.size(64 * MIB, "longest body of a message", BODY_BYTES_LEAST)
     header_bytes_max: int = rules.size(64 * KIB, "longest header of a message")
     inflated_bytes_max: int = rules.size(64 * MIB, "longest body after decompression")
@@ -438,6 +455,11 @@ class CenterSettings(Settings):
         " them unprotected"
     )
     log_level: str = rules.log_level()
+    clients_max: int = rules.count(
+        20_000,
+        "clients that may wait here for a change; further ones ask again every 5 s",
+        at_most=400_000,
+    )
 
     def _check_together(self) -> None:
         require(

@@ -86,6 +86,14 @@ class ServerArguments(TypedDict, total=False):
     """loopback: refuse to listen without a token or client certificates on addresses that other machines can reach; none: listen anywhere, unprotected"""
     stream_buffer_bytes_max: int | None
     """received bytes of one raw stream that the program has not read; beyond it the stream is reset. Must be at least the sender's window (max_buf_size in brpc)"""
+    share_percent: float | None
+    """share of its services' calls without a key that the server gets, whatever the load; 0: as its weight says"""
+    adapt_weight: bool | None
+    """centers adjust the weight to the load; false: it stays, and so do the server's keys"""
+    admins: str | Sequence[str] | None
+    """the identities that may use the commands drain, resume, weight and share; empty: nobody"""
+    ready_check_s: float | None
+    """how often the function ready_check is called"""
 
 
 class ClientArguments(TypedDict, total=False):
@@ -120,7 +128,7 @@ class ClientArguments(TypedDict, total=False):
     pull_max_s: float | None
     """longest time between two requests for the centers' map"""
     long_poll: bool | None
-    """get a new map at once, besides these requests"""
+    """learn of a change of the service at once, besides these requests"""
     body_bytes_max: int | None
     """longest body of a message"""
     header_bytes_max: int | None

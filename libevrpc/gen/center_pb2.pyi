@@ -37,7 +37,7 @@ class PlacesResponse(_message.Message):
     def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReportRequest(_message.Message):
-    __slots__ = ("address", "services", "load", "weight", "tags", "draining", "session", "cpu", "memory_bytes", "in_flight", "qps", "connections", "cluster_id", "epoch", "version", "host_load")
+    __slots__ = ("address", "services", "load", "weight", "tags", "draining", "session", "cpu", "memory_bytes", "in_flight", "qps", "connections", "cluster_id", "epoch", "version", "host_load", "service_rates")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     SERVICES_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
@@ -54,6 +54,7 @@ class ReportRequest(_message.Message):
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     HOST_LOAD_FIELD_NUMBER: _ClassVar[int]
+    SERVICE_RATES_FIELD_NUMBER: _ClassVar[int]
     address: str
     services: _containers.RepeatedScalarFieldContainer[str]
     load: float
@@ -70,7 +71,8 @@ class ReportRequest(_message.Message):
     epoch: int
     version: int
     host_load: float
-    def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ...) -> None: ...
+    service_rates: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
     __slots__ = ("not_ready", "centers", "places", "epoch", "in_map", "cluster_id", "version")
@@ -123,20 +125,24 @@ class PullRequest(_message.Message):
     def __init__(self, client_id: _Optional[str] = ..., service: _Optional[str] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., wait_ms: _Optional[int] = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("not_ready", "centers", "map", "stale", "services", "places")
+    __slots__ = ("not_ready", "centers", "map", "stale", "services", "places", "retry_after_ms", "spread_ms")
     NOT_READY_FIELD_NUMBER: _ClassVar[int]
     CENTERS_FIELD_NUMBER: _ClassVar[int]
     MAP_FIELD_NUMBER: _ClassVar[int]
     STALE_FIELD_NUMBER: _ClassVar[int]
     SERVICES_FIELD_NUMBER: _ClassVar[int]
     PLACES_FIELD_NUMBER: _ClassVar[int]
+    RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    SPREAD_MS_FIELD_NUMBER: _ClassVar[int]
     not_ready: bool
     centers: _containers.RepeatedScalarFieldContainer[str]
     map: bytes
     stale: bool
     services: _containers.RepeatedScalarFieldContainer[str]
     places: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., map: _Optional[bytes] = ..., stale: _Optional[bool] = ..., services: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ...) -> None: ...
+    retry_after_ms: int
+    spread_ms: int
+    def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., map: _Optional[bytes] = ..., stale: _Optional[bool] = ..., services: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ..., retry_after_ms: _Optional[int] = ..., spread_ms: _Optional[int] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ()
@@ -209,17 +215,49 @@ class ServerView(_message.Message):
     def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., weight: _Optional[float] = ..., state: _Optional[str] = ..., age_s: _Optional[float] = ..., load: _Optional[float] = ..., figures: _Optional[_Union[ServerFigures, _Mapping]] = ..., tags: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ServerFigures(_message.Message):
-    __slots__ = ("cpu", "memory_bytes", "in_flight", "qps", "connections", "host_load")
+    __slots__ = ("cpu", "memory_bytes", "in_flight", "qps", "connections", "host_load", "load")
     CPU_FIELD_NUMBER: _ClassVar[int]
     MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     QPS_FIELD_NUMBER: _ClassVar[int]
     CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     HOST_LOAD_FIELD_NUMBER: _ClassVar[int]
+    LOAD_FIELD_NUMBER: _ClassVar[int]
     cpu: float
     memory_bytes: int
     in_flight: int
     qps: float
     connections: int
     host_load: float
-    def __init__(self, cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., host_load: _Optional[float] = ...) -> None: ...
+    load: float
+    def __init__(self, cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., host_load: _Optional[float] = ..., load: _Optional[float] = ...) -> None: ...
+
+class FiguresRequest(_message.Message):
+    __slots__ = ("departed_within_s",)
+    DEPARTED_WITHIN_S_FIELD_NUMBER: _ClassVar[int]
+    departed_within_s: float
+    def __init__(self, departed_within_s: _Optional[float] = ...) -> None: ...
+
+class FiguresResponse(_message.Message):
+    __slots__ = ("addresses", "ages_s", "reports", "departed")
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    AGES_S_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_FIELD_NUMBER: _ClassVar[int]
+    DEPARTED_FIELD_NUMBER: _ClassVar[int]
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    ages_s: _containers.RepeatedScalarFieldContainer[float]
+    reports: _containers.RepeatedScalarFieldContainer[bytes]
+    departed: _containers.RepeatedCompositeFieldContainer[DepartedServer]
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ages_s: _Optional[_Iterable[float]] = ..., reports: _Optional[_Iterable[bytes]] = ..., departed: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ...) -> None: ...
+
+class DepartedServer(_message.Message):
+    __slots__ = ("address", "service", "stopped", "age_s")
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    SERVICE_FIELD_NUMBER: _ClassVar[int]
+    STOPPED_FIELD_NUMBER: _ClassVar[int]
+    AGE_S_FIELD_NUMBER: _ClassVar[int]
+    address: str
+    service: str
+    stopped: bool
+    age_s: float
+    def __init__(self, address: _Optional[str] = ..., service: _Optional[str] = ..., stopped: _Optional[bool] = ..., age_s: _Optional[float] = ...) -> None: ...

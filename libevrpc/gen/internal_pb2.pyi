@@ -33,12 +33,46 @@ class DescribeRequest(_message.Message):
     def __init__(self, service: _Optional[str] = ...) -> None: ...
 
 class DescribeResponse(_message.Message):
-    __slots__ = ("services", "files")
+    __slots__ = ("services", "files", "not_ready")
     SERVICES_FIELD_NUMBER: _ClassVar[int]
     FILES_FIELD_NUMBER: _ClassVar[int]
+    NOT_READY_FIELD_NUMBER: _ClassVar[int]
     services: _containers.RepeatedCompositeFieldContainer[ServiceDescription]
     files: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, services: _Optional[_Iterable[_Union[ServiceDescription, _Mapping]]] = ..., files: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    not_ready: str
+    def __init__(self, services: _Optional[_Iterable[_Union[ServiceDescription, _Mapping]]] = ..., files: _Optional[_Iterable[bytes]] = ..., not_ready: _Optional[str] = ...) -> None: ...
+
+class SteerRequest(_message.Message):
+    __slots__ = ("command", "value", "force", "reset")
+    COMMAND_FIELD_NUMBER: _ClassVar[int]
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    FORCE_FIELD_NUMBER: _ClassVar[int]
+    RESET_FIELD_NUMBER: _ClassVar[int]
+    command: str
+    value: float
+    force: bool
+    reset: bool
+    def __init__(self, command: _Optional[str] = ..., value: _Optional[float] = ..., force: _Optional[bool] = ..., reset: _Optional[bool] = ...) -> None: ...
+
+class SteerResponse(_message.Message):
+    __slots__ = ("drained", "weight", "share_percent", "weight_adapts", "stored", "in_flight", "calls", "processes")
+    DRAINED_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_FIELD_NUMBER: _ClassVar[int]
+    SHARE_PERCENT_FIELD_NUMBER: _ClassVar[int]
+    WEIGHT_ADAPTS_FIELD_NUMBER: _ClassVar[int]
+    STORED_FIELD_NUMBER: _ClassVar[int]
+    IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
+    CALLS_FIELD_NUMBER: _ClassVar[int]
+    PROCESSES_FIELD_NUMBER: _ClassVar[int]
+    drained: bool
+    weight: float
+    share_percent: float
+    weight_adapts: bool
+    stored: bool
+    in_flight: int
+    calls: int
+    processes: int
+    def __init__(self, drained: _Optional[bool] = ..., weight: _Optional[float] = ..., share_percent: _Optional[float] = ..., weight_adapts: _Optional[bool] = ..., stored: _Optional[bool] = ..., in_flight: _Optional[int] = ..., calls: _Optional[int] = ..., processes: _Optional[int] = ...) -> None: ...
 
 class ServiceDescription(_message.Message):
     __slots__ = ("name", "methods", "plain")

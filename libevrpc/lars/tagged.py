@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet, parse_endpoint
+from libevrpc.balancing.tags import withheld_services
 from libevrpc.cluster.clustermap import ServerState
 from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import ConfigError
@@ -96,7 +97,9 @@ class TaggedServers:
             if cluster is None:
                 return None
             staying = (each for each in cluster.servers if each.state is not ServerState.DRAINING)
-            return [(each.address, each.tags) for each in staying]
+            return [
+                (each.address, each.tags) for each in staying if not withheld_services(each.tags)
+            ]
         assert isinstance(first, SessionResolver)
         lists = self._lists.copy()  # before the services, which a resolver sets before its list
         services = {self._first, *(() if self._target.service else first.other_services)}
@@ -108,7 +111,9 @@ class TaggedServers:
                 del self._lists[service]
         if self._servers is None and services - lists.keys():
             return None
-        return [(each.address, each.tags) for listed in lists.values() for each in listed]
+        servers = (each for listed in lists.values() for each in listed)
+        drains = self._target.scheme in ANNOUNCING  # there, a drained server has weight 0
+        return [(each.address, each.tags) for each in servers if each.weight or not drains]
 
     def _follow(self, service: str) -> None:
         resolver = self._resolvers[service] = open_resolver(self._target, service, self._settings)

@@ -35,6 +35,7 @@ class AdapterContext:
         json_names, unsent_bytes_max, stream_buffer_bytes_max: the settings of these names.
         calls_max: in flight on one connection.
         services: returns them by name; the protobuf ones with their descriptors.
+        not_ready: returns why health checks fail, a stop included; empty: they pass.
     """
 
     limits: MessageLimits
@@ -48,6 +49,7 @@ class AdapterContext:
     calls_max: int = 1024
     services: Callable[[], Mapping[str, object]] = dict
     stream_buffer_bytes_max: int = 2**26
+    not_ready: Callable[[], str] = lambda: ""
 
 
 class Probe(Enum):

@@ -10,7 +10,7 @@ import os
 import random
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from math import inf
 
@@ -33,6 +33,8 @@ ANNOUNCE_BACKOFF = BackoffPolicy(first_s=0.1, max_s=3.0)
 """Delays before a failed step is repeated."""
 HEARTBEAT_S = 5.0
 """Longest wait in one heartbeat; after it the announcer checks for work."""
+WITHHOLD_S = 5.0
+"""How long a server that is not ready tries to remove its entries; then they expire."""
 _JOIN_S = 5.0
 
 
@@ -181,11 +183,16 @@ class AnnounceMachine:
         return change
 
 
+def _as_record(announcement: Announcement) -> Announcement:
+    """Return what is written for a server: a record has no state, so a drained one has weight 0."""
+    return replace(announcement, weight=0.0) if announcement.drained else announcement
+
+
 class SessionRegistrar:
     """Announces one server through the sessions of an adapter. See `Registrar`.
 
     Runs one thread, `libevrpc-announce`. In a forked child all methods do nothing: the server
-    belongs to the parent process.
+    belongs to the parent process. A server that is not ready has no entries and no session.
 
     Args:
         registry: the target, for the log.
@@ -205,6 +212,7 @@ class SessionRegistrar:
         self._registry = registry
         self._make_session = make_session
         self._heartbeat_s = heartbeat_s
+        self._backoff = backoff
         self._machine = AnnounceMachine(random.Random(), backoff)
         self._wanted: Announcement | None = None
         self._put: Announcement | None = None
@@ -220,13 +228,14 @@ class SessionRegistrar:
 
     def start(self, announcement: Announcement, sample: Callable[[], LoadSample]) -> None:
         """See `Registrar.start`; these registries do not use `sample`."""
-        self._wanted = announcement
+        self._wanted = _as_record(announcement)
         self._thread.start()
 
     def update(self, announcement: Announcement) -> None:
         """See `Registrar.update`."""
-        self._wanted = announcement
-        if self._opened:  # a wake would end an `open` that writes this announcement anyway
+        before, self._wanted = self._wanted, _as_record(announcement)
+        # Otherwise a wake would end an `open` that writes this announcement anyway.
+        if self._opened or (before is not None and before.ready != announcement.ready):
             self._wake()
 
     def withdraw(self, timeout_s: float) -> bool:
@@ -262,16 +271,22 @@ class SessionRegistrar:
     # -- on the thread ------------------------------------------------------------------
 
     def _run(self) -> None:
-        machine = self._machine
         while not self._ending:
-            if self._leave_by_s is not None:
-                machine.leave(self._leave_by_s)
-            wanted = self._wanted
+            machine, wanted, leave_by_s = self._machine, self._wanted, self._leave_by_s
+            assert wanted is not None
+            if leave_by_s is not None or not wanted.ready:
+                machine.leave(monotonic_s() + WITHHOLD_S if leave_by_s is None else leave_by_s)
             plan = machine.next_step(monotonic_s(), wanted is self._put)
-            if plan.step is AnnounceStep.END:
+            if plan.step is AnnounceStep.END and leave_by_s is not None:
                 self._left.set()  # before the session is closed, which may take long
                 break
-            if plan.step is AnnounceStep.WAIT:
+            if plan.step is AnnounceStep.END:
+                self._drop_session()
+                if wanted.ready:
+                    self._machine = AnnounceMachine(random.Random(), self._backoff)
+                else:
+                    self._retry_delay.wait(self._heartbeat_s)
+            elif plan.step is AnnounceStep.WAIT:
                 self._retry_delay.wait(plan.wait_s)
             else:
                 self._try(plan.step, wanted)

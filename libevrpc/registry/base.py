@@ -10,14 +10,16 @@ from __future__ import annotations
 
 import importlib
 import logging
+import queue
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, field
 from types import MappingProxyType, ModuleType
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
-from libevrpc.config.settings import ClientSettings, ServerSettings
-from libevrpc.errors import ConfigError, RpcError
+from libevrpc.config.settings import ClientSettings, ServerSettings, tls_mode
+from libevrpc.errors import ConfigError, Errno, RpcError
 from libevrpc.registry.targets import Target
 
 if TYPE_CHECKING:
@@ -61,6 +63,8 @@ class Announcement:
         limit: most calls that one client may have in flight here; 0: unlimited.
         methods: the services' methods as ``pkg.Service/Method``, sorted; for registries with one
             entry per method.
+        drained: clients call the server only if they have no other one.
+        ready: False: they do not find it.
     """
 
     address: str
@@ -69,6 +73,8 @@ class Announcement:
     tags: tuple[str, ...] = ()
     limit: int = 0
     methods: tuple[str, ...] = ()
+    drained: bool = False
+    ready: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +91,7 @@ class LoadSample:
         connections: open connections.
         host_load: 0..1 of the processors that this process could use: the part that other programs
             take.
+        service_rates: calls and errors per second, by service.
     """
 
     utilisation: float
@@ -94,6 +101,7 @@ class LoadSample:
     qps: float
     connections: int
     host_load: float = 0.0
+    service_rates: Mapping[str, tuple[float, float]] = field(default_factory=dict)
 
 
 class Registrar(Protocol):
@@ -205,6 +213,50 @@ def open_resolver(target: Target, service: str, settings: ClientSettings) -> Res
     _warn_of_plaintext(target, settings)
     resolver: Resolver = _adapter(target).resolver(target, service, settings)
     return resolver
+
+
+def look_up(
+    target: Target, service: str, settings: ClientSettings, wait_s: float
+) -> tuple[tuple[Endpoint, ...], list[str]]:
+    """Ask a registry, never a cache, for the servers of a service. Blocks.
+
+    Returns:
+        The servers and, if there are none and the registry lists them, its other services.
+
+    Raises:
+        RpcError: the registry has no answer within `wait_s`.
+    """
+    answers: queue.SimpleQueue[EndpointSet] = queue.SimpleQueue()
+    with closing(open_resolver(target, service, settings)) as resolver:
+        resolver.start(lambda found: None if found.remembered else answers.put(found))
+        try:
+            answer = answers.get(timeout=wait_s)
+        except queue.Empty:
+            error = resolver.error_state()
+            text = error.text if error else f"registry {target.text} does not answer"
+            raise RpcError.from_errno(Errno.FAILED_SOCKET, text) from None
+        return answer.endpoints, sorted(getattr(resolver, "other_services", ()))
+
+
+def client_settings_of(settings: ServerSettings) -> ClientSettings:
+    """Return the settings with which a server reads its registries, as it writes to them."""
+    tls = tls_mode(settings) if settings.registry_tls == "auto" else settings.registry_tls
+    return ClientSettings(
+        state_dir=settings.state_dir,
+        token_file=settings.token_file,
+        tls_cert_file=settings.tls_cert_file,
+        tls_key_file=settings.tls_key_file,
+        tls_ca_file=settings.tls_ca_file,
+        tls="required" if tls == "required" else "off",
+        long_poll=False,
+    )
+
+
+def why_no_weights(target: Target, settings: ClientSettings) -> str:
+    """Return why a registry cannot carry weights and tags; empty: it can. May block."""
+    if (layout := target.query.get("layout", "libevrpc")) != "libevrpc":
+        return f"the layout {layout} has only addresses"
+    return str(_adapter(target).why_no_weights(target, settings)) if target.scheme == "http" else ""
 
 
 def _warn_of_plaintext(target: Target, settings: ServerSettings | ClientSettings) -> None:

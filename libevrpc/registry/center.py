@@ -8,18 +8,23 @@ themselves decide which of them a server or a client asks.
 
 from __future__ import annotations
 
+import math
 import queue
 import random
 import secrets
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
+from itertools import accumulate
 from typing import Any, assert_never
 
+from libevrpc.balancing.backoff import Backoff, BackoffPolicy
 from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.balancing.tags import NOT_READY
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.centers import CenterList, Failed, Note, PersistRecord
-from libevrpc.cluster.clustermap import ClusterMap, ServerState, tags_with_limit
+from libevrpc.cluster.clustermap import NAMES_BYTES_MAX, ClusterMap, ServerState, tags_with_limit
 from libevrpc.cluster.mapcache import (
     Answer,
     CacheAction,
@@ -53,7 +58,7 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
 from libevrpc.registry.base import Announcement, LoadSample, list_services
 from libevrpc.registry.center_link import AuthErrorText, CenterLink
-from libevrpc.registry.state_file import StateFile, state_folder
+from libevrpc.registry.state_file import StateFile, fixed_address, state_folder
 from libevrpc.registry.targets import Target
 
 log = get_logger(__name__)
@@ -67,6 +72,8 @@ _ASK_TIMEOUT_S = 1.0
 _GOODBYE_TIMEOUT_S = 0.5
 _PULL_TIMEOUT_S = 2.0
 _IDLE_MAX_S = 3600.0
+_COMPARE_BACKOFF = BackoffPolicy(first_s=1.0, max_s=60.0)
+"""Delays between the questions to a center of the target whose cluster is unknown."""
 _CENTERS_NAMED_MAX = 5
 """Most centers that one error text names."""
 
@@ -74,7 +81,8 @@ _CENTERS_NAMED_MAX = 5
 class _CenterThread:
     """A thread that passes answers, posted jobs and the time to a state machine.
 
-    Subclasses have the machine; they implement `_first`, `_deadline_s`, `_tick` and `_lost`.
+    Subclasses have the machine; they implement `_first`, `_deadline_s`, `_tick`, `_lost` and
+    `_cluster`.
     """
 
     def __init__(self, name: str, settings: ServerSettings | ClientSettings) -> None:
@@ -92,7 +100,9 @@ class _CenterThread:
         """The same link, for the thread, which may still be at work after `end`."""
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._ending = False
-        self._clusters_compared = False
+        self._compared: set[str] = set()
+        self._compare_s = 0.0  # when to compare clusters again; 0: there is nothing to wait for
+        self._compare_backoff = Backoff(_COMPARE_BACKOFF, random.Random())
 
     def begin(self) -> None:
         """Start the thread. Once."""
@@ -125,12 +135,14 @@ class _CenterThread:
         assert link is not None
         self._run_job(self._first)
         while not self._ending:
-            wait_s = min(_IDLE_MAX_S, max(0.0, self._deadline_s() - monotonic_s()))
+            due_s = min(self._deadline_s(), self._compare_s or math.inf)
+            wait_s = min(_IDLE_MAX_S, max(0.0, due_s - monotonic_s()))
             try:
                 job = link.events.get(timeout=wait_s)
             except queue.Empty:
                 job = self._tick
             self._run_job(job)
+            self._run_job(self._compare_clusters)
 
     def _run_job(self, job: Callable[[], object]) -> None:
         """Run a job; a failure is logged and the thread goes on."""
@@ -139,43 +151,41 @@ class _CenterThread:
         except Exception:
             log.exception("job failed thread=%s", self._thread.name)
 
-    def _compare_clusters(self, cluster_id: str, centers: CenterList) -> None:
+    def _compare_clusters(self) -> None:
         """Warn once if the target lists centers of two clusters. On the thread.
 
         Clients that reach one cluster find no server of the other, and nothing else shows why. So
-        configured centers that the cluster does not name are asked for theirs.
-
-        Args:
-            cluster_id: of the centers that have answered.
-            centers: configured ones, and those that the cluster has named.
+        configured centers that the cluster does not name are asked for theirs, until they tell.
         """
-        link = self._link
-        if self._clusters_compared or not cluster_id or not centers.named or link is None:
+        link, now_s = self._link, monotonic_s()
+        cluster_id, centers = self._cluster()
+        if link is None or not cluster_id or not centers.named:
+            self._compare_s = 0.0  # at the next answer
             return
-        self._clusters_compared = True
-        found: list[str] = []
+        if now_s < self._compare_s:
+            return
+        unknown = set(centers.configured).difference(centers.named, self._compared)
+        self._compare_s = now_s + self._compare_backoff.failed() if unknown else 0.0
 
-        def compare_with(center: str) -> Callable[[Any, str], None]:
-            def take(response: Any, error: str) -> None:
-                other = getattr(response, "cluster_id", "")
-                if other in ("", cluster_id) or found:
-                    return
-                found.append(other)
+        def take(center: str, response: Any, error: str) -> None:
+            other = getattr(response, "cluster_id", "")
+            if other and other != cluster_id and center not in self._compared:
+                self._compared.update(centers.configured)
+                which = f"{center} belongs to cluster {other}, {centers.named[0]} to {cluster_id}"
                 log.warning(
-                    "the target names centers of two clusters: %s belongs to cluster %s, %s to %s;"
-                    " name those of one",
-                    center,
-                    other,
-                    centers.named[0],
-                    cluster_id,
+                    "the target names centers of two clusters: %s; name those of one",
+                    one_line(which),
                 )
-
-            return take
+            elif other:
+                self._compared.add(center)
 
         request, answer = center_pb2.CentersRequest(), center_pb2.CentersResponse
-        for center in centers.configured:
-            if center not in centers.named:
-                link.ask(center, "Centers", request, answer, _ASK_TIMEOUT_S, compare_with(center))
+        for center in unknown:
+            link.ask(center, "Centers", request, answer, _ASK_TIMEOUT_S, partial(take, center))
+
+    def _cluster(self) -> tuple[str, CenterList]:
+        """Return the id of the cluster that has answered, empty before that, and the centers."""
+        raise AssertionError("for subclasses")
 
     def _lost(self, center: str) -> None:
         """Handle the end of the connection to `center`. On the thread."""
@@ -217,7 +227,7 @@ class CenterRegistrar(_CenterThread):
         """See `Registrar.start`."""
         self._announcement = announcement
         self._sample = sample
-        if _has_fixed_address(self._settings):  # else no later start would find the file
+        if fixed_address(self._settings):  # else no later start would find the file
             self._file = StateFile(
                 state_folder(self._settings.state_dir),
                 "places",
@@ -271,6 +281,10 @@ class CenterRegistrar(_CenterThread):
     def _tick(self) -> None:
         assert self._reporter is not None
         self._do(self._reporter.tick(monotonic_s()))
+
+    def _cluster(self) -> tuple[str, CenterList]:
+        assert self._reporter is not None
+        return self._reporter.cluster_id, self._reporter.centers
 
     def _lost(self, center: str) -> None:
         assert self._reporter is not None
@@ -341,7 +355,6 @@ class CenterRegistrar(_CenterThread):
             else:
                 answer = report_answer(response)
             self._do(self._reporter.answered(number, answer, monotonic_s()))
-            self._compare_clusters(self._reporter.cluster_id, self._reporter.centers)
 
         return take
 
@@ -353,12 +366,21 @@ class CenterRegistrar(_CenterThread):
         assert self._reporter is not None
         announced = self._announcement
         load = self._sample()
+        services: tuple[str, ...] = announced.services
+        tags = tags_with_limit(announced.tags, announced.limit)
+        if not announced.ready:  # no client finds it, and operators still do
+            tags += _withheld(
+                services, NAMES_BYTES_MAX - len("".join((self._session, *tags)).encode())
+            )
+            services = ()
+        rates = (load.service_rates.get(each, (0.0, 0.0)) for each in services)
         request = center_pb2.ReportRequest(
             address=announced.address,
-            services=announced.services,
+            services=services,
             load=load.utilisation,
             weight=announced.weight,
-            tags=tags_with_limit(announced.tags, announced.limit),
+            tags=tags,
+            draining=announced.drained,
             session=self._session,
             cpu=load.cpu,
             memory_bytes=load.memory_bytes,
@@ -369,6 +391,7 @@ class CenterRegistrar(_CenterThread):
             epoch=self._reporter.stamp[0],
             version=self._reporter.stamp[1],
             host_load=load.host_load,
+            service_rates=[rate for pair in rates for rate in pair],
         )
         self._link.ask(center, "Report", request, center_pb2.ReportResponse, _ASK_TIMEOUT_S, take)
 
@@ -441,6 +464,10 @@ class CenterResolver(_CenterThread):
     def _tick(self) -> None:
         self._do(self._cache.tick(monotonic_s()))
 
+    def _cluster(self) -> tuple[str, CenterList]:
+        found = self.newest_map
+        return "" if found is None else found.cluster_id, self._cache.centers
+
     def _do(self, actions: Sequence[CacheAction]) -> None:
         for action in actions:
             match action:
@@ -494,8 +521,6 @@ class CenterResolver(_CenterThread):
                 self._others = tuple(response.services)
             self._do(self._cache.answered(pull.number, answer, monotonic_s()))
             self._pass_on()  # the map may be confirmed now
-            if self._cache.reached and self._cache.map is not None:
-                self._compare_clusters(self._cache.map.cluster_id, self._cache.centers)
 
         timeout_s = pull.wait_s + _PULL_TIMEOUT_S
         self._link.ask(pull.center, "Pull", request, center_pb2.PullResponse, timeout_s, take)
@@ -508,9 +533,11 @@ def _pull_answer(response: center_pb2.PullResponse | None, error: str) -> Answer
     return pull_answer(response)
 
 
-def _has_fixed_address(settings: ServerSettings) -> bool:
-    """Return whether a server announces the same address after each start."""
-    return not (settings.advertise or settings.listen[0]).endswith(":0")
+def _withheld(services: Sequence[str], room: int) -> tuple[str, ...]:
+    """Return the tags for the services of a server that is not ready, as many as centers take."""
+    tags = [NOT_READY + each for each in services]
+    ends = accumulate(len(each.encode()) for each in tags)
+    return tuple(tag for tag, end in zip(tags, ends, strict=True) if end <= room)
 
 
 def _addresses(target: Target) -> tuple[str, ...]:

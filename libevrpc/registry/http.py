@@ -544,6 +544,20 @@ def _settle_s(every_s: float) -> float:
     return max(3.0, 1.2 * every_s)
 
 
+def why_no_weights(target: Target, settings: ClientSettings) -> str:
+    """Return why these registries cannot carry weights; only ours give their list a version."""
+    errors = []
+    for registry in _registries_of(target, ShownToken(settings.token_file)):
+        try:
+            answer = registry.link.require_success(registry.link.ask("GET", {}))
+        except RegistryError as exc:
+            errors.append(str(exc))
+            continue
+        if VERSION_HEADER.lower() not in answer.headers:
+            return f"{registry.link.address} keeps only addresses; `libevrpc registry` keeps more"
+    return "; ".join(errors) if len(errors) == len(target.endpoints) else ""
+
+
 def registrar(target: Target, settings: ServerSettings) -> SessionRegistrar:
     """Return the server's end of an HTTP registry. See `open_registrar`.
 

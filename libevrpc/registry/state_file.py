@@ -1,6 +1,6 @@
 """Small files that survive a restart, such as cached endpoints.
 
-They only save time after a start: one that cannot be read or written costs a warning.
+A program runs without them too: one that cannot be read or written costs a warning.
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import hashlib
 import logging
 import os
 import threading
@@ -17,6 +16,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from libevrpc.clock import monotonic_s
+from libevrpc.config.settings import ServerSettings
 
 log = logging.getLogger(__name__)
 
@@ -39,6 +39,12 @@ def state_folder(configured: str) -> Path | None:
     return Path(state) / "libevrpc" if os.path.isabs(state) else None
 
 
+def fixed_address(settings: ServerSettings) -> str:
+    """Return the address that a server has after each start; empty if its port is any free one."""
+    address = settings.advertise or settings.listen[0]
+    return "" if address.endswith(":0") else address
+
+
 class StateFile:
     """One record on disk. One thread at a time; processes with the same file take turns.
 
@@ -47,6 +53,7 @@ class StateFile:
         kind: first part of the file's name.
         identity: what the record belongs to; its hash is the rest of the name.
         may_replace: returns whether a new record may replace the stored one; None: always.
+        durable: a record is synced to the disk, so that it outlasts a loss of power.
     """
 
     def __init__(
@@ -55,7 +62,12 @@ class StateFile:
         kind: str,
         identity: str,
         may_replace: Callable[[bytes, bytes], bool] | None = None,
+        *,
+        durable: bool = False,
     ) -> None:
+        import hashlib  # loads OpenSSL, 4 MB, which a server without state saves
+
+        self._durable = durable
         digest = hashlib.blake2b(identity.encode(), digest_size=8).hexdigest()
         if folder is None:
             log.warning("no state folder to store the state of %s in; set state_dir", identity)
@@ -67,6 +79,14 @@ class StateFile:
         self._idle = deque[None]([None])
         """Has an item while no thread writes. To take it out is atomic, so one thread writes."""
         self._writer: threading.Thread | None = None
+
+    @staticmethod
+    def any_of(folder: Path | None, kind: str) -> bool:
+        """Return whether a folder has records of this kind."""
+        try:
+            return folder is not None and any(folder.glob(f"{kind}-*"))
+        except OSError:
+            return False
 
     def read(self) -> bytes | None:
         """Return the record; None if there is none or it cannot be read."""
@@ -129,14 +149,16 @@ class StateFile:
                 return
             self.write(record)
 
-    def write(self, record: bytes) -> None:
-        """Replace the record atomically. Blocks for as long as the disk takes."""
+    def write(self, record: bytes) -> bool:
+        """Replace the record atomically; return False if that fails. Blocks for the disk."""
         try:
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with _locked(self._path):
                 self._replace(record)
         except OSError as exc:
             self._warn("write", exc)
+            return False
+        return True
 
     def _replace(self, record: bytes) -> None:
         stored = self.read()
@@ -147,13 +169,23 @@ class StateFile:
         try:
             with os.fdopen(os.open(scratch, flags, 0o600), "wb") as file:
                 file.write(record)
+            self._sync(scratch)
             scratch.replace(self._path)
+            self._sync(self._path.parent)
         except OSError:
             with contextlib.suppress(OSError):
                 scratch.unlink()
             raise
         if stored is None:
             self._remove_oldest()
+
+    def _sync(self, path: Path) -> None:
+        if self._durable:
+            descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
 
     def _remove_oldest(self) -> None:
         """Remove the records of this kind with the oldest change, beyond RECORDS_MAX."""

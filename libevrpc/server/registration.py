@@ -6,8 +6,10 @@ import ipaddress
 import logging
 import threading
 from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
 
 from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
+from libevrpc.balancing.tags import FIXED_WEIGHT, share_tag
 from libevrpc.config.settings import ServerSettings, spelled_tags
 from libevrpc.errors import ConfigError
 from libevrpc.net.dialer import resolve
@@ -20,6 +22,8 @@ log = logging.getLogger(__name__)
 
 _WITHDRAW_S = 2.0
 """How long a stopping server waits until its registry has removed it."""
+_WEIGHT_MIN, _WEIGHT_MAX = 0.001, 65.0
+"""The smallest weight that centers accept, and the largest of the setting."""
 _RESOLVE_S = 1.0
 """How long a starting server waits for the address of a registry's name."""
 _LOOPBACK_NAMES = (
@@ -33,6 +37,21 @@ _LOOPBACK_NAMES = (
 """Names of loopback addresses in hosts files; `x.localhost` is one by RFC 6761."""
 
 
+@dataclass(frozen=True, slots=True)
+class Standing:
+    """How a server offers its services at present.
+
+    Attributes:
+        settings: with the weight and the share that an operator has set.
+        drained: by an operator.
+        ready: as the application says.
+    """
+
+    settings: ServerSettings
+    drained: bool = False
+    ready: bool = True
+
+
 class Registration:
     """Registers one server at one or several registries. For one thread at a time.
 
@@ -40,6 +59,7 @@ class Registration:
         settings: with the registry targets and the address to advertise.
         listen_address: the first address that the server listens on.
         statistics: returns the counters from which the load is computed.
+        by_service: returns the calls and errors of each service.
         loopback: the server listens on loopback addresses only, whatever their names.
 
     Raises:
@@ -51,6 +71,7 @@ class Registration:
         settings: ServerSettings,
         listen_address: str,
         statistics: Callable[[], ServerStatistics],
+        by_service: Callable[[], Mapping[str, tuple[int, int]]] = dict,
         *,
         loopback: bool = False,
     ) -> None:
@@ -61,17 +82,19 @@ class Registration:
             self._address = advertised_address(address, each, loopback=loopback)
         self._registrars = [open_registrar(each, settings) for each in targets]
         self._tags: tuple[str, ...] = ()
-        self._samples = [LoadSampler(statistics, settings.workers).sample for _ in targets]
+        self._samples = [
+            LoadSampler(statistics, settings.workers, by_service).sample for _ in targets
+        ]
 
-    def start(self, offers: Mapping[str, Offer], settings: ServerSettings) -> None:
+    def start(self, offers: Mapping[str, Offer], standing: Standing) -> None:
         """Announce the server with its services, and report its load from now on."""
-        announcement = self._announcement(offers, settings)
+        announcement = self._announcement(offers, standing)
         for registrar, sample in zip(self._registrars, self._samples, strict=True):
             registrar.start(announcement, sample)
 
-    def update(self, offers: Mapping[str, Offer], settings: ServerSettings) -> None:
-        """Announce changed services or settings."""
-        announcement = self._announcement(offers, settings)
+    def update(self, offers: Mapping[str, Offer], standing: Standing) -> None:
+        """Announce a change."""
+        announcement = self._announcement(offers, standing)
         for registrar in self._registrars:
             registrar.update(announcement)
 
@@ -87,19 +110,32 @@ class Registration:
         for thread in others:
             thread.join()
 
-    def _announcement(self, offers: Mapping[str, Offer], settings: ServerSettings) -> Announcement:
+    def _announcement(self, offers: Mapping[str, Offer], standing: Standing) -> Announcement:
+        settings = standing.settings
         for tag in settings.tags if settings.tags != self._tags else ():
             if any(map(str.isspace, tag)):
                 text = "tags: %r is one tag, and clients cannot prefer a tag with blanks; write %s"
                 log.warning(text, tag, spelled_tags(tag))
         self._tags = settings.tags
+        weight, tags = (
+            settings.weight,
+            settings.tags + (FIXED_WEIGHT,) * (not settings.adapt_weight),
+        )
+        if settings.share_percent:
+            # For earlier clients: the weight that gives this share beside one server like this one.
+            # The leader of the centers knows the other servers, and corrects it.
+            odds = settings.share_percent / max(100.0 - settings.share_percent, 1.0)
+            weight = round(min(_WEIGHT_MAX, max(_WEIGHT_MIN, weight * odds)), 3)
+            tags += (share_tag(settings.share_percent / settings.processes),)
         return Announcement(
             self._address,
             tuple(sorted(offers)),
-            settings.weight,
-            settings.tags,
+            weight,
+            tags,
             settings.limit,
             methods=tuple(sorted(_methods_of(offers))),
+            drained=standing.drained,
+            ready=standing.ready,
         )
 
 

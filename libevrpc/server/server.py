@@ -8,20 +8,22 @@ import os
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import astuple
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from google.protobuf.descriptor import ServiceDescriptor
 
-from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.call.interception import Interceptor
 from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ServerSettings, tls_mode
 from libevrpc.encoding.protobufs import JsonRules
 from libevrpc.errors import EvrpcError, UsageError
+from libevrpc.gen.internal_pb2 import SteerRequest
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.listener import is_loopback, unbind
 from libevrpc.protocols.detection import AdapterContext
@@ -29,6 +31,7 @@ from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.http.pages import MonitorPage, Pages
 from libevrpc.server.adapters import open_adapters
 from libevrpc.server.calls.authentication import Authenticator
+from libevrpc.server.calls.call import running_call
 from libevrpc.server.calls.internal import Offer, internal_entries, signatures_of
 from libevrpc.server.calls.methods import MethodEntry, MethodTable
 from libevrpc.server.calls.policy import CallPolicy
@@ -38,7 +41,9 @@ from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.pages import services_text
 from libevrpc.server.ports import Ports, Sockets, bound_addresses, bound_host
 from libevrpc.server.processes.signals import StopSignals
-from libevrpc.server.registration import Registration
+from libevrpc.server.readiness import Readiness, ReadyCheck
+from libevrpc.server.registration import Registration, Standing
+from libevrpc.server.steering import Overrides, SteeredServer, Steering, wait_until_idle
 from libevrpc.server.threads import ServerThreads
 
 if TYPE_CHECKING:
@@ -53,6 +58,10 @@ log = logging.getLogger(__name__)
 
 _TOKENS = "list of tokens, with any that you have removed,"
 """What the warning about an invalid token file names as still in use."""
+_WITHDRAW_MAX_S, _WITHDRAW_QUIET_S = 2.0, 0.25
+"""A service that is being removed is served for this long, or until it has had no call for that."""
+_REDIRECT_S = 90.0
+"""Then its callers are sent to other servers: by this time all have the registry's new list."""
 
 _servers: weakref.WeakSet[RpcServer] = weakref.WeakSet()
 
@@ -89,6 +98,8 @@ class RpcServer:
         config: an ini file; see config/server.ini for every key.
         interceptors: surround each call, the first one outermost; see docs/interceptors.md.
         ssl_context: for TLS, instead of the settings `tls_*_file`.
+        ready_check: called every second in each process, plain or async; the server is not ready
+            until it returns True, and while it returns False, raises or hangs. See `set_ready`.
         settings: further keys of `ServerSettings` by name.
 
     Arguments override ``LIBEVRPC_SERVER_*`` in the environment, which override the file.
@@ -110,6 +121,7 @@ class RpcServer:
         config: str | Path | None = None,
         interceptors: Iterable[Interceptor] = (),
         ssl_context: ssl.SSLContext | None = None,
+        ready_check: ReadyCheck | None = None,
         **settings: Unpack[ServerArguments],
     ) -> None:
         given = {
@@ -136,7 +148,15 @@ class RpcServer:
             self.settings.inflated_bytes_max,
         )
         self._offers: dict[str, Offer] = {}
-        self._methods = MethodTable().with_entries(internal_entries(lambda: self._offers))
+        self._leaving: set[str] = set()  # withdrawn from the registries, and still served
+        self._readiness = Readiness(ready_check, self._announce_now)
+        self._ready_calls = 0  # of `set_ready`, so that children notice each one
+        self._applied: dict[str, Any] = {}  # in a child: the parent's last state
+        self._steering = Steering(self._as_steered())
+        internal = internal_entries(
+            lambda: self._offers, self._not_ready, self._steering.steer, self.settings.admins
+        )
+        self._methods = MethodTable().with_entries(internal)
         self._change_lock = threading.Lock()  # services are added and removed one at a time
         self._threads = ServerThreads(self.settings, self._policy, self._authenticator, tls)
         self._group: ProcessGroup | None = None  # in the parent of several processes
@@ -153,11 +173,12 @@ class RpcServer:
         def make(request: HttpRequest) -> HttpReply:
             from libevrpc.server.monitoring.monitor import Monitor
 
-            return Monitor(self.address, self._threads.pool, self.statistics()).page(request, pages)
+            monitor = Monitor(self.address, self._threads.pool, self.statistics(), self._standing())
+            return monitor.page(request, pages)
 
         pages = Pages()
         if self.settings.monitor_pages:
-            pages.monitors = {f"/{name}": MonitorPage(make) for name in pages.menu}
+            pages.monitors = {f"/{name}": MonitorPage(make) for name in ("", *pages.menu)}
         return pages
 
     def _open_tls(self, context: ssl.SSLContext | None) -> ServerTls | None:
@@ -184,6 +205,7 @@ class RpcServer:
             calls_max=self.settings.calls_per_connection_max,
             services=lambda: self._offers,
             stream_buffer_bytes_max=self.settings.stream_buffer_bytes_max,
+            not_ready=self._not_ready,
         )
 
     # -- services -----------------------------------------------------------------------
@@ -260,12 +282,17 @@ class RpcServer:
         for entry in entries:
             self._policy.apply(entry)
         with self._change_lock:
+            if name in self._leaving:
+                raise UsageError(f"service {name!r} is being removed; wait for remove_service")
             if self._shut_down is not None and any(entry.is_async for entry in entries):
                 self._threads.start_runner()
             self._publish(self._methods.with_entries(entries), {**self._offers, name: offer})
 
     def remove_service(self, name: str) -> None:
         """Stop serving a service; its calls in flight are finished.
+
+        With a registry, the service is withdrawn there first, and served until its clients have
+        moved on, for 2 s at most. Later calls are refused so that clients repeat them elsewhere.
 
         Raises:
             UsageError: it is not served.
@@ -275,13 +302,34 @@ class RpcServer:
                 known = ", ".join(self._offers) or "none"
                 raise UsageError(f"service {name!r} is not served; services: {known}")
             offers = {key: value for key, value in self._offers.items() if key != name}
-            self._publish(self._methods.without(name), offers)
+            registered = self._registration is not None and not self._stopping()
+            self._publish(self._methods if registered else self._methods.without(name), offers)
+            entries = [each for each in self._methods.by_name.values() if each.service == name]
+            if not registered:
+                return
+            self._leaving.add(name)
+        try:
+            if not self._must_not_block():
+                calls = partial(_calls_of, entries)
+                wait_until_idle(calls, _WITHDRAW_MAX_S, _WITHDRAW_QUIET_S)
+        finally:
+            with self._change_lock:
+                self._leaving.remove(name)
+                self._serve_methods(self._methods.without(name, _REDIRECT_S))
+
+    def _must_not_block(self) -> bool:
+        asyncio = sys.modules.get("asyncio")
+        return on_any_loop() or bool(asyncio and asyncio._get_running_loop())  # noqa: SLF001
 
     def _publish(self, methods: MethodTable, offers: dict[str, Offer]) -> None:
-        self._methods, self._offers = methods, offers
+        self._offers = offers
+        self._serve_methods(methods)
+        self._announce()
+
+    def _serve_methods(self, methods: MethodTable) -> None:
+        self._methods = methods
         for thread in self._threads.pool:
             thread.calls.methods = methods  # one store: a loop sees the old table or the new one
-        self._announce()
 
     def announce(
         self,
@@ -309,14 +357,113 @@ class RpcServer:
     def _announce(self) -> None:
         """Update the registry. Under the lock, so that the last change is sent last."""
         if self._registration is not None:
-            self._registration.update(self._offers, self.settings)
+            self._registration.update(self._offers, self._standing())
         if self._group is not None:
             self._group.update(self._state())
+
+    def _announce_now(self) -> None:
+        with self._change_lock:
+            self._announce()
 
     @property
     def pages(self) -> Pages:
         """Pages that the server has over HTTP beside its methods; they can be added at any time."""
         return self._pages
+
+    # -- steering -----------------------------------------------------------------------
+
+    def drain(self, *, force: bool = False, wait_s: float = 0.0) -> bool:
+        """Send clients to the other servers, until `resume`; calls that still come are answered.
+
+        This and the next three methods block for the disk and the registries, and hold for all
+        processes. At a fixed address they also hold after a restart.
+
+        Args:
+            force: even if it is the last server of a service, or there is no registry.
+            wait_s: wait for up to this long until no call runs and none has come for a second.
+
+        Returns:
+            False if there were still calls after `wait_s`.
+
+        Raises:
+            RpcError: FAILED_PRECONDITION, it needs `force`, or a registry cannot carry the state.
+        """
+
+        def calls() -> tuple[int, int]:
+            state = self._steering.steer(SteerRequest())
+            return max(0, state.in_flight - (running_call() is not None)), state.calls
+
+        self._steering.steer(SteerRequest(command="drain", force=force))
+        return not wait_s or wait_until_idle(calls, wait_s)
+
+    def resume(self, *, reset: bool = False) -> None:
+        """End a `drain`; with `reset` also what `set_weight` and `set_share` have set."""
+        self._steering.steer(SteerRequest(command="resume", reset=reset))
+
+    def set_weight(self, weight: float | None) -> None:
+        """Override the setting `weight`; None goes back to it.
+
+        Raises:
+            ConfigError: it is not in 0.01..65.
+            RpcError: FAILED_PRECONDITION, there is no registry, or it cannot carry a weight.
+        """
+        self._override("weight", adjusted(self.settings, {"weight": weight}).weight, weight is None)
+
+    def set_share(self, percent: float | None) -> None:
+        """Override the setting `share_percent`; None goes back to it. Raises as `set_weight`."""
+        checked = adjusted(self.settings, {"share_percent": percent}).share_percent
+        self._override("share", checked, percent is None)
+
+    def _override(self, command: str, value: float, reset: bool) -> None:
+        self._steering.steer(SteerRequest(command=command, value=value, reset=reset))
+
+    def set_ready(self, ready: bool) -> None:
+        """Take the server out of its registries and fail its readiness probes, or undo that.
+
+        It does not block, and is not stored. In a child process it concerns that child alone.
+        """
+        self._ready_calls += 1
+        self._readiness.set(bool(ready))
+        if self._group is not None:  # a child may have changed its own since
+            self._announce_now()
+
+    def _as_steered(self) -> SteeredServer:
+        def services() -> list[str]:  # the parent of processes does not run the check
+            ready = self._readiness.wanted if self._group else self._readiness.ready
+            return list(self._offers) if self._addresses and ready else []
+
+        return SteeredServer(
+            lambda: self.settings, self.statistics, services, self._registered, self._announce_now
+        )
+
+    def _registered(self) -> set[str]:
+        """Return the addresses under which the processes of this server register."""
+        advertise, processes = self.settings.advertise, self.settings.processes
+        own = self._addresses[:1] if processes == 1 else self.process_addresses
+        if advertise:
+            each = (self._ports.of_process(number + 1)[1] for number in range(processes))
+            own = (advertise,) if processes == 1 else tuple(each)
+        return {parse_endpoint(address).address for address in own}
+
+    def _standing(self) -> Standing:
+        overrides = self._steering.overrides
+        return Standing(overrides.over(self.settings), overrides.drained, self._readiness.ready)
+
+    def _not_ready(self) -> str:
+        """Return why the server is not ready; empty: it is."""
+        if self._stopping():
+            return "stopping"
+        if self._steering.overrides.drained:
+            return "drained"
+        return "" if self._readiness.ready else "not ready"
+
+    def _wait_for(self, result: Awaitable[object]) -> object:
+        """Return the result of an async `ready_check`, which runs beside the async handlers."""
+        with self._change_lock:
+            if self._shut_down is not None:
+                self._threads.start_runner()
+        assert self._threads.runner is not None
+        return self._threads.runner.wait_for(result)
 
     # -- start and stop -----------------------------------------------------------------
 
@@ -372,6 +519,7 @@ class RpcServer:
                         adjusted(self.settings, {"advertise": advertise}),
                         bound_addresses(sockets)[0],
                         self.statistics,
+                        lambda: self._threads.counts_by_service(self._methods),
                         loopback=loopback,
                     )
         except BaseException:
@@ -387,7 +535,8 @@ class RpcServer:
         self._threads.start(sockets, common, self._methods, self._adapters)
         if self._registration is not None:
             with self._change_lock:
-                self._registration.start(self._offers, self.settings)
+                self._registration.start(self._offers, self._standing())
+        self._readiness.start(self.settings.ready_check_s, self._wait_for)
 
     def after_fork(self) -> None:
         """Leave the server to the parent process. In a forked child, where it counts as stopped."""
@@ -396,6 +545,7 @@ class RpcServer:
             self._group.abandon()
         self._registration = self._group = self._shut_down = None
         self._change_lock = threading.Lock()  # its holder may be in the parent
+        self._steering.after_fork()
         self._stop_now = threading.Event()
         self._stopped = threading.Event()
         self._stopped.set()
@@ -442,6 +592,7 @@ class RpcServer:
         return self._drain_s is not None
 
     def _stop(self, drain_s: float) -> None:
+        self._readiness.stop()
         if self._registration is not None:
             self._registration.withdraw()
         self._threads.stop(drain_s, self._stop_now)
@@ -529,6 +680,7 @@ class RpcServer:
             stop_drain_s=lambda: self._drain_s,
             ended=lambda number: common.leave(number - 1),
             release=common.close,
+            steering=self._steering,
         )
         try:
             try:
@@ -558,10 +710,24 @@ class RpcServer:
     def _state(self) -> dict[str, Any]:
         """Return what the parent can change after the fork."""
         announced = {name: getattr(self.settings, name) for name in ("weight", "tags", "limit")}
-        return {"services": list(self._offers), "announced": announced}
+        return {
+            "services": list(self._offers),
+            "announced": announced,
+            "overrides": astuple(self._steering.overrides),
+            "ready": (self._readiness.wanted, self._ready_calls),
+        }
 
     def _apply(self, state: dict[str, Any]) -> None:
-        """Take over the `_state` of the parent. In a child."""
+        """Take over what has changed in the `_state` of the parent. In a child."""
+        before, self._applied = self._applied, state
+        self._steering.overrides = Overrides(*state["overrides"])
+        if state["ready"] != before.get("ready"):
+            self._readiness.wanted = state["ready"][0]
+        self.announce(**state["announced"] if state["announced"] != before.get("announced") else {})
         for name in set(self._offers) - set(state["services"]):
             self.remove_service(name)
-        self.announce(**state["announced"])
+
+
+def _calls_of(entries: list[MethodEntry]) -> tuple[int, int]:
+    """Count the calls of methods for `wait_until_idle`; those that run need no waiting for."""
+    return 0, sum(each.calls for each in entries)

@@ -218,6 +218,9 @@ def test_log_metrics_and_spans(rpc_serve, caplog):
         each.context.span_id for each in chain[:-1]
     ]
     assert [each.status.is_ok for each in spans.get_finished_spans()[4:]] == [True, False]
+    named = {"rpc.system.name": "libevrpc", "rpc.method": "Relay/show"}
+    named |= {"rpc.status_code": "INVALID_ARGUMENT", "error.type": "INVALID_ARGUMENT"}
+    assert named.items() <= dict(spans.get_finished_spans()[-1].attributes).items()
     for side in ("client", "server"):
         labels = {"side": side, "service": "Relay", "method": "show"}
         assert registry.get_sample_value("libevrpc_call_seconds_count", labels) == 2

@@ -82,8 +82,8 @@ def test_the_other_programs_in_consul_get_no_request(run: Any, command: str) -> 
 
 
 def test_the_bar_begins_before_the_first_client(run: Any, serving: Any, monkeypatch: Any) -> None:
-    spy = MagicMock(**{"client.side_effect": survey.RpcClient})
-    monkeypatch.setattr(survey, "RpcClient", spy.client)
+    spy = MagicMock(**{"client.side_effect": survey.open_client})
+    monkeypatch.setattr(survey, "open_client", spy.client)
     monkeypatch.setattr(survey, "progress", spy.bar)
     assert states(run, serving.address) == (0, "SERVING")
     assert [each[0] for each in spy.mock_calls[:3]] == ["bar", "bar().__enter__", "client"]

@@ -96,6 +96,7 @@ def test_unknown_values_are_null(run: Any, center: tuple[FakeCenter, str]) -> No
                 "load": 0.25,
                 "tags": ["zone=a", "red"],
                 **dict.fromkeys(FIGURES),
+                "share_percent": None,
             }
         ],
         "problems": [

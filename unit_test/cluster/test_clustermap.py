@@ -218,3 +218,19 @@ def test_virtual_nodes_are_sorted_by_the_load_of_their_owners() -> None:
     owners = [found.slots.owner(slot).address for slot in found.vnodes]
     assert owners == ["10.0.0.2:1", "10.0.0.2:1", "[::1]:1", "10.0.0.1:1"]
     assert found.vnodes == small_map().part(ECHO).endpoints_of(ECHO, "client-1", 4).vnodes
+
+
+def test_unchanged_servers_are_taken_from_the_last_map() -> None:
+    old = ClusterMap("c", 1, 1, (ServerEntry("a:1", ("S",)), ServerEntry("b:1", ("S",))))
+    new = ClusterMap("c", 1, 2, (old.servers[0], ServerEntry("b:1", ("S",), load=0.5)))
+    decoded = ClusterMap.decode(new.encode(), old)
+    assert (decoded, decoded.servers[0] is old.servers[0]) == (new, True)
+
+
+@pytest.mark.parametrize(("members", "owners"), [(2, [0]), (2, b"\2"), (300, b"\x2c\1")])
+def test_owners_that_are_no_members_are_refused(members: int, owners: object) -> None:
+    servers = tuple(ServerEntry(f"a:{n + 1}") for n in range(members))
+    columns = msgpack.unpackb(ClusterMap("c", 1, 1, servers).encode())
+    columns[13] = [[["S"], None, owners]]
+    with pytest.raises(ProtocolError, match="owner"):
+        ClusterMap.decode(msgpack.packb(columns))

@@ -24,7 +24,9 @@ from libevrpc.cluster.mapcache import (
     Pull,
     PullPolicy,
     may_replace,
+    pull_answer,
 )
+from libevrpc.gen.center_pb2 import PullResponse
 
 CENTERS = ["c1:1", "c2:1", "c3:1"]
 NO_POLL = PullPolicy(long_poll=False)
@@ -485,3 +487,41 @@ def test_a_refresh_pulls_a_second_after_the_last_pull_unless_long_polls_are_used
     assert cache.next_deadline_s() == 1.0
     assert len(pulls(cache.refresh(1.0))) == 1
     assert polling()[0].refresh(5.0) == []
+
+
+def seeded_poll(seed: int) -> tuple[MapCache, Pull]:
+    cache = cache_of(PullPolicy(), seed=seed)
+    (pull,) = pulls(cache.start(0.0))
+    actions = cache.answered(pull.number, MapAnswer(published(1, 1), spread_s=8.0), 0.0)
+    return cache, next(each for each in pulls(actions) if each.wait_s)
+
+
+def test_the_clients_of_a_large_center_that_fails_move_one_after_the_other() -> None:
+    delays_s = []
+    for seed in range(100):
+        cache, poll = seeded_poll(seed)
+        assert not cache.answered(poll.number, GONE, 0.0)
+        delays_s.append(now_s := cache.next_deadline_s())
+        cache.answered(ask(cache, now_s).number, GONE, now_s)
+        assert cache.next_deadline_s() <= now_s + 0.2, "only once"
+    assert min(delays_s) < 1.0 < 7.0 < max(delays_s) < 8.2
+
+
+def test_a_long_poll_that_a_pull_has_overtaken_is_repeated_at_once() -> None:
+    cache, poll = seeded_poll(1)
+    (pull,) = pulls(cache.dialled(False, 1.0))
+    newer = MapAnswer(published(1, 2), spread_s=8.0)
+    cache.answered(pull.number, newer, 1.0)
+    (again,) = pulls(cache.answered(poll.number, newer, 1.0))
+    assert (again.center, bool(again.wait_s)) == (poll.center, True)
+
+
+def test_a_full_center_is_left_alone_for_the_time_that_it_asks_for() -> None:
+    cache, poll = seeded_poll(1)
+    full, now_s, notes = pull_answer(PullResponse(retry_after_ms=5000)), 0.0, []
+    for _ in range(3):
+        notes += cache.answered(poll.number, full, now_s)
+        assert 2.5 <= cache.next_deadline_s() - now_s <= 7.5
+        center, poll = poll.center, ask(cache, now_s := cache.next_deadline_s())
+        assert poll.center != center
+    assert ["clients_max" in each.text for each in notes] == [True]

@@ -150,6 +150,16 @@ def test_a_centers_key_is_never_sent_as_a_token(tmp_path: Path) -> None:
     assert own() == secret.encode(), "a key that takes the token's place is not shown either"
 
 
+def test_keygen_writes_a_token_alone_too(tmp_path: Path) -> None:
+    path, bare = tmp_path / "token", tmp_path / "bare"
+    assert main(["keygen", "center", str(path), "--bare", str(bare)]) == 2
+    assert main(["keygen", "token", str(path), "--name", "ops", "--bare", str(bare)]) == 0
+    assert list(read_secrets(path, "token_file")) == [bare.read_text().strip()]
+    assert bare.stat().st_mode & 0o777 == 0o600
+    assert main(["keygen", "token", str(tmp_path / "next"), "--bare", str(bare)]) == 2
+    assert not (tmp_path / "next").exists()
+
+
 def test_a_token_is_no_centers_key(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = str(tmp_path / "token")
     assert main(["keygen", "token", path]) == 0

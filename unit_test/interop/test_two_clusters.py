@@ -55,3 +55,22 @@ def test_a_target_of_two_clusters_is_named_once(
         finally:
             server.stop()
         assert logged() == (2 if clusters == 2 else 0)
+
+
+@pytest.mark.parametrize("role", ["server", "client"])
+def test_a_cluster_that_starts_later_is_named_too(tmp_path, caplog, role) -> None:
+    folders = [tmp_path / "one", tmp_path / "other"]
+    for folder in folders:
+        folder.mkdir()
+    with Cluster(folders[0], 1) as one, Cluster(folders[1], 1) as other:
+        target = f"center://{one.address(one.leader())},{other.address(1)}"
+        other.stop(1)
+        registry = target if role == "server" else one.target()
+        with RpcServer("127.0.0.1:0", registry=registry, state_dir=str(tmp_path)) as server:
+            server.add_object(Shop())
+            wait_until(lambda: one.servers_at(1))
+            with RpcClient(target if role == "client" else one.target(), timeout_s=20.0) as client:
+                assert client.call("Shop.hello") == "hi"
+                assert TEXT not in caplog.text
+                other.restart(1)
+                wait_until(lambda: TEXT in caplog.text, 40.0)

@@ -139,6 +139,16 @@ def test_the_command_line_obeys_registry_tls(pem, tmp_path, monkeypatch, capsys)
     assert "TLS" in capsys.readouterr().err
 
 
+def test_one_config_serves_centers_and_an_admins_commands(rpc_serve, pem, tmp_path):
+    secured = {"tls_cert_file": pem("api.test"), "tls_ca_file": pem(), "admins": "ops.test"}
+    lines = f"tls_server_name = api.test\ntls_ca_file = {pem()}\ntls_cert_file = {pem('ops.test')}"
+    (config := tmp_path / "ops.ini").write_text(f"[client]\n{lines}\n")
+    address = rpc_serve(Who(), **secured).address
+    assert main(["drain", address, "--force", "--config", str(config)]) == 0
+    with center(tmp_path, tls_cert_file=pem("127.0.0.1")) as node:
+        assert main(["status", node.target, "--config", str(config)]) == 0
+
+
 def test_alpn_of_brpc_is_accepted(rpc_serve, pem):
     host, port = rpc_serve(Who(), tls_cert_file=pem("api.test")).address.split(":")
     context = ssl.create_default_context(cafile=pem())

@@ -41,7 +41,7 @@ def respond(context: AdapterContext, path: str, request: bytes) -> bytes:
     if path not in (CHECK, WATCH):
         return _reflect(context, Query.FromString(request)).SerializeToString()
     name = HealthCheckRequest.FromString(request).service
-    status = "NOT_SERVING" if context.stopping() else "SERVING"
+    status = "NOT_SERVING" if context.not_ready() else "SERVING"
     if name and name not in context.services():
         if path == CHECK:
             raise RpcError(StatusCode.NOT_FOUND, f"no service {name!r} here")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
 from hashlib import sha256
@@ -19,10 +19,34 @@ ROWS_MAX = 300
 """Of each table in HTML; the filter finds the others."""
 PADDED_MAX = 80
 """Widest column of text; a longer cell shifts only its own row."""
+_CHART_ROWS = 20
 _MARKS = {
     **dict.fromkeys(("LEADING", "UP", "SERVING", "OK"), "good"),
-    **dict.fromkeys(("LOOKING", "SUSPECT", "DRAINING", "STOPPING", "UNREACHABLE"), "bad"),
+    **dict.fromkeys(("LOOKING", "SUSPECT", "STOPPING", "UNREACHABLE", "LOST"), "bad"),
+    **dict.fromkeys(("DRAINING", "NOT_READY"), "held"),
 }
+
+
+@dataclass(frozen=True, slots=True)
+class Chart:
+    """A cell with a number and its course: a line in HTML, otherwise only the number.
+
+    Attributes:
+        points: the oldest first; none is negative.
+        width: how many points fill the chart.
+    """
+
+    value: float
+    points: Sequence[float]
+    width: int
+
+
+@dataclass(frozen=True, slots=True)
+class Bar:
+    """A cell with a percentage, and in HTML a bar that is full at `largest`."""
+
+    value: float
+    largest: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +59,7 @@ class Table:
         note: a sentence under the heading.
         links: the URLs of cells, by their text.
         parameter: of the query; a form above the table sets it.
+        alarms: the rows that begin with one of these texts are red.
     """
 
     name: str
@@ -43,15 +68,21 @@ class Table:
     note: str = ""
     links: Mapping[str, str] = field(default_factory=dict)
     parameter: str = ""
+    alarms: Collection[str] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What a page shows."""
+    """What a page shows.
+
+    Attributes:
+        subject: the parameter of the query that names what the page is about, and its value.
+    """
 
     title: str
     facts: Mapping[str, Any]
     tables: Sequence[Table]
+    subject: tuple[str, str] | None = None
 
 
 def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpReply:
@@ -72,12 +103,16 @@ def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpRep
     headers = ("Cache-Control", "no-store"), ("X-Content-Type-Options", "nosniff")
     if "text/html" in accepted.lower():
         body = "".join(_section(table, rows, query) for table, rows in tables)
-        page, policy = _page(report, request.head.path, menu, _form("filter", query) + body)
+        page, policy = _page(
+            report, request.head.path, menu, _form("filter", query, report.subject) + body
+        )
         kind = ("Content-Type", "text/html; charset=utf-8"), ("Content-Security-Policy", policy)
         return HttpReply(200, page.encode(errors="replace"), (*kind, *headers))
     if "application/json" in accepted.lower():
         lists = {
-            table.name: [dict(zip(table.columns.split(), row, strict=True)) for row in rows]
+            table.name: [
+                dict(zip(table.columns.split(), map(_plain, row), strict=True)) for row in rows
+            ]
             for table, rows in tables
         }
         return HttpReply.json(200, {**report.facts, **lists}, *headers)
@@ -90,7 +125,12 @@ def render(request: HttpRequest, report: Report, menu: Sequence[str]) -> HttpRep
     return HttpReply.text(200, "\n".join([*lines, ""]), *headers)
 
 
+def _plain(value: Any) -> Any:
+    return value.value if isinstance(value, Chart | Bar) else value
+
+
 def _cell(value: Any) -> str:
+    value = _plain(value)
     if isinstance(value, float):
         return f"{value:.3f}".rstrip("0").rstrip(".") if value < 100 else f"{value:.0f}"
     text = ", ".join(value) if isinstance(value, tuple) else "" if value is None else str(value)
@@ -98,14 +138,20 @@ def _cell(value: Any) -> str:
 
 
 def _label(name: str) -> str:
+    name = name.replace("_per_s", "/s").replace("_percent", "_%")
     words, _, last = name.rpartition("_")
     return escape(
-        (f"{words} ({last})" if last in ("s", "ms") else name).replace("_", " ").capitalize()
+        (f"{words} ({last})" if last in ("s", "ms", "%") else name).replace("_", " ").capitalize()
     )
 
 
 def _value(value: Any, links: Mapping[str, str]) -> str:
     text = _cell(value)
+    if isinstance(value, Chart):
+        return f'{_line(value)}<span class="last">{text}</span>'
+    if isinstance(value, Bar):
+        length = 100.0 * value.value / (value.largest or 1.0)
+        return f'{text}<svg class="bar" aria-hidden="true"><rect width="{length:.1f}%"/></svg>'
     if text in links:
         return f'<a href="{escape(links[text])}">{escape(text)}</a>'
     if text in _MARKS:
@@ -113,21 +159,38 @@ def _value(value: Any, links: Mapping[str, str]) -> str:
     return f'<div class="long">{escape(text)}</div>' if len(text) > 40 else escape(text)
 
 
-def _form(name: str, query: Mapping[str, str]) -> str:
+def _line(chart: Chart) -> str:
+    """Return a chart from 0 to its highest point; the newest point is at the right edge."""
+    top, first = max(chart.points, default=0.0), chart.width - len(chart.points)
+    rows = [round(_CHART_ROWS * (1.0 - point / (top or 1.0))) for point in chart.points]
+    corners = " ".join(
+        f"{first + at},{row}"
+        for at, row in enumerate(rows)
+        if not 0 < at < len(rows) - 1 or not rows[at - 1] == row == rows[at + 1]
+    )
+    return (
+        f'<svg class="chart" viewBox="-1 -1 {chart.width + 1} {_CHART_ROWS + 2}" role="img">'
+        f'<title>at most {_cell(float(top))}</title><polyline points="{corners}"/></svg>'
+    )
+
+
+def _form(name: str, query: Mapping[str, str], kept: tuple[str, str] | None = None) -> str:
     value = escape(query.get(name, ""))
     box = f'<input id="{name}" name="{name}" value="{value}" autocapitalize="off">'
+    if kept is not None:
+        box += f'<input type="hidden" name="{kept[0]}" value="{escape(kept[1])}">'
     return f'<form action="#{name}"><label>{_label(name)} {box}</label><button>Show</button></form>'
 
 
 def _section(table: Table, rows: Sequence[Sequence[Any]], query: Mapping[str, str]) -> str:
     names, shown, title = table.columns.split(), rows[:ROWS_MAX], _label(table.name)
     kinds = [
-        ' class="number"' * any(isinstance(row[index], int | float) for row in shown)
+        ' class="number"' * any(isinstance(_plain(row[index]), int | float) for row in shown)
         for index in range(len(names))
     ]
     head = "".join(f"<th{kind}>{_label(name)}" for name, kind in zip(names, kinds, strict=True))
     body = "".join(
-        "<tr>"
+        ('<tr class="alarm">' if row[0] in table.alarms else "<tr>")
         + "".join(f"<td{k}>{_value(v, table.links)}" for v, k in zip(row, kinds, strict=True))
         for row in shown
     )

@@ -123,9 +123,8 @@ class HttpRoutes:
             pages.add(path, self._services)
 
     def _health(self, request: HttpRequest) -> HttpReply:
-        if self._context.stopping():
-            return HttpReply.text(503, "stopping")
-        return HttpReply.text(200, "ok")
+        reason = self._context.not_ready()
+        return HttpReply.text(503 if reason else 200, reason or "ok")
 
     def _services(self, request: HttpRequest) -> HttpReply:
         return HttpReply.text(200, self._context.services_text())
@@ -178,7 +177,6 @@ class HttpRoutes:
         service, _, method = head.path[1:].rpartition("/")
         if not service or not method or "/" in service:
             text = f"no page {head.path} here; calls are POST /package.Service/Method"
-            text += "; see /status" * (head.path == "/" and bool(self._context.pages.monitors))
             return refusal(Errno.NO_SERVICE, text)
         if head.method != "POST":
             if missing := self._missing(head, service, method):

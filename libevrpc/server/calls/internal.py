@@ -1,19 +1,24 @@
-"""The service `evrpc.Internal`: heartbeats, cancellation, and descriptions of the services."""
+"""The service `evrpc.Internal`: heartbeats, cancellation, descriptions, and operators' commands."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, Protocol
 
 from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
 
-from libevrpc.errors import Errno, RpcError
+from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode
 from libevrpc.gen import internal_pb2
+from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.services import service_entries, shown_signature
 
+if TYPE_CHECKING:
+    from libevrpc.server.calls.authentication import PeerCredentials
+
+_COMMANDS_WAITING_MAX = 64
 _INTERNAL_BYTES_MAX = 4096
 """Longest request of the internal service, whose messages hold a number or a name."""
 
@@ -21,9 +26,18 @@ Offer = ServiceDescriptor | tuple[str, dict[str, str], set[str]]
 """A service for its description: a protobuf service, or a plain object's name, its signatures, and
 the methods that take base64."""
 
+BlockingAnswer = Callable[[Callable[[object], None]], None]
+"""What a handler returns if it must block: it is called with a function that sends the response,
+or an RpcError, from any thread."""
+Steer = Callable[[internal_pb2.SteerRequest, str], internal_pb2.SteerResponse]
+"""Carries out the command of a named operator; see `Steering.steer`."""
+
 
 class Peer(Protocol):
     """The connection that an internal request has come on."""
+
+    peer: str
+    credentials: PeerCredentials
 
     def expect_heartbeats(self) -> None:
         """Note that it has sent a heartbeat."""
@@ -32,8 +46,21 @@ class Peer(Protocol):
         """End its calls with this id; return False if there are none."""
 
 
-def internal_entries(offers: Callable[[], dict[str, Offer]]) -> list[MethodEntry]:
-    """Make the entries of the internal service; `offers` returns the services to describe."""
+def internal_entries(
+    offers: Callable[[], dict[str, Offer]],
+    not_ready: Callable[[], str],
+    steer: Steer,
+    admins: Collection[str],
+) -> list[MethodEntry]:
+    """Make the entries of the internal service.
+
+    Args:
+        offers: returns the services to describe.
+        not_ready: returns why the server is not ready.
+        steer: runs on the thread `libevrpc-commands`.
+        admins: the setting.
+    """
+    commands = SerialThread("libevrpc-commands")
 
     def ping(request: internal_pb2.PingRequest, peer: Peer) -> internal_pb2.PingResponse:
         peer.expect_heartbeats()
@@ -45,16 +72,55 @@ def internal_entries(offers: Callable[[], dict[str, Offer]]) -> list[MethodEntry
     def describe(
         request: internal_pb2.DescribeRequest, peer: Peer
     ) -> internal_pb2.DescribeResponse:
-        return _describe(offers(), request.service)
+        response = _describe(offers(), request.service)
+        response.not_ready = not_ready()
+        return response
+
+    def command(request: internal_pb2.SteerRequest, peer: Peer) -> BlockingAnswer:
+        who = f"{_admin_among(peer.credentials.names, admins)} at {peer.peer}"
+        if commands.waiting >= _COMMANDS_WAITING_MAX:
+            raise RpcError.from_errno(Errno.LIMIT, "too many commands wait")
+        return lambda send: commands.run(lambda: send(outcome_of(steer, request, who)))
 
     descriptor = internal_pb2.DESCRIPTOR.services_by_name["Internal"]
     assert descriptor.full_name == INTERNAL_SERVICE
-    entries = service_entries(
-        descriptor, {"Ping": ping, "Cancel": cancel, "Describe": describe}, inline=True
-    )
+    handlers = {"Ping": ping, "Cancel": cancel, "Describe": describe, "Steer": command}
+    entries = service_entries(descriptor, handlers, inline=True)
     for entry in entries:
         entry.internal = entry.screened = True
     return entries
+
+
+def outcome_of(
+    steer: Steer, request: internal_pb2.SteerRequest, who: str
+) -> internal_pb2.SteerResponse | RpcError:
+    """Carry out a command; return the response, or the error to send in its place."""
+    try:
+        return steer(request, who)
+    except RpcError as error:
+        return error.with_traceback(None)
+    except ConfigError as exc:
+        return RpcError(StatusCode.INVALID_ARGUMENT, str(exc))
+
+
+def _admin_among(names: tuple[str, ...], admins: Collection[str]) -> str:
+    """Return the caller's name that may send commands, or raise RpcError.
+
+    A caller on loopback is no exception: it may be a proxy that passes on anybody's requests.
+    """
+    allowed = " ".join(admins).split()
+    for name in names:
+        if name in allowed:
+            return name
+    how = "an identity is the name of a token (libevrpc keygen token FILE --name ops, added to the"
+    how += " server's token_file) or of a client certificate"
+    if not allowed:
+        text = f"this server takes no commands: set admins = ops in its [server] settings; {how}"
+    elif names:
+        text = f"{names[0]} is not in this server's setting admins"
+    else:
+        text = f"the caller has no identity, and this server takes commands only of admins; {how}"
+    raise RpcError(StatusCode.PERMISSION_DENIED, text)
 
 
 def check_internal(request: Request) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from math import inf
+from time import monotonic
 from typing import Any
 
 from libevrpc.errors import Errno, UsageError
@@ -142,6 +143,7 @@ class MethodTable:
     by_name: dict[tuple[str, str], MethodEntry] = field(default_factory=dict)
     _services: dict[str, list[str]] = field(default_factory=dict)
     _short: dict[str, str | None] = field(default_factory=dict)
+    _withdrawn: dict[str, float] = field(default_factory=dict)  # see `without`
 
     def find(self, service: str, method: str) -> MethodEntry | MissingMethod:
         """Return the method by the full name of its service, or by a short name if it is unique.
@@ -156,6 +158,10 @@ class MethodTable:
         if service not in self._services:
             resolved = self._short.get(service)
             if resolved is None:
+                if monotonic() < self._withdrawn.get(service, 0.0):
+                    return MissingMethod(
+                        Errno.STOPPING, f"service {service!r} has left this server"
+                    )
                 errno = Errno.NO_METHOD if "." in service else Errno.NO_SERVICE
                 whole = f"{service}.{method}"
                 if whole in self._services:
@@ -218,9 +224,18 @@ class MethodTable:
             name = service.rpartition(".")[2]
             short[name] = None if name in short else service  # None: ambiguous
         # Merged, since building them anew for each of a thousand services took seconds.
-        return MethodTable(self.by_name | by_name, self._services | services, short)
+        return MethodTable(
+            self.by_name | by_name, self._services | services, short, self._withdrawn
+        )
 
-    def without(self, service: str) -> MethodTable:
-        """Return a table without `service`."""
+    def without(self, service: str, redirect_s: float = 0.0) -> MethodTable:
+        """Return a table without `service`.
+
+        For `redirect_s`, its calls are refused with the number that makes clients repeat them at
+        another server.
+        """
+        now_s = monotonic()
+        withdrawn = {name: until_s for name, until_s in self._withdrawn.items() if until_s > now_s}
+        withdrawn[service] = withdrawn[service.rpartition(".")[2]] = now_s + redirect_s
         kept = (entry for entry in self.by_name.values() if entry.service != service)
-        return MethodTable().with_entries(kept)
+        return MethodTable(_withdrawn=withdrawn).with_entries(kept)

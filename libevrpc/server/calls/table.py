@@ -307,14 +307,24 @@ class CallTable(TableCore):
                 call.stream.on_end.append(lambda _: self.finish(call, ended))
 
     def _answer_internal(self, request: Request, entry: MethodEntry) -> None:
-        """Answer a heartbeat, a cancel or a question about the services. They are no calls."""
+        """Answer a heartbeat, a cancel, a question about the services or a command: no calls."""
+
+        def send(result: object) -> None:
+            if isinstance(result, RpcError):
+                self.refuse(request, result)
+            else:
+                body = entry.encode(result, request.head.content_type)
+                self.owner.respond(request, self._within_limit(request, body))
+
         try:
             check_internal(request)
             result = entry.handler(entry.decode(request.payload, request.head.content_type), self)
-            body = entry.encode(result, request.head.content_type)
-            self.owner.respond(request, self._within_limit(request, body))
+            if callable(result):  # see `BlockingAnswer`
+                result(send)
+            else:
+                send(result)
         except RpcError as error:
-            self.refuse(request, error.with_traceback(None))
+            send(error.with_traceback(None))
 
     def reject(self, request: Request, error: RpcError, answered: bool) -> None:
         """Refuse a request that its engine has rejected; without a valid token, for that reason."""

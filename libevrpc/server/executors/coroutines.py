@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import threading
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from functools import partial
 
 from libevrpc.observe.failures import escape_traceback
@@ -48,6 +48,12 @@ class CoroutineRunner:
         """Cancel the task of a call."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._cancel, call)
+
+    def wait_for(self, awaitable: Awaitable[object]) -> object:
+        """Await something on the loop, and return its result. For any other thread."""
+        return asyncio.run_coroutine_threadsafe(
+            asyncio.wait_for(awaitable, None), self._loop
+        ).result()
 
     def stop(self, timeout_s: float) -> None:
         """Wait until the handlers have ended, then end an own loop. For any other thread."""

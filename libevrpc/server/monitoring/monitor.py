@@ -17,14 +17,17 @@ from libevrpc.protocols.http.report import Report, Table, render
 from libevrpc.server.calls.history import PastCall
 from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.monitoring.statistics import ServerStatistics
+from libevrpc.server.registration import Standing
 from libevrpc.server.thread_pool import PoolThread
 
 
 class Monitor:
     """Reads a running server for one page, without a lock."""
 
-    def __init__(self, address: str, pool: Sequence[PoolThread], counts: ServerStatistics) -> None:
-        self._address, self._pool, self._counts = address, pool, counts
+    def __init__(
+        self, address: str, pool: Sequence[PoolThread], counts: ServerStatistics, standing: Standing
+    ) -> None:
+        self._address, self._pool, self._counts, self._standing = address, pool, counts, standing
         self._settings = pool[0].calls.settings
         self._entries = {
             k: each for k, each in pool[0].calls.methods.by_name.items() if not each.internal
@@ -50,18 +53,27 @@ class Monitor:
             return HttpReply.text(501, "/metrics needs: pip install 'libevrpc[metrics]'\n")
         return HttpReply(200, text, (("Content-Type", "text/plain; version=0.0.4; charset=utf-8"),))
 
+    def _state(self) -> str:
+        if self._pool[0].calls.stopping:
+            return "STOPPING"
+        if self._standing.drained:
+            return "DRAINING"
+        return "SERVING" if self._standing.ready else "NOT_READY"
+
     def _status(self) -> Report:
         counts, errors = self._counts, Counter[tuple[str, ...]]()
         for key, number in self._errors.items():
             errors[key[:2]] += number
         facts = {
-            "state": "STOPPING" if self._pool[0].calls.stopping else "SERVING",
+            "state": self._state(),
             "connections": counts.connections,
             "in_flight": counts.in_flight,
             "waiting": counts.waiting,
             "worker_threads": counts.worker_threads,
             "data_plane": "C" if native.IN_USE else "Python",
             "process": os.getpid(),
+            "weight": self._standing.settings.weight,
+            "share_percent": self._standing.settings.share_percent or None,
         }
         rows = [
             (
@@ -133,6 +145,9 @@ class Monitor:
         yield Metric("gauge", "server_limit", "Values of settings", ("setting",), settings)
         for name in ("accepted", "overflowed", "timed_out"):
             yield single(f"server_connections_{name}_total", "Connections", getattr(counts, name))
+        yield single(
+            "server_ready", "0: drained, not ready or stopping", self._state() == "SERVING"
+        )
         yield single("server_calls_waiting", "Calls that wait for a worker", counts.waiting)
         yield single("server_worker_threads", "Workers started", counts.worker_threads)
         yield single("server_worker_busy_seconds_total", "Time in calls", counts.worker_busy_s)

@@ -13,7 +13,7 @@ import contextlib
 import math
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path, PurePosixPath
 from typing import Any
@@ -109,7 +109,16 @@ def totals_of(last: ServerStatistics) -> ServerStatistics:
 class LoadSampler:
     """Computes the load of a server from its counters and processor times. One thread at a time."""
 
-    def __init__(self, statistics: Callable[[], ServerStatistics], workers: int) -> None:
+    def __init__(
+        self,
+        statistics: Callable[[], ServerStatistics],
+        workers: int,
+        by_service: Callable[[], Mapping[str, tuple[int, int]]] = dict,
+    ) -> None:
+        """Begin to measure; `by_service` returns the calls and errors of each service so far."""
+        self._by_service = by_service
+        self._counts: Mapping[str, tuple[int, int]] = {}
+        self._service_rates: dict[str, tuple[float, float]] = {}
         self._statistics = statistics
         self._workers = workers
         self._processors = _usable_processors()
@@ -129,6 +138,7 @@ class LoadSampler:
         span_s = monotonic_s() - self._then_s
         if span_s >= SPAN_MIN_S:
             self._rates = self._measured(statistics, span_s)
+            self._measure_services(span_s)
         cpu, busy, throttled, host_load, qps = self._rates
         return LoadSample(
             utilisation=utilisation(max(cpu, busy, throttled), host_load),
@@ -138,7 +148,18 @@ class LoadSampler:
             qps=qps,
             connections=statistics.connections,
             host_load=host_load,
+            service_rates=self._service_rates,
         )
+
+    def _measure_services(self, span_s: float) -> None:
+        before, self._counts = self._counts, {**self._counts, **self._by_service()}
+        self._service_rates = {}
+        for service, (calls, errors) in self._counts.items():
+            had = before.get(service, (0, 0))
+            self._service_rates[service] = (
+                max(0, calls - had[0]) / span_s,
+                (errors - had[1]) / span_s,
+            )
 
     def _measured(
         self, statistics: ServerStatistics, span_s: float

@@ -4,14 +4,18 @@ Parent and child exchange msgpack arrays over a socket pair. The end of that str
 the other process.
 
     to the child:   state STATE (first, and at each change) | report NUMBER | stop DRAIN_S | abort
+                    | steered NUMBER CODE RESPONSE_OR_TEXT
     to the parent:  ready ADDRESS | error TEXT | statistics NUMBER FIELDS | stopping DRAIN_S
+                    | steer NUMBER REQUEST WHO
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import os
+import queue
 import select
 import signal
 import socket
@@ -24,13 +28,17 @@ from typing import Any
 import msgpack
 
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import ConfigError
+from libevrpc.errors import ConfigError, RpcError, StatusCode
+from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
 from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.serial_thread import SerialThread
 from libevrpc.net.transport import Transport
 from libevrpc.server.calls.handler_times import MethodStatistics
+from libevrpc.server.calls.internal import outcome_of
 from libevrpc.server.monitoring.statistics import ServerStatistics, summed, totals_of
 from libevrpc.server.processes.fork_server import ForkServer
 from libevrpc.server.processes.forks import reset_signals_in_children
+from libevrpc.server.steering import Steering
 
 log = logging.getLogger(__name__)
 
@@ -46,6 +54,8 @@ _EXIT_S = 10.0
 """How long a child may take beyond `drain_s`, for its registry and its threads, until SIGKILL."""
 _ABORT_S = 1.0
 """The same after the second signal."""
+_STEER_S = 60.0
+"""How long a child waits for the parent to carry out a command."""
 _UNSENT_BYTES_MAX = 16 * 1024 * 1024
 """A child that leaves this much unread is killed."""
 
@@ -62,6 +72,7 @@ class ChildServer:
         stop_drain_s: returns the `drain_s` of the stop; None until `stop` is called.
         ended: called in the parent with the number of a child that has ended.
         release: closes this process's descriptors of the common listening sockets.
+        steering: that of a child passes commands on to that of the parent.
     """
 
     start: Callable[[int], str]
@@ -73,6 +84,7 @@ class ChildServer:
     stop_drain_s: Callable[[], float | None]
     ended: Callable[[int], None]
     release: Callable[[], None]
+    steering: Steering
 
 
 class _Child:
@@ -122,6 +134,7 @@ class ProcessGroup:
         self._size = size
         self._server = server
         self._loop = EventLoop("libevrpc-processes")
+        self._commands = SerialThread("libevrpc-commands")
         self._changed = threading.Condition()  # of all that follows
         self._state = state
         self._children: dict[int, _Child] = {}
@@ -242,7 +255,17 @@ class ProcessGroup:
                     child.statistics = ServerStatistics(*counters)
                 case "stopping", drain_s:
                     self._stop_server(drain_s)
+                case "steer", number, request, who:
+                    self._commands.run(partial(self._steer, child, number, request, who))
             self._changed.notify_all()
+
+    def _steer(self, child: _Child, number: int, request: bytes, who: str) -> None:
+        """Carry out a command that a child has received. On a thread that may block."""
+        outcome = outcome_of(self._server.steering.steer, SteerRequest.FromString(request), who)
+        if isinstance(outcome, RpcError):
+            child.send("steered", number, int(outcome.code), outcome.text)
+        else:
+            child.send("steered", number, 0, outcome.SerializeToString())
 
     def on_end(self, child: _Child) -> None:
         """Keep the counters of a child that has ended, and replace it."""
@@ -281,6 +304,35 @@ def _stop_aside(server: ChildServer, drain_s: float | None) -> None:
     threading.Thread(target=server.stop, args=(drain_s,), name="libevrpc-stop", daemon=True).start()
 
 
+class _Parent:
+    """A child's end of the socket to its parent. Thread-safe."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self._lock = threading.Lock()
+        self._numbers = itertools.count()
+        self.answers: dict[int, queue.SimpleQueue[tuple[int, Any]]] = {}
+
+    def send(self, *message: object) -> None:
+        with self._lock, contextlib.suppress(OSError):  # the next read finds that it has ended
+            self._sock.sendall(msgpack.packb(message, unicode_errors="backslashreplace"))
+
+    def steer(self, request: SteerRequest, who: str) -> SteerResponse:
+        """See `Steering.steer`; this process has the new state before the answer."""
+        number = next(self._numbers)
+        self.answers[number] = queue.SimpleQueue()
+        try:
+            self.send("steer", number, request.SerializeToString(), who)
+            code, answer = self.answers[number].get(timeout=_STEER_S)
+        except queue.Empty:
+            raise RpcError(StatusCode.UNAVAILABLE, "the parent process does not answer") from None
+        finally:
+            del self.answers[number]
+        if code:
+            raise RpcError(StatusCode(code), answer)
+        return SteerResponse.FromString(answer)
+
+
 def _run_child(server: ChildServer, number: int, sock: socket.socket) -> None:
     """Serve and answer the parent until the server has stopped. Main thread of a child."""
     # If a handler's child kept the socket, the parent would not notice the end of this process.
@@ -291,11 +343,8 @@ def _run_child(server: ChildServer, number: int, sock: socket.socket) -> None:
     signal.signal(signal.SIGTERM, lambda *_: stops.append(None))
     poll, unpacker = select.poll(), msgpack.Unpacker()
     poll.register(sock, select.POLLIN)
-
-    def send(*message: object) -> None:
-        with contextlib.suppress(OSError):  # the parent has ended, as the next read will find
-            sock.sendall(msgpack.packb(message, unicode_errors="backslashreplace"))
-
+    parent = _Parent(sock)
+    send, server.steering.ask_parent = parent.send, parent.steer
     started = stopping = False
     report_at_s = 0.0
     while not (stopping and server.wait(0.0)):
@@ -320,6 +369,8 @@ def _run_child(server: ChildServer, number: int, sock: socket.socket) -> None:
                             return
                 case "report", asked:
                     send("statistics", asked, astuple(server.statistics()))
+                case "steered", asked, code, answer if answers := parent.answers.get(asked):
+                    answers.put((code, answer))
                 case "stop", drain_s:
                     stops.append(drain_s)
                 case ["abort"]:

@@ -7,7 +7,10 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
-from libevrpc import RpcClient, RpcServer
+import pytest
+
+from libevrpc import RpcClient, RpcError, RpcServer
+from libevrpc.balancing.tags import share_of
 from libevrpc.clock import monotonic_s
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.watcher import WatchPolicy
@@ -211,6 +214,34 @@ class AnnounceContract(ListContract):
                 )
 
             view.until(arrived, "another weight, tags and a limit")
+
+    def test_a_steered_server_reaches_watchers(self, harness: Harness, tmp_path: Path) -> None:
+        service = new_service()
+        with (
+            serving(harness, tmp_path, *foo(service), adapt_weight=False) as server,
+            serving(harness, tmp_path, *foo(service)) as other,
+            watched(harness, service, tmp_path) as view,
+        ):
+
+            def called() -> set[str]:
+                return {each.address for each in view.now if each.weight}
+
+            both = {server.address, other.address}
+            view.until_addresses(*both)
+            server.drain()
+            with pytest.raises(RpcError, match=f"the last server of {service}"):
+                other.drain()
+            view.until(lambda: called() == {other.address}, "the server is drained")
+            server.resume()
+            view.until(lambda: called() == both, "it has resumed")
+            server.set_ready(False)
+            view.until_addresses(other.address)
+            server.set_ready(True)
+            view.until(lambda: called() == both, "it is ready again")
+            server.set_weight(3)
+            view.until(lambda: weight_of(view, server.address) == 3, "it has another weight")
+            server.set_share(5)
+            view.until(lambda: 0.05 in (share_of(each.tags) for each in view.now), "it has a share")
 
     def test_a_client_calls_servers_with_the_tags_it_prefers(
         self, harness: Harness, tmp_path: Path

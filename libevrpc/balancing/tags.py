@@ -1,0 +1,44 @@
+"""Reserved tags: what a server announces beside its weight and its own tags. Pure; any thread.
+
+Earlier clients refuse a map with another column, but ignore a tag that they do not know.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+LIMIT = "evrpc-limit="
+"""Before the most calls that one client may have in flight at the server."""
+SHARE = "evrpc-share="
+"""Before the percentage of the calls without a key that the server gets."""
+FIXED_WEIGHT = "evrpc-fixed-weight"
+"""The leader of the centers publishes the server's weight as it is announced."""
+NOT_READY = "evrpc-not-ready="
+"""Before the name of each service that the server withholds until it is ready."""
+
+_PERCENT = re.compile(r"[0-9]{1,3}(\.[0-9]{1,9})?")
+
+
+def share_tag(percent: float) -> str:
+    """Return the tag for a share of the calls."""
+    return SHARE + f"{percent:.9f}".rstrip("0").rstrip(".")
+
+
+def share_of(tags: Iterable[str]) -> float:
+    """Return the share, 0..1, that the last valid tag names; 0 without one."""
+    percent = 0.0
+    for tag in tags:
+        if tag.startswith(SHARE) and _PERCENT.fullmatch(tag, len(SHARE)):
+            percent = float(tag.removeprefix(SHARE))
+    return min(1.0, percent / 100.0)
+
+
+def withheld_services(tags: Iterable[str]) -> list[str]:
+    """Return the services of a server that is not ready; none for any other server."""
+    return [tag.removeprefix(NOT_READY) for tag in tags if tag.startswith(NOT_READY)]
+
+
+def own_tags(tags: Iterable[str]) -> tuple[str, ...]:
+    """Return the tags that are not reserved."""
+    return tuple(tag for tag in tags if not tag.startswith((LIMIT, SHARE, FIXED_WEIGHT, NOT_READY)))
