@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import ctypes
 import logging
 import os
 import resource
@@ -13,6 +12,7 @@ import signal
 import sys
 from typing import NoReturn
 
+from center.memory import RareCollections, keep_one_heap
 from center.startup import load_center
 from libevrpc.errors import ConfigError
 from libevrpc.logqueue import LogQueue
@@ -24,10 +24,7 @@ log = logging.getLogger("center")
 USAGE_STATUS = 2
 DESCRIPTORS_MAX = 65_536
 """Most open files that are requested. Every open connection needs one, and so does each write."""
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
-"""Constants of <malloc.h>."""
-LARGE_BYTES = 128 * 1024
-"""Larger blocks are mapped separately, so that they can be returned to the system."""
+MEMORY_CHECK_MS = 5000
 REFUSAL = "refused: "
 """Start of the line that a child process prints on standard output if it cannot start."""
 
@@ -118,7 +115,9 @@ def run(given: argparse.Namespace) -> int:
     runner = config.runner(wakeup.wake)
     runner.start()
     print(f"center {config.id} listening on {runner.address}", flush=True)
-    wakeup.wait(given.parent_fd)
+    collections = RareCollections(runner.connections)
+    while not wakeup.wait(given.parent_fd, MEMORY_CHECK_MS):
+        collections.check()
     runner.stop()
     return int(runner.failed)
 
@@ -131,19 +130,6 @@ def raise_descriptors() -> None:
         # Some systems allow less than their hard limit.
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-
-
-def keep_one_heap() -> None:
-    """Have the C library use one heap for all threads, and return large blocks at once.
-
-    Five threads handle maps. With a heap for each of them, ten thousand servers take 10 MB more.
-    One heap slows nothing down, since Python's lock lets one thread allocate at a time.
-    """
-    with contextlib.suppress(OSError, AttributeError):  # other C libraries lack mallopt
-        mallopt = ctypes.CDLL(None).mallopt
-        mallopt(M_ARENA_MAX, 1)
-        mallopt(M_MMAP_THRESHOLD, LARGE_BYTES)
-        mallopt(M_TRIM_THRESHOLD, 2 * LARGE_BYTES)
 
 
 class Wakeup:
@@ -169,12 +155,12 @@ class Wakeup:
         """Wake the main thread. Thread-safe."""
         os.write(self._write_fd, b"!")
 
-    def wait(self, parent_fds: list[int]) -> None:
-        """Block until `wake`, a signal, or until one of `parent_fds` is readable or closed."""
+    def wait(self, parent_fds: list[int], timeout_ms: int) -> bool:
+        """Return True at `wake`, a signal, or if one of `parent_fds` is readable or closed."""
         poll = select.poll()
         for fd in (self._read_fd, *parent_fds):
             poll.register(fd, select.POLLIN)
-        poll.poll()
+        return bool(poll.poll(timeout_ms))
 
 
 if __name__ == "__main__":

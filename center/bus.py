@@ -375,6 +375,7 @@ class Bus:
         self._monitors = itertools.count()
         self._batches: dict[int, list[tuple[bool, bytes]]] = {}
         self._poller = zmq.Poller()
+        self._ready: dict[object, int] = {}  # as of the last `wait`
         self._context = zmq.Context(io_threads=1)
         self._zap: zmq.Socket[bytes] | None = None
         self._router = self._socket(zmq.ROUTER)
@@ -426,6 +427,7 @@ class Bus:
         if self._reader.pending:
             timeout_s = 0.0
         ready = dict(self._poller.poll(max(0, int(timeout_s * 1000.0 + 0.999))))
+        self._ready = ready
         if self._zap in ready:
             self._answer_zap()
         if self._handshakes in ready:
@@ -577,7 +579,8 @@ class Bus:
     def links(self) -> Iterator[LinkUp | LinkDown]:
         """Yield the changes of the connections to other centers."""
         for link in self._links.values():
-            while link.monitor is not None and link.monitor.poll(0):
+            # Each call of ZeroMQ lets go of Python's lock, which a busy center is slow to get back.
+            while link.monitor in self._ready and link.monitor is not None and link.monitor.poll(0):
                 event, value = _read_event(link.monitor)
                 up = event == zmq.EVENT_HANDSHAKE_SUCCEEDED
                 if up:

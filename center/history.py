@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 from array import array
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from itertools import islice
 from operator import ne
@@ -13,6 +14,7 @@ from typing import Any
 
 from center.core.events import RoleChanged
 from center.core.messages import State
+from libevrpc.balancing.tags import share_of, withheld_services
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerState, ServiceTable
 from libevrpc.net.serial_thread import SerialThread
@@ -22,9 +24,11 @@ __all__ = ["History"]
 KEPT = 100
 NAMED_MAX = 5
 """Reasons, and services, in one entry."""
+SERVERS_AT_ONCE_MAX, DELAY_S = 500, 0.25
+"""A larger map is compared this much later, so that its clients have it first."""
 _BALANCING = ("balancing: slow start, load or a new weight",)
 _LEFT = {
-    ServerState.UP: "left: it stopped, crashed or no longer reports",
+    ServerState.UP: "left",
     ServerState.DRAINING: "left after draining",
     ServerState.SUSPECT: "left: it no longer reports",
 }
@@ -33,13 +37,17 @@ _LEFT = {
 class History:
     """Lists whose newest entry is the first; each begins with its time. Any thread may copy them.
 
+    Args:
+        on_servers_changed: called with the old and the new map, unless only weights differ.
+
     Attributes:
         elections: epoch, leader, own state.
         maps: epoch, version, servers, what moved, why.
         messages: level and text of the node's log.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, on_servers_changed: Callable[[ClusterMap, ClusterMap], object]) -> None:
+        self._on_servers_changed = on_servers_changed
         self.elections: deque[tuple[Any, ...]] = deque(maxlen=KEPT)
         self.maps: deque[tuple[Any, ...]] = deque(maxlen=KEPT)
         self.messages: deque[tuple[Any, ...]] = deque(maxlen=KEPT)
@@ -63,11 +71,14 @@ class History:
             self._thread.run(self._compare)
 
     def _compare(self) -> None:
+        if len(self._newest.servers) > SERVERS_AT_ONCE_MAX:
+            threading.Event().wait(DELAY_S)
         old, new = self._compared, self._newest
         self._compared = new
         why = _first(_reasons(old, new)) if old.cluster_id else ("first map at this center",)
         head = monotonic_s(), *new.stamp, len(new.servers)
         if why or [e.address for e in old.servers] != [e.address for e in new.servers]:
+            self._on_servers_changed(old, new)
             self._before_balancing = None  # its tables index another list of servers
             self.maps.appendleft((*head, _first(_moves(old, new)), why))
         elif old.tables == new.tables:
@@ -90,11 +101,19 @@ def _reasons(old: ClusterMap, new: ClusterMap) -> Iterator[str]:
     before = {each.address: each for each in old.servers}
     for each in new.servers:
         was = before.pop(each.address, None)
+        if was is each:
+            continue
         if was is None:
             yield f"{each.address} joined"
         elif was.state is not each.state:
             yield f"{each.address} is {each.state.name.lower()}"
-        elif (was.services, was.tags) != (each.services, each.tags):
+        elif was.services == each.services and was.tags == each.tags:
+            continue
+        elif bool(withheld_services(was.tags)) != bool(withheld_services(each.tags)):
+            yield f"{each.address} is {'ready' if each.services else 'not ready'}"
+        elif share_of(was.tags) != share_of(each.tags):
+            yield f"{each.address} has a share of {share_of(each.tags) * 100:g}%"
+        else:
             yield f"{each.address} has other services or tags"
     yield from (f"{each.address} {_LEFT[each.state]}" for each in before.values())
 

@@ -1,35 +1,75 @@
-"""What a center shows at /cluster and /metrics."""
+"""What a center shows at /cluster, /service, /targets and /metrics."""
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
+from urllib.parse import parse_qsl, urlencode
 
 from center.core.events import NodeStatus
 from center.core.messages import State
 from center.history import History
+from center.long_polls import WaitingClients
+from center.overview import (
+    DRAINING,
+    LOST,
+    NOT_READY,
+    POINTS,
+    STATES,
+    STOPPED,
+    SUSPECT,
+    UP,
+    Overview,
+    ServiceSummary,
+    services_of,
+    state_of,
+)
 from center.served_snapshot import ServedSnapshot
-from center.service import LongPoll
+from libevrpc.balancing.endpoints import UNIX_PREFIX
+from libevrpc.balancing.tags import FIXED_WEIGHT, own_tags, share_of
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.clustermap import ServerState, tags_and_limit
+from libevrpc.cluster.clustermap import ServerEntry, ServerState, tags_and_limit
 from libevrpc.observe.metrics import Metric, single
-from libevrpc.protocols.http.report import Report, Table
+from libevrpc.protocols.http.messages import HttpReply, HttpRequest
+from libevrpc.protocols.http.report import Bar, Chart, Report, Table, render
 
 __all__ = ["ClusterView"]
 
-_ESTIMATED = "Loads are those of the last map, and ages are upper bounds; see the leader's page."
+_ESTIMATED = "Ages are upper bounds; the leader's page has the exact ones."
+_SERVICE_COLUMNS = "service state up drained not_ready lost stopped calls_per_s errors_per_s"
+_CHARTS = "The charts show the last three minutes."
+_DEPARTED = "STOPPED: it left on purpose. LOST: it crashed, or no longer reports."
 
 
 class ClusterView:
     """The cluster as one center sees it at one moment."""
 
     def __init__(
-        self, status: NodeStatus, snapshot: ServedSnapshot, clients: Sequence[LongPoll]
+        self,
+        status: NodeStatus,
+        snapshot: ServedSnapshot,
+        clients: WaitingClients,
+        overview: Overview,
     ) -> None:
-        self._status, self._map, self._clients = status, snapshot.map, clients
+        self._status, self._map, self._overview = status, snapshot.map, overview
+        self._clients, self._refused = clients.polls(), clients.refused
+        self._services = overview.services(snapshot.map)
         # Followers hear little of each other, so the leader's list counts.
         self._live = snapshot.map.centers if snapshot.map and status.leader else ()
+
+    def page(self, request: HttpRequest, history: History, menu: Sequence[str]) -> HttpReply:
+        """Return the page that the request names."""
+        query = dict(parse_qsl(request.head.query))
+        if request.head.path == "/targets":
+            return self._targets()
+        if request.head.path != "/service":
+            return render(request, self.report(history, query.get("key", "")), menu)
+        if query.get("name") not in self._services:
+            return HttpReply.text(404, "no such service; /cluster lists them: /service?name=NAME\n")
+        return render(request, self._service_report(query["name"]), menu)
+
+    # -- for Prometheus -------------------------------------------------------------------
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the metrics. Servers are counted, since a series for each would be too many."""
@@ -47,9 +87,39 @@ class ClusterView:
         yield single("center_members_live", "Centers that answer the leader", len(self._live))
         yield single("center_report_age_max_seconds", "Exact only at the leader", oldest_s)
         yield single("center_clients", "Clients that wait for maps here", len(self._clients))
+        yield single("center_clients_refused_total", "Long-polls over clients_max", self._refused)
+        services, waiting = self._services.items(), Counter(each.service for each in self._clients)
+        by_state = {
+            (name, state): each.servers[state] for name, each in services for state in STATES
+        }
+        yield Metric("gauge", "center_service_servers", "Servers", ("service", "state"), by_state)
+        for name, text, values in (
+            ("calls_per_second", "Of all servers", {(n,): each.calls for n, each in services}),
+            ("errors_per_second", "Of all servers", {(n,): each.errors for n, each in services}),
+            ("clients", "Clients that wait here", {(n,): waiting[n] for n in self._services}),
+        ):
+            yield Metric("gauge", f"center_service_{name}", text, ("service",), values)
+
+    def _targets(self) -> HttpReply:
+        """List all processes; see "Writing HTTP service discovery" in Prometheus's manual."""
+        if self._map is None:  # after an error Prometheus keeps the targets that it has
+            return HttpReply.text(503, "this center has no map yet\n")
+        centers = [each.address for each in self._status.centers]
+        groups = [{"targets": centers, "labels": {"role": "center"}}]
+        for entry in self._map.servers:
+            labels = {
+                "role": "server",
+                "__meta_libevrpc_services": f",{','.join(services_of(entry))},",
+                "__meta_libevrpc_tags": f",{','.join(own_tags(entry.tags))},",
+            }
+            if not entry.address.startswith(UNIX_PREFIX):
+                groups.append({"targets": [entry.address], "labels": labels})
+        return HttpReply.json(200, groups, ("Cache-Control", "no-store"))
+
+    # -- the page of the cluster ----------------------------------------------------------
 
     def report(self, history: History, key: str) -> Report:
-        """Return the page, with the owners of `key` unless it is empty."""
+        """Return the page of the cluster, with the owners of `key` unless it is empty."""
         status = self._status
         facts = {
             "state": status.state.name,
@@ -57,24 +127,24 @@ class ClusterView:
             "epoch": status.epoch,
             "map_version": status.version,
             "uptime_s": round(status.uptime_s),
+            "services_down": sum(each.state != UP for each in self._services.values()),
         }
-        servers = [
-            (e.address, e.state.name, e.load, e.weight, limit or None, e.age_s, e.services, tags)
-            for e in status.servers
-            for tags, limit in [tags_and_limit(e.tags)]
-        ]
-        links = {e[0]: f"//{e[0]}/status" for e in servers if "/" not in e[0]}
+        links = self._links(status.servers)
         clients = sorted((each.peer, each.service, *each.stamp) for each in self._clients)
         here = "Those that get their maps from this center."
+        if self._refused:
+            here += f" {self._refused} requests found no place to wait (clients_max)."
         tables = (
+            self._service_table("services", self._services),
             self._centers(),
             Table(
                 "servers",
-                "address state load weight limit report_age_s services tags",
-                servers,
+                "address state load weight limit report_age_s services tags share_percent",
+                list(map(self._server_row, status.servers)),
                 "" if status.state is State.LEADING else _ESTIMATED,
                 links,
             ),
+            self._departed(),
             Table(
                 "key_owners",
                 "service slot owner state",
@@ -89,6 +159,66 @@ class ClusterView:
             Table("log", "age_s level text", _aged(history.messages)),
         )
         return Report(f"Cluster, seen by center {status.id}", facts, tables)
+
+    def _service_table(self, title: str, names: Iterable[str]) -> Table:
+        """Return a row for each service; those without a server that is up come first, in red."""
+        ordered = sorted(names, key=lambda name: (self._services[name].state == UP, name))
+        rows = [self._service_row(name, self._services[name]) for name in ordered]
+        links = {name: f"service?{urlencode({'name': name})}" for name in ordered}
+        down = {name for name in ordered if self._services[name].state != UP}
+        missing = [
+            f"The rates lack the servers that report to center {center}: {reason}."
+            for center, reason in self._overview.missing.items()
+            if center in self._live  # else they report to another one by now
+        ]
+        note = " ".join([_CHARTS, *missing])
+        return Table(title, _SERVICE_COLUMNS, rows, note, links, alarms=down)
+
+    def _service_row(self, name: str, summary: ServiceSummary) -> tuple[Any, ...]:
+        up, calls, errors = self._overview.charts.get(name, ((),) * 3)
+        servers = summary.servers
+        return (
+            name,
+            summary.state,
+            Chart(servers[UP], up, POINTS),
+            servers[DRAINING],
+            servers[NOT_READY],
+            servers[LOST] + servers[SUSPECT],
+            servers[STOPPED],
+            Chart(round(summary.calls, 1), calls, POINTS),
+            Chart(round(summary.errors, 1), errors, POINTS),
+        )
+
+    def _server_row(self, entry: ServerEntry) -> tuple[Any, ...]:
+        return (
+            entry.address,
+            state_of(entry),
+            self._load_and_weight(entry)[0],
+            entry.weight,
+            tags_and_limit(entry.tags)[1] or None,
+            entry.age_s,
+            tuple(services_of(entry)),
+            own_tags(entry.tags),
+            _share_percent(entry),
+        )
+
+    def _load_and_weight(self, entry: ServerEntry) -> tuple[float, float | None]:
+        """Return the newest load of a server, and the weight that it announces if that is known."""
+        figures = self._overview.figures.of(entry.address)
+        if figures is None:
+            return entry.load, None
+        return round(min(1.0, figures.load), 3), figures.weight or 1.0
+
+    def _departed(self, wanted: str = "") -> Table:
+        rows = sorted(
+            (round(monotonic_s() - at_s), address, state, service)
+            for (service, address), (state, at_s) in self._overview.departures.copy().items()
+            if wanted in ("", service)
+        )
+        return Table("departed", "age_s address state service", rows, _DEPARTED)
+
+    def _links(self, servers: Iterable[ServerEntry]) -> dict[str, str]:
+        return {e.address: f"//{e.address}/status" for e in servers if "/" not in e.address}
 
     def _centers(self) -> Table:
         status, rows = self._status, []
@@ -114,6 +244,55 @@ class ClusterView:
                 owner = slots.owner(slot).address
                 rows += [(service, slot, owner, states.get(owner)) for service in table.services]
         return sorted(rows)
+
+    # -- the page of a service ------------------------------------------------------------
+
+    def _service_report(self, name: str) -> Report:
+        servers = [e for e in (self._map.servers if self._map else ()) if name in services_of(e)]
+        slots = self._map.endpoints_of(name).slots if self._map else None
+        owned = Counter(slots.owner(each).address for each in range(len(slots))) if slots else {}
+        percent = {address: 100.0 * count / len(slots or ()) for address, count in owned.items()}
+        largest, rows = max(percent.values(), default=0.0), []
+        for entry in servers:
+            load, announced = self._load_and_weight(entry)
+            rates = self._overview.rates_of(entry).get(name)
+            share = _share_percent(entry)
+            rule = f"share {share:g} %" if share else "load"
+            rows.append(
+                (
+                    entry.address,
+                    state_of(entry),
+                    None if share else announced,  # that of a canary only stands for its share
+                    entry.weight,
+                    "announcement" if FIXED_WEIGHT in entry.tags and not share else rule,
+                    Bar(round(percent.get(entry.address, 0.0), 1), largest),
+                    load,
+                    *((round(each, 1) for each in rates) if rates else (None, None)),
+                    own_tags(entry.tags),
+                )
+            )
+        columns = "address state announced_weight used_weight weight_follows virtual_nodes_percent"
+        facts = {
+            "state": self._services[name].state,
+            "virtual_nodes": len(slots or ()),
+            "clients_here": sum(each.service == name for each in self._clients),
+        }
+        tables = (
+            self._service_table("service", [name]),
+            Table(
+                "servers",
+                f"{columns} load calls_per_s errors_per_s tags",
+                rows,
+                "A call with a key goes to the server that owns the key's virtual node.",
+                self._links(servers),
+            ),
+            self._departed(name),
+        )
+        return Report(f"Service {name}", facts, tables, ("name", name))
+
+
+def _share_percent(entry: ServerEntry) -> float | None:
+    return round(100.0 * share_of(entry.tags), 3) or None
 
 
 def _aged(entries: deque[tuple[Any, ...]]) -> list[tuple[Any, ...]]:

@@ -3,9 +3,9 @@
 The thread `center-main` owns the node and every ZeroMQ socket. Slow work is done elsewhere, so that
 no heartbeat is late: `center-disk` writes the record, `center-plan` makes maps, `center-read`
 decodes large ones, `center-ask` asks silent centers for their list, `center-dial-N` connects to
-servers, `center-lookup-HOST` resolves a name, `center-polls` answers waiting clients. The loops of
-an `RpcServer` answer all other requests from a snapshot. These threads reach the node by its
-`Mailbox`.
+servers, `center-lookup-HOST` resolves a name, `center-polls` answers waiting clients,
+`center-overview` collects figures from the other centers. The loops of an `RpcServer` answer all
+other requests from a snapshot. These threads reach the node by its `Mailbox`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, assert_never
-from urllib.parse import parse_qsl
 
 from center.bus import Bus, public_key
 from center.centers_list import CentersList
@@ -50,16 +49,20 @@ from center.core.events import (
     Tick,
     Timing,
 )
-from center.core.members import is_other_session
+from center.core.members import SERVERS_MAX, is_other_session
 from center.core.messages import State
 from center.core.node import Node
 from center.core.planning import SlotPlanner, WeightPolicy
 from center.core.record import MapRecord, Record, Voters
 from center.dials import Dials
+from center.figures import Figures
 from center.history import History
 from center.keys import open_key_ring
+from center.long_polls import LongPolls
+from center.overview import OVERVIEW, Overview
+from center.precedence import Precedence
 from center.served_snapshot import ServedSnapshot
-from center.service import WAIT_MAX_S, CenterService, Figures, LongPolls, status_message
+from center.service import WAIT_MAX_S, CenterService, status_message
 from center.store import Store
 from libevrpc import Deferred, RpcServer
 from libevrpc.balancing.endpoints import format_address
@@ -105,6 +108,8 @@ BODY_BYTES_MAX = 8 << 20
 """Longest message on the client port; a map is at most half of it."""
 REQUEST_BYTES_MAX = 1 << 20
 """Longest request after decompression."""
+SWITCH_INTERVAL_S = 0.003
+"""With the 0.5 ms of other servers, a center under a fleet takes twice as long for a new map."""
 HELD_WARN_S = 0.25
 """A handler that takes longer is logged. Ours take microseconds; on a busy machine less than this
 would cause warnings about which nothing can be done."""
@@ -195,7 +200,8 @@ class Mailbox:
             if address not in self._reports and len(self._reports) >= REPORTS_MAX:
                 return False
             self._reports[address] = item
-            self.wake()
+            if not item.repeated:  # else the node's next heartbeat is soon enough
+                self.wake()
             return True
         if len(self._items) >= WAITING_MAX:
             return False
@@ -308,10 +314,10 @@ def plan_map(plan: Plan) -> Planned:
     return Planned(plan.token, made)
 
 
-def read_map(record: MapRecord) -> ReadMap:
-    """Decode a committed map."""
+def read_map(record: MapRecord, like: ClusterMap | None = None) -> ReadMap:
+    """Decode a committed map; `like` is the one before it."""
     try:
-        return ReadMap(record, ClusterMap.decode(record.payload))
+        return ReadMap(record, ClusterMap.decode(record.payload, like))
     except Exception:  # as MemoryError: the node's thread waits for a result
         log.exception("committed map cannot be read stamp=%s", record.stamp)
         return ReadMap(record, None)
@@ -322,6 +328,13 @@ def credentials_of(settings: CenterSettings) -> dict[str, Any]:
     names = ("token_file", "tls_cert_file", "tls_key_file", "tls_ca_file")
     tls = "required" if tls_mode(settings) == "required" else "off"
     return {name: getattr(settings, name) for name in names} | {"tls": tls, "tls_server_name": ""}
+
+
+def _connections_for(settings: CenterSettings) -> dict[str, Any]:
+    """Return the limit of connections, with room for all servers and for clients that back off."""
+    if "LIBEVRPC_SERVER_CONNECTIONS_MAX" in os.environ:
+        return {}
+    return {"connections_max": max(20_000, 2 * settings.clients_max + SERVERS_MAX)}
 
 
 def ask_for_list(peer: int, address: str, token_file: str, **tls: Any) -> ListAnswer:
@@ -377,8 +390,12 @@ class Runner:
         self._status: NodeStatus | None = None
         self._status_until_s = 0.0
         self._sent_status: tuple[NodeStatus, bool, center_pb2.StatusResponse] | None = None
+        self._precedence = Precedence()
+        self.give_way = self._precedence.give_way
         self._figures = Figures(settings.expiry_s)
-        self._history = History()
+        others = {each: address for each, address in self._addresses.items() if each != center_id}
+        self._overview = Overview(self.snapshot, self._figures, others, credentials_of(settings))
+        self._history = History(self._overview.note_departures)
         self._stopping = False
         self._stopped = False
         self._failure: BaseException | None = None
@@ -390,7 +407,7 @@ class Runner:
         try:
             with settings.located("data_dir"):
                 self._node = self._make_node(data_dir, new_cluster)
-            self._polls = LongPolls(self.snapshot)
+            self._polls = LongPolls(self.snapshot, settings.clients_max)
             self._server = self._make_server()
         except BaseException:
             self._store.close()
@@ -401,9 +418,9 @@ class Runner:
         self._plans = JobThread("center-plan", self._mailbox.put)
         self._reads = JobThread("center-read", self._mailbox.put)
         self._asks = JobThread("center-ask", self._mailbox.put)
-        self._reading = self._resolving = False
-        self._unread: MapRecord | None = None  # the newest map that came while another is read
-        self._made = PlannedMap(None)  # the newest map of this center: it is decoded already
+        self._reading = self._reads_committed = self._resolving = False
+        self._unread: MapRecord | None = None  # the newest committed map, until it is decoded
+        self._decoded: tuple[bytes, ClusterMap | None] = (b"", None)  # planned here, or read early
         self._dials = Dials(self._mailbox.put)
         self._main = threading.Thread(target=self._run, name="center-main", daemon=True)
 
@@ -428,7 +445,7 @@ class Runner:
             loaded.record,
             boottime_s(),
             rng=random.SystemRandom(),
-            planner=lambda: SlotPlanner(kind, weights=weights),
+            planner=lambda: SlotPlanner(kind, weights=weights, give_way=self.give_way),
             timing=timing_of(settings),
             damaged=bool(loaded.damaged),
             new_cluster=new_cluster,
@@ -443,6 +460,7 @@ class Runner:
             workers=1,
             processes=1,  # whatever the environment sets for the servers of this host
             keep_freed_bytes=0,  # long maps are rare, and a center is to stay small
+            switch_interval_s=SWITCH_INTERVAL_S,
             security=settings.security,
             token_file=settings.token_file,
             tls=settings.tls,
@@ -451,6 +469,8 @@ class Runner:
             tls_ca_file=settings.tls_ca_file,
             tls_client_cert=settings.tls_client_cert,
             allow=(),
+            admins=(),
+            **_connections_for(settings),
             concurrency_max=(),
             connection_age_max_s=0.0,
             registry="",
@@ -463,12 +483,14 @@ class Runner:
         )
         service = CenterService(self.snapshot, self._polls, self, self._figures)
         server.add_service(service, inline=True)
+        server.add_service({"Figures": self._overview.answer}, OVERVIEW, inline=True)
         if has_http:
             server.pages.remove(["/health"])
             server.pages.add("/health", self._health, public=True)
             server.pages.probes["/health/ready"] = self._health
         if server.settings.monitor_pages:
-            server.pages.monitors |= dict.fromkeys(("/", "/cluster"), MonitorPage(self._page))
+            paths = "/", "/cluster", "/service", "/targets"
+            server.pages.monitors |= dict.fromkeys(paths, MonitorPage(self._page))
             server.pages.menu.insert(0, "cluster")
             server.pages.metrics.append(lambda: self._view().metrics())
         return server
@@ -479,13 +501,11 @@ class Runner:
 
         answers: queue.SimpleQueue[NodeStatus] = queue.SimpleQueue()
         self.request_status(lambda status, _: answers.put(status))
-        return ClusterView(answers.get(timeout=JOIN_S), self._snapshot, self._polls.waiting())
+        status = answers.get(timeout=JOIN_S)
+        return ClusterView(status, self._snapshot, self._polls.clients, self._overview)
 
     def _page(self, request: HttpRequest) -> HttpReply:
-        from libevrpc.protocols.http.report import render
-
-        key = dict(parse_qsl(request.head.query)).get("key", "")
-        return render(request, self._view().report(self._history, key), self._server.pages.menu)
+        return self._view().page(request, self._history, self._server.pages.menu)
 
     def _health(self, request: HttpRequest) -> HttpReply:
         """Answer a health check: 200 while this center leads or follows, else 503."""
@@ -507,6 +527,10 @@ class Runner:
     def failed(self) -> bool:
         """Whether the node's thread ended by an exception, which is in the log."""
         return self._failure is not None
+
+    def connections(self) -> int:
+        """Return how many connections the client port has."""
+        return self._server.statistics().connections
 
     def submit(self, event: Event) -> bool:
         """Pass an event of a server to the node; return False if too many wait."""
@@ -564,6 +588,7 @@ class Runner:
         self._plans.start()
         self._reads.start()
         self._asks.start()
+        self._overview.start()
         self._started.set()
 
     def stop(self) -> None:
@@ -579,6 +604,7 @@ class Runner:
             self._main.join(JOIN_S)  # it closes the connections: the others elect at once
         if started:
             self._polls.stop()
+            self._overview.stop()
         self._server.stop(0.0)
         ended = not self._main.is_alive() and not self._resolving
         if started:
@@ -605,6 +631,7 @@ class Runner:
             log.exception("the center's node failed; it stops serving")
             self._failure = exc
         finally:
+            self._precedence.busy = False
             self._bound.set()
             self._stop_serving()
             if self._on_end is not None:
@@ -645,7 +672,9 @@ class Runner:
         self._carry_out(bus, node.step(Tick(), boottime_s()))
         while not self._stopping:
             bus.flush()
+            self._precedence.busy = False
             woken = bus.wait(0.0 if items else node.next_deadline_s() - boottime_s())
+            self._precedence.busy = True
             if woken and not items:
                 mailbox.clear_wakeup()
             for link in bus.links():
@@ -674,7 +703,7 @@ class Runner:
                 self._on_read(item)
             else:
                 if isinstance(item, Planned) and item.made.map is not None:
-                    self._made = item.made
+                    self._decoded = item.made.payload, item.made.map
                 self._carry_out(bus, node.step(item, now_s))
             now_s = boottime_s()
             if now_s >= until_s:
@@ -695,6 +724,7 @@ class Runner:
                     bus.send(to, self._node.incarnation, message)
                 case Persist():
                     self._disk.put(partial(write_record, self._store, action))
+                    self._read_early(action.record.map)
                 case Plan():
                     self._plans.put(partial(plan_map, action))
                 case Dial(address, session):
@@ -717,30 +747,38 @@ class Runner:
 
     def _publish(self, record: MapRecord) -> None:
         """Serve a committed map, once it is decoded; another thread decodes a large one."""
-        made = self._made
-        if self._reading:
-            self._unread = record
-        elif made.map is not None and record.payload is made.payload:
-            self._serve_map(ReadMap(record, made.map))
+        self._unread = None
+        if record.payload is self._decoded[0]:
+            self._serve_map(ReadMap(record, self._decoded[1]))
         elif len(record.payload) <= READ_AT_ONCE_BYTES_MAX:
-            self._serve_map(read_map(record))
+            self._serve_map(read_map(record, self._snapshot.map))
         else:
-            self._reading = True
-            self._reads.put(partial(read_map, record))
+            self._unread = record
+            self._read_early(record, committed=True)
+
+    def _read_early(self, record: MapRecord | None, *, committed: bool = False) -> None:
+        """Have a large map decoded, at the earliest while it is being written."""
+        if record is None or self._reading or record.payload is self._decoded[0]:
+            return
+        if len(record.payload) > READ_AT_ONCE_BYTES_MAX and record.stamp > self._snapshot.stamp:
+            self._reading, self._reads_committed = True, committed
+            self._reads.put(partial(read_map, record, self._snapshot.map))
 
     def _on_read(self, read: ReadMap) -> None:
-        self._serve_map(read)
-        self._reading = False
-        unread, self._unread = self._unread, None
+        self._reading, self._decoded = False, (read.record.payload, read.map)
+        unread = self._unread
+        if (
+            unread is not None
+            and unread.payload is not read.record.payload
+            and self._reads_committed
+        ):
+            self._serve_map(read)  # or a center that reads slower than maps come would serve none
         if unread is not None:
             self._publish(unread)
 
     def _serve_map(self, read: ReadMap) -> None:
-        if read.map is not None:
-            old = self._snapshot
-            self._snapshot = ServedSnapshot(
-                self._addresses, old.state, old.leader, read.map, read.record
-            )
+        if read.map is not None and read.record.stamp > self._snapshot.stamp:
+            self._snapshot = self._snapshot.with_map(read.map, read.record)
             self._polls.snapshot_changed()
             self._polls.post(partial(self._history.add_map, read.map))  # after the clients
 

@@ -10,6 +10,7 @@ from typing import Any
 
 from uhashring import HashRing
 
+from center.core.changes import Changes
 from center.core.messages import State
 from center.core.record import NO_STAMP, MapRecord, Stamp, exceeds
 from libevrpc.cluster.clustermap import ClusterMap
@@ -22,6 +23,7 @@ PARTS_MAX = 4096
 """Most encoded parts kept per snapshot; those of further services are encoded for each request."""
 PLACES = 3
 """How many centers serve a server or a client."""
+PLACES_KEPT_MAX = 4096
 RINGS_KEPT_MAX = 8
 """Lists of centers whose hash ring is kept."""
 
@@ -58,6 +60,9 @@ def places_of(address: str, centers: Iterable[int]) -> tuple[int, ...]:
     return places[bisect_right(points, hash_of(address)) % len(points)]
 
 
+_kept_places_of = lru_cache(maxsize=PLACES_KEPT_MAX)(places_of)
+
+
 @dataclass(frozen=True, slots=True)
 class ServedSnapshot:
     """The state of a center and the map that it serves. Immutable but for caches; thread-safe.
@@ -68,6 +73,7 @@ class ServedSnapshot:
         leader: of the node, None without one.
         map: the committed map; None before the first.
         record: the same, as stored.
+        changes: of the services, up to that map.
     """
 
     addresses: dict[int, str]
@@ -75,8 +81,14 @@ class ServedSnapshot:
     leader: int | None = None
     map: ClusterMap | None = None
     record: MapRecord | None = None
+    changes: Changes = field(default_factory=Changes)
     _parts: dict[str, bytes] = field(default_factory=dict)
     _registered: dict[str, frozenset[str]] = field(default_factory=dict)
+
+    def with_map(self, served: ClusterMap, record: MapRecord) -> ServedSnapshot:
+        """Return the snapshot that serves the next committed map."""
+        changes = self.changes.after(self.map, served)
+        return ServedSnapshot(self.addresses, self.state, self.leader, served, record, changes)
 
     @property
     def has_leader(self) -> bool:
@@ -97,6 +109,17 @@ class ServedSnapshot:
         """Return whether the map is newer than that of `held`, in epoch and version."""
         return self.stamp > held and not exceeds(held, self.stamp)
 
+    def has_changed(self, service: str, held: Stamp) -> bool:
+        """Return whether a client of `service` that holds the map of `held` needs this one now.
+
+        A client of the whole map, service "", gets every newer one.
+        """
+        return self.newer_than(held) and not (service and self.changes.is_unchanged(service, held))
+
+    def is_behind(self, held: Stamp) -> bool:
+        """Return whether `held` has a larger epoch or version than the map."""
+        return exceeds(held, self.stamp)
+
     def older_than(self, cluster_id: str, held: Stamp) -> bool:
         """Return whether a client or server holds a newer map of this cluster."""
         same_cluster = self.map is not None and self.cluster_id == cluster_id
@@ -112,6 +135,11 @@ class ServedSnapshot:
         live = self.map.centers if self.map is not None else ()
         return [self.addresses[each] for each in places_of(address, live) if each in self.addresses]
 
+    def places_of_server(self, address: str) -> list[str]:
+        """Return `places` for an address that asks every second."""
+        ids = _kept_places_of(address, self.map.centers if self.map is not None else ())
+        return [self.addresses[each] for each in ids if each in self.addresses]
+
     def has_server(self, address: str) -> bool:
         """Return whether the map has the server at `address`."""
         if self.map is None:
@@ -122,11 +150,21 @@ class ServedSnapshot:
             self._registered["servers"] = registered
         return address in registered
 
+    def offers(self, service: str) -> bool:
+        """Return whether the map has a server of `service`."""
+        return service in self._services()
+
     def services(self) -> list[str]:
         """Return the first names of the services in the map."""
-        tables = self.map.tables if self.map is not None else ()
-        names = sorted({name for table in tables for name in table.services})
-        return names[:SERVICES_LISTED_MAX]
+        return sorted(self._services())[:SERVICES_LISTED_MAX]
+
+    def _services(self) -> frozenset[str]:
+        names = self._registered.get("services")
+        if names is None:
+            tables = self.map.tables if self.map is not None else ()
+            names = frozenset(name for table in tables for name in table.services)
+            self._registered["services"] = names
+        return names
 
     def part(self, service: str) -> bytes:
         """Return the encoded part of the map for `service`; "": the whole map.

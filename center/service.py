@@ -1,19 +1,14 @@
 """The service `evrpc.Center`: the requests of servers, clients and operators.
 
 Every handler runs on a loop of the center's `RpcServer` and must not block. It answers from the
-current `ServedSnapshot`, or passes an event to the node's thread. Clients that wait for a newer map
+current `ServedSnapshot`, or passes an event to the node's thread. Clients that wait for a change
 are answered by a thread of their own (`LongPolls`). The simulator calls the same handlers, with its
 own clock and without that thread.
 """
 
 from __future__ import annotations
 
-import math
-import queue
-import threading
-from array import array
-from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Collection
 from typing import Protocol
 
 from center.core.codec import TEXT_CHARS_MAX
@@ -25,38 +20,18 @@ from center.core.events import (
     ServerGoodbye,
     ServerReport,
 )
-from center.core.members import NAMES_SHARED_MAX, SERVERS_MAX, error_in
+from center.core.members import NAMES_SHARED_MAX, error_in
 from center.core.messages import Report
-from center.core.record import NO_STAMP, Stamp
+from center.core.record import NO_STAMP
+from center.figures import Figures
+from center.long_polls import LongPoll, LongPolls, WaitingClients, pull_response
 from center.served_snapshot import ServedSnapshot
 from libevrpc import Deferred, RpcError, ServerController, StatusCode
 from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2
-from libevrpc.net.timers import Timer, TimerHeap
-from libevrpc.observe.failures import get_logger
-
-__all__ = [
-    "CenterService",
-    "Figures",
-    "LongPoll",
-    "LongPolls",
-    "NodeHandle",
-    "WaitingClients",
-    "pull_response",
-    "status_message",
-]
-
-log = get_logger(__name__)
 
 WAIT_MAX_S = 60.0
-"""Longest time that a client may wait for a newer map."""
-MEMORY_MAX = 1 << 53
-"""Largest reported memory: larger integers have no exact float."""
-POLLS_MAX = 20_000
-"""Most waiting clients; a further one is answered at once."""
-LEADERLESS_S = 1.0
-"""After this long without a leader, waiting clients are sent to other centers."""
-_JOIN_S = 5.0
+"""Longest time that a client may wait for a change."""
 
 
 class NodeHandle(Protocol):
@@ -65,236 +40,14 @@ class NodeHandle(Protocol):
     def submit(self, event: Event) -> bool:
         """Pass an event of a server to the node; return False if too many wait."""
 
+    def give_way(self) -> None:
+        """Pause for a moment if the node's thread is at work."""
+
     def note_reporter(self, address: str, peer: str) -> None:
         """Note that the server at `address` reported on the connection from `peer`."""
 
     def send_status(self, deferred: Deferred) -> bool:
         """Answer `deferred` with the node's status; return False if too many wait."""
-
-
-# Long polls ---------------------------------------------------------------------------------------
-
-
-def pull_response(snapshot: ServedSnapshot, service: str, held: Stamp) -> center_pb2.PullResponse:
-    """Return the answer for a client that holds the map of `held`.
-
-    It has the part of the map for `service` if the map is newer. `not_ready` sends the client to
-    another center: this one has no leader and nothing newer.
-    """
-    response = center_pb2.PullResponse(centers=snapshot.centers, stale=not snapshot.has_leader)
-    if snapshot.newer_than(held):
-        response.map = snapshot.part(service)
-    else:
-        response.not_ready = not snapshot.has_leader or snapshot.map is None
-    if service and snapshot.map is not None and snapshot.map.table_of(service) is None:
-        response.services.extend(snapshot.services())
-    return response
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class LongPoll:
-    """A client that holds the map of `stamp` and waits for a newer one until `until_s`."""
-
-    deferred: Deferred
-    service: str
-    stamp: Stamp
-    until_s: float
-    peer: str = ""
-
-
-class WaitingClients:
-    """Decides when the clients that wait for a newer map are answered, and with what.
-
-    Pure: snapshots and `now_s` in, replies out. One thread: `center-polls` drives it in production,
-    the simulator in tests.
-
-    Args:
-        snapshot: returns the current snapshot.
-    """
-
-    def __init__(self, snapshot: Callable[[], ServedSnapshot]) -> None:
-        self._snapshot = snapshot
-        self._waiting: dict[LongPoll, Timer] = {}
-        self._timers = TimerHeap()
-        self._leaderless: Timer | None = None
-
-    def polls(self) -> list[LongPoll]:
-        """Return the clients that wait. Any thread."""
-        return list(self._waiting)
-
-    def next_deadline_s(self) -> float | None:
-        """Return when to run the callbacks of `pop_due` next; None: not before another call."""
-        return self._timers.next_deadline_s()
-
-    def pop_due(self, now_s: float) -> Iterator[Callable[[], object]]:
-        """Yield the callbacks that answer the clients whose time is over."""
-        return self._timers.pop_due(now_s)
-
-    def add(self, poll: LongPoll) -> None:
-        """Keep a client, unless the snapshot has changed since its request, or is no use to it."""
-        snapshot = self._snapshot()
-        useless = not snapshot.has_leader or len(self._waiting) >= POLLS_MAX
-        if useless or snapshot.newer_than(poll.stamp):
-            self._answer(poll)
-            return
-        self._waiting[poll] = self._timers.arm(poll.until_s, lambda: self._answer(poll))
-
-    def remove(self, poll: LongPoll) -> None:
-        """Forget a client that has cancelled its request."""
-        timer = self._waiting.pop(poll, None)
-        if timer is not None:
-            self._timers.cancel(timer)
-
-    def snapshot_changed(self, now_s: float) -> None:
-        """Answer the clients for which the snapshot has a newer map.
-
-        Without a leader for `LEADERLESS_S`, answer all: other centers may have one.
-        """
-        snapshot = self._snapshot()
-        responses: dict[str, center_pb2.PullResponse] = {}  # equal for all clients of one service
-        for poll in [each for each in self._waiting if snapshot.newer_than(each.stamp)]:
-            response = responses.get(poll.service)
-            if response is None:
-                response = pull_response(snapshot, poll.service, poll.stamp)
-                responses[poll.service] = response
-            self.remove(poll)
-            poll.deferred.reply(response)
-        if snapshot.has_leader and self._leaderless is not None:
-            self._timers.cancel(self._leaderless)
-            self._leaderless = None
-        elif not snapshot.has_leader and self._leaderless is None:
-            self._leaderless = self._timers.arm(now_s + LEADERLESS_S, self.answer_all)
-
-    def answer_all(self) -> None:
-        """Answer every client now."""
-        self._leaderless = None
-        for poll in list(self._waiting):
-            self._answer(poll)
-
-    def _answer(self, poll: LongPoll) -> None:
-        self.remove(poll)
-        poll.deferred.reply(pull_response(self._snapshot(), poll.service, poll.stamp))
-
-
-class LongPolls:
-    """The thread `center-polls`, which answers the `WaitingClients`.
-
-    Thread-safe: the methods put jobs into its queue, which is as long as there are requests.
-
-    Args:
-        snapshot: returns the current snapshot.
-    """
-
-    def __init__(self, snapshot: Callable[[], ServedSnapshot]) -> None:
-        self._clients = WaitingClients(snapshot)
-        self.waiting = self._clients.polls
-        self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name="center-polls", daemon=True)
-
-    def start(self) -> None:
-        """Start the thread. Once."""
-        self._thread.start()
-
-    def stop(self) -> None:
-        """Answer all clients and end the thread. Once, after `start`."""
-        self._jobs.put(None)
-        self._thread.join(_JOIN_S)
-
-    def post(self, job: Callable[[], object]) -> None:
-        """Run `job` on the thread."""
-        self._jobs.put(job)
-
-    def snapshot_changed(self) -> None:
-        """Answer the clients for which the new snapshot has a newer map."""
-        self._jobs.put(lambda: self._clients.snapshot_changed(monotonic_s()))
-
-    def add(self, poll: LongPoll) -> None:
-        """Answer a client once there is a newer map, or when its time is over."""
-        self._jobs.put(lambda: self._clients.add(poll))
-
-    def remove(self, poll: LongPoll) -> None:
-        """Forget a client that has cancelled its request."""
-        self._jobs.put(lambda: self._clients.remove(poll))
-
-    def _run(self) -> None:
-        while True:
-            due_s = self._clients.next_deadline_s()
-            try:
-                job = self._jobs.get(
-                    timeout=None if due_s is None else max(0.0, due_s - monotonic_s())
-                )
-                if job is None:
-                    break
-                self._run_job(job)
-            except queue.Empty:
-                pass
-            for callback in self._clients.pop_due(monotonic_s()):
-                self._run_job(callback)
-        self._clients.answer_all()
-
-    def _run_job(self, job: Callable[[], object]) -> None:
-        try:
-            job()
-        except Exception:
-            log.exception("answering a waiting client failed")
-
-
-# Status -------------------------------------------------------------------------------------------
-
-
-class Figures:
-    """The figures of the servers that report to this center, for its status. Thread-safe.
-
-    They are neither part of the map nor sent to other centers: a center of an earlier version would
-    reject reports with more fields. Each value is an array of seven floats, to save memory, and
-    each step is one atomic operation of a dict.
-
-    Args:
-        expiry_s: older figures are not shown: the server reports to another center by then.
-    """
-
-    def __init__(self, expiry_s: float) -> None:
-        self._expiry_s = expiry_s
-        self._held: dict[str, bytes] = {}
-
-    def keep(self, address: str, report: center_pb2.ReportRequest) -> None:
-        """Keep the figures of a report; servers of earlier versions send none, so no memory."""
-        if not report.memory_bytes or (
-            address not in self._held and len(self._held) >= SERVERS_MAX
-        ):
-            return
-        figures = (
-            monotonic_s(),
-            report.cpu,
-            report.qps,
-            report.host_load if report.HasField("host_load") else math.nan,
-            min(report.memory_bytes, MEMORY_MAX),
-            report.in_flight,
-            report.connections,
-        )
-        self._held[address] = array("d", figures).tobytes()
-
-    def remove(self, address: str) -> None:
-        """Drop the figures of a server whose connection has closed."""
-        self._held.pop(address, None)
-
-    def add_to(self, status: center_pb2.StatusResponse) -> None:
-        """Add the figures to the servers of `status`, except those with invalid numbers."""
-        now_s = monotonic_s()
-        for server in status.servers:
-            held = self._held.get(server.address)
-            if held is None:
-                continue
-            at_s, cpu, qps, host_load, memory_bytes, in_flight, connections = array("d", held)
-            if now_s - at_s >= self._expiry_s or not math.isfinite(cpu + qps):
-                continue
-            server.figures.cpu = cpu
-            server.figures.qps = qps
-            server.figures.memory_bytes = int(memory_bytes)
-            server.figures.in_flight = int(in_flight)
-            server.figures.connections = int(connections)
-            if math.isfinite(host_load):
-                server.figures.host_load = host_load
 
 
 def status_message(
@@ -340,9 +93,6 @@ def status_message(
             tags=server.tags,
         )
     return message
-
-
-# Handlers -----------------------------------------------------------------------------------------
 
 
 class CenterService:
@@ -411,11 +161,13 @@ class CenterService:
         if error:
             raise RpcError(StatusCode.INVALID_ARGUMENT, error)
         self._share(report)
-        self._submit(ServerReport(report))
         address, session, peer = report.address, report.session, controller.peer
+        in_map = snapshot.has_server(address)
+        registration = hash((report.services, report.weight, report.draining, report.tags, session))
+        self._submit(ServerReport(report, in_map and self._figures.has(address, registration)))
         self._node.note_reporter(address, peer)
         self._check_for_newer_map(snapshot, request)
-        self._figures.keep(address, request)
+        self._figures.keep(request, registration)
 
         def on_close() -> None:
             self._figures.remove(address)
@@ -426,9 +178,9 @@ class CenterService:
         controller.on_disconnect(address, on_close)
         return center_pb2.ReportResponse(
             centers=snapshot.centers,
-            places=snapshot.places(report.address),
+            places=snapshot.places_of_server(address),
             epoch=snapshot.stamp[0],
-            in_map=snapshot.has_server(report.address),
+            in_map=in_map,
             cluster_id=snapshot.cluster_id,
             version=snapshot.stamp[1],
         )
@@ -438,32 +190,36 @@ class CenterService:
         snapshot = self._snapshot()
         if not snapshot.has_leader:
             return center_pb2.GoodbyeResponse(not_ready=True, centers=snapshot.centers)
+        if snapshot.has_server(request.address):
+            self._figures.note_goodbye(request.address)
         self._submit(ServerGoodbye(request.address, request.session))
         return center_pb2.GoodbyeResponse(centers=snapshot.centers)
 
     def pull(
         self, request: center_pb2.PullRequest, controller: ServerController
     ) -> center_pb2.PullResponse | None:
-        """Return the part of the map for a service, at once or when there is a newer map."""
+        """Return the part of the map for a service, at once or when the service changes."""
         if len(request.service) > TEXT_CHARS_MAX:  # a waiting request would keep it in memory
             text = f"a service's name has at most {TEXT_CHARS_MAX} characters"
             raise RpcError(StatusCode.INVALID_ARGUMENT, f"{text}, not {len(request.service)}")
+        self._node.give_way()
         snapshot = self._snapshot()
         held = (request.epoch, request.version)
         if snapshot.map is not None and snapshot.cluster_id != request.cluster_id:
             held = NO_STAMP  # no map, or one of another cluster
         self._check_for_newer_map(snapshot, request)
-        can_wait = snapshot.has_leader and snapshot.map is not None
-        if not request.wait_ms or not can_wait or snapshot.newer_than(held):
-            response = pull_response(snapshot, request.service, held)
+        can_wait = request.wait_ms and snapshot.map is not None
+        if not can_wait or snapshot.has_changed(request.service, held):
+            response = pull_response(snapshot, request.service, snapshot.newer_than(held))
+            response.spread_ms = self._polls.spread_ms()
             if snapshot.has_leader and request.client_id and not request.wait_ms:
                 # Not with a new map: all clients get it at once, and would all change their center.
                 response.places.extend(snapshot.places(request.client_id))
             return response
         until_s = self._clock() + min(WAIT_MAX_S, request.wait_ms / 1000.0)
         poll = LongPoll(controller.defer(), request.service, held, until_s, controller.peer)
-        self._polls.add(poll)
         controller.on_cancel(lambda: self._polls.remove(poll))
+        self._polls.add(poll)
         return None
 
     def status(

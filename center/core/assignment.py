@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import heapq
 import struct
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -121,11 +122,11 @@ def assign(
         return _packed(addresses, [ring.first(slot) for slot in range(slots)])
     owners = _inherited(previous, addresses, slots)
     table = _Table(owners, _quotas(shares, slots))
-    if table.unowned or table.is_uneven():
+    band = policy.band if len(set(shares)) > 1 else 0.0
+    if table.unowned or any(table.outside(band)):
         ring = slot_ring(addresses, shares)
         if table.unowned:
             table.assign_unowned(ring)
-        band = policy.band if len(set(shares)) > 1 else 0.0
         table.rebalance(ring, band, int(slots * policy.moved_share_max))
     return _packed(addresses, table.owners)
 
@@ -172,14 +173,14 @@ class _Table:
     def __init__(self, owners: list[int], quotas: list[int]) -> None:
         self.owners = owners
         self.quotas = quotas
-        counts = [0] * (len(quotas) + 1)
-        for owner in owners:
-            counts[owner] += 1
-        self.unowned = counts.pop()
-        self.counts = counts
+        counts = Counter(owners)
+        self.unowned = counts[_NO_OWNER]
+        self.counts = [counts[index] for index in range(len(quotas))]
 
-    def is_uneven(self) -> bool:
-        return self.counts != self.quotas
+    def outside(self, band: float) -> list[bool]:
+        """Return for each server whether its slots differ from its quota by more than the band."""
+        pairs = zip(self.counts, self.quotas, strict=True)
+        return [abs(count - quota) > band * quota for count, quota in pairs]
 
     def assign_unowned(self, ring: SlotRing) -> None:
         """Assign each free slot to the first server of its ranking that owns too few."""
@@ -233,9 +234,7 @@ class _Table:
         side.
         """
         excess = [count - quota for count, quota in zip(self.counts, self.quotas, strict=True)]
-        outside = [
-            abs(over) > band * quota for over, quota in zip(excess, self.quotas, strict=True)
-        ]
+        outside = self.outside(band)
         if not any(outside):
             return
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Hashable
-from dataclasses import dataclass, fields
+from collections.abc import Callable, Collection, Hashable, Mapping
+from dataclasses import dataclass, field, fields
 from enum import Enum
 from typing import Protocol
 
@@ -14,6 +14,7 @@ from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 from libevrpc.errors import ConfigError
 
 __all__ = [
+    "FULL_PLAN",
     "Action",
     "AskForList",
     "CenterStatus",
@@ -31,6 +32,7 @@ __all__ = [
     "Message",
     "NewerMapSeen",
     "NodeStatus",
+    "Occasion",
     "Persist",
     "PersistFailed",
     "Persisted",
@@ -45,6 +47,7 @@ __all__ = [
     "ServerConnectionClosed",
     "ServerGoodbye",
     "ServerReport",
+    "SupersededError",
     "Tick",
     "Timing",
 ]
@@ -74,6 +77,7 @@ class Timing:
         suspect_s: how long suspected servers stay in the map after many fell silent at once.
         suspect_ratio: share of the servers that must fall silent at once for them to be
             suspected instead of removed; 1: never.
+        loads_s: the loads in the map are renewed at most this often.
 
     Raises:
         ConfigError: a span is not positive, or two contradict each other.
@@ -92,6 +96,7 @@ class Timing:
     expire_s: float = 3.0
     suspect_s: float = 60.0
     suspect_ratio: float = 0.3
+    loads_s: float = 30.0
 
     def __post_init__(self) -> None:
         """Check each span, then those that depend on each other."""
@@ -126,6 +131,31 @@ class RandomSource(Protocol):
         ...
 
 
+@dataclass(frozen=True, slots=True)
+class Occasion:
+    """What a leader knows about a plan besides the servers.
+
+    Attributes:
+        renews_loads: return new loads and ages; else only those of servers that change anyway.
+        loads: newer ones than the servers' entries have, by address.
+        unreported: servers that only the adopted map has told of; their `weight` is from it.
+        superseded: returns True once a change of the servers waits for this plan, which may then
+            end with a SupersededError.
+    """
+
+    renews_loads: bool = True
+    loads: Mapping[str, float] = field(default_factory=dict)
+    unreported: Collection[str] = ()
+    superseded: Callable[[], bool] = bool
+
+
+FULL_PLAN = Occasion()
+
+
+class SupersededError(Exception):
+    """A plan that only adjusts weights has given way to a more urgent one."""
+
+
 class Planner(Protocol):
     """Computes weights and slot tables from the registered servers.
 
@@ -139,6 +169,7 @@ class Planner(Protocol):
         now_s: float,
         *,
         weigh: bool,
+        occasion: Occasion = FULL_PLAN,
     ) -> tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]:
         """Return the servers with their weights, and the tables over them.
 
@@ -148,6 +179,7 @@ class Planner(Protocol):
                 Servers in state SUSPECT or DRAINING get no new slots.
             now_s: the node's clock.
             weigh: adjust weights to the loads; else they stay as in `previous`.
+            occasion: what else the leader knows.
 
         The same calls give the same results. `members` of a table are positions in the returned
         servers, which are in the order of `servers`.
@@ -174,11 +206,13 @@ class PlannedMap:
         map: the next map; None if nothing has changed, or no map could be made.
         payload: `map`, encoded.
         error: what could not be done; empty if all could.
+        superseded: see `Occasion`.
     """
 
     map: ClusterMap | None
     payload: bytes = b""
     error: str = ""
+    superseded: bool = False
 
 
 # Events -------------------------------------------------------------------------------------------
@@ -244,9 +278,10 @@ class Planned:
 
 @dataclass(frozen=True, slots=True)
 class ServerReport:
-    """A server reported to this center."""
+    """A server reported to this center; `repeated`: as before here, but for its load."""
 
     report: Report
+    repeated: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,14 +11,17 @@ from dataclasses import dataclass, replace
 
 from center.core.election import Candidacy, Outcome, majority, tally
 from center.core.events import (
+    FULL_PLAN,
     Action,
     Log,
     LogLevel,
     LogLimiter,
+    Occasion,
     Plan,
     PlannedMap,
     Planner,
     Send,
+    SupersededError,
     Timing,
 )
 from center.core.members import Members, error_in
@@ -52,6 +55,7 @@ class Lease:
         self._quorum = majority(voters)
         self._timing = timing
         self._began_s = now_s
+        self.first_until_s = now_s + timing.lease_s  # see `is_lost`
         self._sequence = 0
         self._sent_s: dict[int, float] = {}
         self._contact_s: dict[int, float] = {}
@@ -84,7 +88,7 @@ class Lease:
 
     def is_lost(self, now_s: float) -> bool:
         """Return whether the leader must stop leading; a new leader has at least one `lease_s`."""
-        return now_s >= max(self.until_s(now_s), self._began_s + self._timing.lease_s)
+        return now_s >= max(self.until_s(now_s), self.first_until_s)
 
     def live_centers(self, now_s: float, within_s: float) -> tuple[int, ...]:
         """Return this center and those that answered within `within_s`, ascending."""
@@ -223,12 +227,12 @@ class LeaderState:
         self._on_commit = on_commit
         self._map = adopted
         self._change_due_s: float | None = None
-        self._planned_s = -math.inf
+        self._planned_s = self._loads_s = -math.inf
         self._plans = 0
         self._planning: tuple[int, int] | None = None
         self._plan_error = ""
         self._round_s = self._sweep_s = -math.inf
-        self._weigh = False
+        self._weigh = self._renews_loads = self._superseded = False
         self._dropped = LogLimiter(DROPPED_LOG_S)
         self.epoch = candidacy.epoch
         self.publication = Publication(
@@ -332,8 +336,11 @@ class LeaderState:
     def postpone(self, lag_s: float) -> None:
         """Exclude the time that this process ran late from the silence of servers.
 
-        The lease is not extended: the other centers did not wait.
+        The lease is not extended: the other centers did not wait. But a new leader gets more time
+        for its first answers, in which it claims nothing: taking over a large map makes it late.
         """
+        if not self.publication.is_own:
+            self.lease.first_until_s += lag_s
         self.members.postpone(lag_s)
 
     def deadline_s(self) -> float:
@@ -363,14 +370,26 @@ class LeaderState:
         self._plans += 1
         self._planned_s = now_s
         self._planning = (self.epoch, self._plans)
-        weigh, self._weigh, self._change_due_s = self._weigh, False, None
+        changed, self._change_due_s = self._change_due_s is not None, None
+        weigh, self._weigh = self._weigh, False
         live = self.lease.live_centers(now_s, LIVE_PATIENCES * self._timing.patience_s)
         publication = self.publication
         head = ClusterMap(
             publication.cluster_id, self.epoch, publication.next_version, centers=live
         )
-        servers = self.members.entries(now_s)
-        job = MapJob(self._planner, self._map, head, servers, now_s, weigh, not publication.is_own)
+        self._renews_loads = weigh and now_s - self._loads_s >= self._timing.loads_s
+        # Not twice in a row, or weights would never move while servers come and go.
+        may_end = weigh and publication.is_own and not (changed or self._superseded)
+        self._superseded &= not weigh
+        occasion = Occasion(
+            self._renews_loads,
+            self.members.loads() if weigh else {},
+            self.members.unreported(),
+            (lambda: self._change_due_s is not None) if may_end else bool,
+        )
+        servers = self.members.entries(now_s, self._renews_loads)
+        first = not publication.is_own
+        job = MapJob(self._planner, self._map, head, servers, now_s, weigh, first, occasion)
         return Plan(self._planning, job)
 
     def planned(self, token: tuple[int, int], made: PlannedMap, now_s: float) -> list[Action]:
@@ -382,9 +401,12 @@ class LeaderState:
         if made.error not in ("", self._plan_error):
             actions.append(Log(LogLevel.ERROR, made.error))
         self._plan_error = made.error
+        self._superseded |= made.superseded
         if made.map is None:
             return actions
         self._map = made.map
+        if self._renews_loads:
+            self._loads_s = now_s
         self.publication.publish(made.payload)
         actions += self._store_own()
         for peer in self._others:
@@ -418,6 +440,7 @@ class MapJob:
         now_s: when the map was requested.
         weigh: whether weights may change.
         first: make a map even if nothing has changed.
+        occasion: for the planner.
     """
 
     planner: Planner
@@ -427,6 +450,7 @@ class MapJob:
     now_s: float
     weigh: bool
     first: bool
+    occasion: Occasion = FULL_PLAN
 
     def run(self) -> PlannedMap:
         """Return the map; if it would be too long, the one without the new servers.
@@ -436,19 +460,24 @@ class MapJob:
         servers = self.servers()
         try:
             return self._make(servers)
+        except SupersededError:
+            return PlannedMap(None, superseded=True)
         except UsageError as exc:
             known = {entry.address for entry in self.previous.servers}
             kept = tuple(entry for entry in servers if entry.address in known)
             error = f"map without {len(servers) - len(kept)} new servers: {exc}"
         try:
-            return replace(self._make(kept), error=error)
+            job = replace(self, occasion=replace(self.occasion, superseded=bool))
+            return replace(job._make(kept), error=error)
         except UsageError as exc:
             return PlannedMap(None, error=f"map not published: {exc}")
 
     def _make(self, servers: tuple[ServerEntry, ...]) -> PlannedMap:
-        entries, tables = self.planner.plan(self.previous, servers, self.now_s, weigh=self.weigh)
+        entries, tables = self.planner.plan(
+            self.previous, servers, self.now_s, weigh=self.weigh, occasion=self.occasion
+        )
         planned = replace(self.head, servers=entries, tables=tables)
-        if not self.first and not _differ(self.previous, planned):
+        if not self.first and not _differ(self.previous, planned, self.occasion.renews_loads):
             return PlannedMap(None)
         return PlannedMap(planned, planned.encode())
 
@@ -457,13 +486,15 @@ def _registration(entry: ServerEntry) -> tuple[object, ...]:
     return (entry.address, entry.services, entry.weight, entry.state, entry.tags)
 
 
-def _differ(published: ClusterMap, planned: ClusterMap) -> bool:
+def _differ(published: ClusterMap, planned: ClusterMap, loads: bool) -> bool:
     """Return whether `planned` is worth publishing: ages and small changes of load are not."""
     if (published.tables, published.centers) != (planned.tables, planned.centers):
         return True
     if len(published.servers) != len(planned.servers):
         return True
     return any(
-        _registration(old) != _registration(new) or abs(old.load - new.load) >= LOAD_BAND
+        _registration(old) != _registration(new)
+        or (loads and abs(old.load - new.load) >= LOAD_BAND)
         for old, new in zip(published.servers, planned.servers, strict=True)
+        if old is not new
     )

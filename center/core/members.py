@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -10,7 +11,13 @@ from center.core.codec import TEXT_CHARS_MAX
 from center.core.events import Action, Dial, Log, LogLevel, LogLimiter, Timing
 from center.core.messages import Departure, Report, SilentServer
 from libevrpc.balancing.endpoints import is_canonical_ipv4, parse_endpoint
-from libevrpc.cluster.clustermap import WEIGHT_MAX, ClusterMap, ServerEntry, ServerState
+from libevrpc.cluster.clustermap import (
+    NAMES_BYTES_MAX,
+    WEIGHT_MAX,
+    ClusterMap,
+    ServerEntry,
+    ServerState,
+)
 from libevrpc.errors import ConfigError
 
 __all__ = [
@@ -35,8 +42,6 @@ ENDED_MAX = 1024
 """Most ended sessions that are remembered; the oldest is dropped first."""
 NAMES_MAX = 1024
 """Most services and tags of one server together."""
-NAMES_BYTES_MAX = 8192
-"""Most bytes of the services, tags and session of one server together."""
 NAMES_SHARED_MAX = 1024
 """Different lists of services or tags of which one copy is shared."""
 WEIGHT_MIN = 0.001
@@ -130,6 +135,8 @@ class Members:
     def __init__(self, timing: Timing) -> None:
         self._timing = timing
         self._members: dict[str, Member] = {}
+        self._listed: dict[str, ServerEntry] = {}  # only the planner's thread uses it
+        self._changed: set[str] = set()  # in more than load and age, since the last list
         self._lag_s = 0.0
         self._ended: dict[str, tuple[str, float]] = {}
         self._last_departure: Departure | None = None  # of the only server: the map keeps it
@@ -180,6 +187,8 @@ class Members:
         changed = known.suspect_s is not None or not _same_registration(registered, report)
         if changed or registered.session != report.session:
             registered = _sharing_names(report)
+        if registered is not known.report:
+            self._changed.add(address)
         self._members[address] = Member(registered, report.load, now_s - self._lag_s)
         return changed
 
@@ -191,6 +200,7 @@ class Members:
             return False
         member = Member(_sharing_names(report), report.load, now_s - self._lag_s)
         self._members[report.address] = member
+        self._changed.add(report.address)
         departure, self._last_departure = self._last_departure, None
         if departure is not None:
             self.depart(departure, now_s)
@@ -227,6 +237,7 @@ class Members:
         if member.suspect_s is not None:
             return False
         self._members[address] = replace(member, suspect_s=now_s - self._lag_s)
+        self._changed.add(address)
         return True
 
     def sweep(self, now_s: float) -> tuple[bool, list[Action]]:
@@ -237,10 +248,10 @@ class Members:
         centers answers.
         """
         timing = self._timing
+        if now_s - self._lag_s - self._oldest_report_s() < timing.expire_s:
+            return False, []
         ages_s = self.ages_s(now_s)
         expired = [address for address, age_s in ages_s.items() if age_s >= timing.expire_s]
-        if not expired:
-            return False, []
         # Count the servers that fell silent within a round of each other, present suspects
         # included: else the last ones of such a group would be judged alone, and removed.
         near_s, far_s = timing.expire_s - timing.round_s, timing.expire_s + timing.round_s
@@ -263,23 +274,41 @@ class Members:
                 changed = True
         return changed, actions
 
+    def _oldest_report_s(self) -> float:
+        return min([each.reported_s for each in self._members.values()], default=math.inf)
+
     def postpone(self, lag_s: float) -> None:
         """Exclude the time that this process ran late from the silence of servers."""
         self._lag_s += lag_s
 
-    def entries(self, now_s: float) -> Callable[[], tuple[ServerEntry, ...]]:
+    def entries(self, now_s: float, loads: bool = True) -> Callable[[], tuple[ServerEntry, ...]]:
         """Return a function that lists the servers as of now, sorted by address.
 
         The planner's thread calls it: for ten thousand servers it takes 40 ms, a large part of the
-        leader's lease.
+        leader's lease. Without `loads`, an unchanged server has its entry of the last list.
         """
-        members, clock_s = tuple(self._members.values()), now_s - self._lag_s
-        return lambda: tuple(
-            [
-                member.entry(clock_s)
-                for member in sorted(members, key=lambda each: each.report.address)
-            ]
-        )
+        members, clock_s, changed = self._members.copy(), now_s - self._lag_s, self._changed
+        self._changed = set()
+
+        def listed() -> tuple[ServerEntry, ...]:
+            last, self._listed = {} if loads else self._listed, {}
+            for address in changed:
+                last.pop(address, None)
+            self._listed = {
+                address: last.get(address) or members[address].entry(clock_s)
+                for address in sorted(members)
+            }
+            return tuple(self._listed.values())
+
+        return listed
+
+    def loads(self) -> dict[str, float]:
+        """Return the last load of each server, as the map would have it."""
+        return {address: min(1.0, each.load) for address, each in self._members.items()}
+
+    def unreported(self) -> set[str]:
+        """Return the servers that are known only from the map of the previous leader."""
+        return {address for address, each in self._members.items() if each.from_map}
 
     def ages_s(self, now_s: float) -> dict[str, float]:
         """Return how long each server has been silent, by address."""
@@ -288,6 +317,8 @@ class Members:
 
     def silent(self, now_s: float) -> tuple[SilentServer, ...]:
         """Return the silent servers for the next ping, the longest silent first."""
+        if now_s - self._lag_s - self._oldest_report_s() <= SILENT_AFTER_S:
+            return ()
         aged = [
             (age_s, address)
             for address, age_s in self.ages_s(now_s).items()

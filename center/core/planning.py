@@ -7,8 +7,8 @@ itself: the slots that it moves would change the next load, and the assignment w
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 
 from center.core.assignment import (
@@ -18,7 +18,9 @@ from center.core.assignment import (
     AssignmentPolicy,
     assign,
 )
+from center.core.events import FULL_PLAN, Occasion, SupersededError
 from center.core.members import WEIGHT_MIN
+from libevrpc.balancing.tags import FIXED_WEIGHT, share_of
 from libevrpc.cluster.clustermap import (
     WEIGHT_MAX,
     ClusterMap,
@@ -40,6 +42,14 @@ SMOOTHING = 1 / 3
 """Share of the newest report in the smoothed utilisation: about three reports count."""
 EQUAL_SUMS = 0.001
 """Sums of weights that differ by this share count as equal: maps keep weights to a thousandth."""
+REST_MIN = 0.01
+"""Share of the weight that is left to the other servers where shares add up to 100 % or more."""
+QUEUED_ROUNDS = 5
+"""A group that waits for its turns moves the slots of this many rounds in one, so that its clients
+are woken once."""
+
+_Assignment = tuple[Assigned | None, tuple[tuple[str, float], ...]]
+"""The last table of a service, and the address and weight of each of its servers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +65,12 @@ class WeightPolicy:
         utilisation_min: in a group with a smaller mean, loads are too small to compare.
         slow_start_s: the weight of a new server increases over this time ...
         slow_start_share: ... from this share of it.
+        together_s: servers that register within this time start together.
+        change_min: the weights of a group are published once one has changed by this share ...
+        collect_s: ... or this long after a smaller change.
+        groups_per_round: those of further groups wait for the next rounds, unless one starts
+            slowly ...
+        rounds_max: ... or they would wait for more rounds than this.
     """
 
     gain: float = 0.3
@@ -65,6 +81,11 @@ class WeightPolicy:
     utilisation_min: float = 0.02
     slow_start_s: float = 30.0
     slow_start_share: float = 0.10
+    together_s: float = 5.0
+    change_min: float = 0.10
+    collect_s: float = 10.0
+    groups_per_round: int = 5
+    rounds_max: int = 30
 
 
 USUAL_WEIGHTS = WeightPolicy()
@@ -77,14 +98,29 @@ class ServerWeight:
     Attributes:
         configured: the weight that its operator configured, > 0.
         weight: the present one, > 0, before the reduction of the slow start.
-        since_s: when it first reported.
+        since_s: when its slow start began.
         utilisation: smoothed load, 0..1 and above; None before the first weight round.
+        joined_s: when it registered at this leader.
+        used: the weight in the map, as of `used_s`.
+        differs_s: since when a change of it is being collected.
+        queued: its group had to share that round with others that waited.
+        tags: as announced; `share` and `adapts` are read from them.
+        share: 0..1 of the calls; 0: it has none.
+        adapts: its weight follows its load.
     """
 
     configured: float
     weight: float
     since_s: float
     utilisation: float | None = None
+    joined_s: float = -math.inf
+    used: float = 0.0
+    used_s: float = -math.inf
+    differs_s: float = math.inf
+    queued: bool = False
+    tags: tuple[str, ...] = ()
+    share: float = 0.0
+    adapts: bool = True
 
 
 def smoothed_utilisation(previous: float | None, reported: float) -> float:
@@ -144,6 +180,8 @@ class SlotPlanner:
 
     A suspected server keeps its slots but is published with weight 0, for clients that balance by
     weight. A draining server loses its slots too.
+
+    Each published weight wakes the clients of a service, so small changes are collected.
     """
 
     def __init__(
@@ -151,11 +189,16 @@ class SlotPlanner:
         kind: AssignmentKind = AssignmentKind.SLOTS,
         policy: AssignmentPolicy = USUAL_POLICY,
         weights: WeightPolicy = USUAL_WEIGHTS,
+        give_way: Callable[[], object] = lambda: None,
     ) -> None:
+        """Begin without a server; `give_way` is called between two steps, and may pause."""
+        self._give_way = give_way
         self._kind = kind
         self._policy = policy
         self._weights = weights
         self._known: dict[str, ServerWeight] = {}
+        self._occasion = FULL_PLAN  # of the present plan, or the last one
+        self._settled: set[_Assignment] = set()  # those of the last round that moved no slot
 
     def plan(
         self,
@@ -164,68 +207,170 @@ class SlotPlanner:
         now_s: float,
         *,
         weigh: bool,
+        occasion: Occasion = FULL_PLAN,
     ) -> tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]:
         """Return the servers with their weights and the tables over them (see `Planner`)."""
-        self._update_known(previous, servers, now_s)
-        if weigh:
-            self._adjust_weights(servers, now_s)
-        planned = tuple(_weighted(entry, self._published_weight(entry, now_s)) for entry in servers)
-        return planned, tuple(self._tables(previous, planned, now_s))
+        # A server that is not ready has no services. It counts as new when it gets them.
+        serving = tuple([entry for entry in servers if entry.services])
+        inherited, self._occasion = self._occasion.unreported, occasion
+        self._update_known(previous, serving, inherited, now_s)
+        if weigh or any(known.share for known in self._known.values()):
+            self._weigh(serving, now_s, weigh)
+        kept = {} if occasion.renews_loads else {entry.address: entry for entry in previous.servers}
+        known = self._known.get
+        planned = tuple([_weighted(e, known(e.address), kept.get(e.address)) for e in servers])
+        return planned, tuple(self._tables(previous, planned, now_s, weigh))
 
-    def _update_known(
-        self, previous: ClusterMap, servers: tuple[ServerEntry, ...], now_s: float
-    ) -> None:
-        """Add new servers, apply changed configured weights, and forget removed servers.
-
-        A server of the previous map keeps its weight. Any other one starts slowly, except the first
-        servers of a cluster: there are no others to take their calls.
-        """
-        published = {entry.address: entry for entry in previous.servers}
-        settled_s = now_s - self._weights.slow_start_s
-        for entry in servers:
-            known = self._known.get(entry.address)
-            if known is not None and known.configured == entry.weight:
-                continue
-            old = published.get(entry.address)
-            if known is not None:
-                scale = entry.weight / known.configured
-                known.configured, known.weight = entry.weight, known.weight * scale
-            elif old is not None and old.weight > 0:
-                self._known[entry.address] = ServerWeight(entry.weight, old.weight, settled_s)
-            else:
-                since_s = now_s if published else settled_s
-                self._known[entry.address] = ServerWeight(entry.weight, entry.weight, since_s)
-        registered = {entry.address for entry in servers}
-        for address in self._known.keys() - registered:
-            del self._known[address]
-
-    def _adjust_weights(self, servers: tuple[ServerEntry, ...], now_s: float) -> None:
-        """Adjust weights to the loads, within groups of servers that can take over load."""
+    def _weigh(self, servers: tuple[ServerEntry, ...], now_s: float, by_load: bool) -> None:
+        """Set the weights to publish, within groups of servers that can take over load."""
         group_of = _groups(servers)
         groups: dict[str, list[ServerWeight]] = {}
         for entry in servers:
             known = self._known[entry.address]
-            known.utilisation = smoothed_utilisation(known.utilisation, entry.load)
+            if by_load:
+                known.utilisation = smoothed_utilisation(
+                    known.utilisation, self._occasion.loads.get(entry.address, entry.load)
+                )
             if entry.state is ServerState.UP:
                 groups.setdefault(group_of[entry.services], []).append(known)
-        for group in groups.values():
-            for known, weight in zip(group, next_weights(group, now_s, self._weights), strict=True):
-                known.weight = weight
+        if by_load:
+            adapting = ([each for each in group if each.adapts] for group in groups.values())
+            self._adjust_weights([group for group in adapting if group], now_s)
+        if any(known.share for known in self._known.values()):
+            self._approximate_shares([each for each in servers if each.state is ServerState.UP])
 
-    def _ramped(self, address: str, now_s: float) -> float:
-        known = self._known[address]
-        weight = ramped_weight(known.weight, now_s - known.since_s, self._weights)
-        return min(WEIGHT_MAX, max(WEIGHT_MIN, weight))
+    def _update_known(
+        self,
+        previous: ClusterMap,
+        servers: tuple[ServerEntry, ...],
+        inherited: Collection[str],
+        now_s: float,
+    ) -> None:
+        """Add new servers, apply what servers announce anew, and forget removed servers."""
+        for address in self._known.keys() - {entry.address for entry in servers}:
+            del self._known[address]
+        if new := [entry for entry in servers if entry.address not in self._known]:
+            self._add_known(previous, servers, new, now_s)
+        for entry in servers:
+            known = self._known[entry.address]
+            if known.configured == entry.weight and known.tags == entry.tags:
+                continue
+            # A new leader keeps what the last one has learnt from a load, so that no key moves.
+            learnt = entry.address in inherited and entry.load >= self._weights.utilisation_min
+            known.weight *= 1.0 if learnt else entry.weight / known.configured
+            known.configured, known.tags = entry.weight, entry.tags
+            known.share = share_of(entry.tags)
+            known.adapts = not known.share and FIXED_WEIGHT not in entry.tags
+            if not known.adapts:
+                known.weight, known.since_s = entry.weight, -math.inf
+            if not (learnt and known.adapts):
+                known.used = self._ramped(known, now_s)
 
-    def _published_weight(self, entry: ServerEntry, now_s: float) -> float:
-        return self._ramped(entry.address, now_s) if entry.state is ServerState.UP else 0.0
+    def _add_known(
+        self,
+        previous: ClusterMap,
+        servers: tuple[ServerEntry, ...],
+        new: list[ServerEntry],
+        now_s: float,
+    ) -> None:
+        """Give new servers their first weight.
+
+        A server of the previous map keeps its weight. Any other one starts slowly, but only if each
+        of its services has an older server to take the calls meanwhile.
+        """
+        published = {each.address: each.weight for each in previous.servers if each.weight > 0}
+        for entry in new:
+            if weight := published.get(entry.address):
+                self._known[entry.address] = ServerWeight(
+                    entry.weight, weight, -math.inf, used=weight
+                )
+        older = {
+            service
+            for entry in servers
+            if entry.state is ServerState.UP and (known := self._known.get(entry.address))
+            if now_s - known.joined_s >= self._weights.together_s
+            for service in entry.services
+        }
+        for entry in new:
+            if entry.address not in published:
+                since_s = now_s if older.issuperset(entry.services) else -math.inf
+                known = ServerWeight(entry.weight, entry.weight, since_s, joined_s=now_s)
+                known.used = self._ramped(known, now_s)
+                self._known[entry.address] = known
+
+    def _adjust_weights(self, groups: list[list[ServerWeight]], now_s: float) -> None:
+        """Adjust weights to the loads, and publish those of the groups whose turn it is."""
+        policy, due = self._weights, []
+        for group in groups:
+            self._between_steps()
+            # Loads do not follow a weight that waits for its turn: more steps would overshoot.
+            if not self._is_due(group, now_s):
+                for known, weight in zip(group, next_weights(group, now_s, policy), strict=True):
+                    known.weight = weight
+            if self._is_due(group, now_s):
+                due.append(group)
+        turns = max(policy.groups_per_round, math.ceil(len(groups) / policy.rounds_max))
+        due.sort(key=lambda group: min(known.differs_s for known in group))
+        for turn, group in enumerate(due):
+            if turn < turns or any(
+                each.used_s < each.since_s + policy.slow_start_s for each in group
+            ):
+                for known in group:
+                    known.used, known.used_s = self._ramped(known, now_s), now_s
+                    known.differs_s, known.queued = math.inf, len(due) > turns
+
+    def _is_due(self, group: list[ServerWeight], now_s: float) -> bool:
+        """Return whether a weight has changed enough, or long enough ago, to be published."""
+        policy, due = self._weights, False
+        for known in group:
+            if known.weight == known.used and known.used_s >= known.since_s + policy.slow_start_s:
+                continue
+            ramp_end_s = known.since_s + policy.slow_start_s
+            change = abs(self._ramped(known, now_s) - known.used)
+            known.differs_s = min(known.differs_s, now_s) if change else math.inf
+            due |= change >= policy.change_min * max(
+                known.used, known.weight * (now_s < ramp_end_s)
+            )
+            due |= now_s - known.differs_s >= policy.collect_s
+            due |= known.used_s < ramp_end_s <= now_s
+        return due
+
+    def _approximate_shares(self, servers: list[ServerEntry]) -> None:
+        """Give servers with a share the weight that amounts to it, for keys and earlier clients.
+
+        A server has one weight for all its services: the smallest that one of them calls for.
+        """
+        shares: defaultdict[str, float] = defaultdict(float)
+        others: defaultdict[str, float] = defaultdict(float)
+        for entry in servers:
+            known = self._known[entry.address]
+            for service in entry.services:
+                shares[service] += known.share
+                others[service] += 0.0 if known.share else known.used
+        for entry in servers:
+            if (known := self._known[entry.address]).share:
+                wholes = (
+                    others[each] / max(1.0 - shares[each], REST_MIN) / max(1.0, shares[each])
+                    for each in entry.services
+                    if others[each]
+                )
+                known.used = _in_range(known.share * min(wholes, default=1.0))
+
+    def _between_steps(self) -> None:
+        self._give_way()
+        if self._occasion.superseded():
+            raise SupersededError
+
+    def _ramped(self, known: ServerWeight, now_s: float) -> float:
+        return _in_range(ramped_weight(known.weight, now_s - known.since_s, self._weights))
 
     def _tables(
-        self, previous: ClusterMap, servers: tuple[ServerEntry, ...], now_s: float
+        self, previous: ClusterMap, servers: tuple[ServerEntry, ...], now_s: float, weigh: bool
     ) -> list[ServiceTable]:
         """Return one table for the services that have the same servers and had the same table.
 
-        A new service joins one of the tables over its servers. Equal tables are merged.
+        A new service joins one of the tables over its servers. Equal tables are merged. Between two
+        rounds, a table is computed only if its servers or their states have changed.
         """
         table_of = {each: table for table in previous.tables for each in table.services}
         groups: dict[tuple[int, ...], dict[tuple[str, ...], list[str]]] = {}
@@ -240,11 +385,21 @@ class SlotPlanner:
             tables = groups.setdefault(members, {})
             tables.setdefault(next(iter(tables), ()), []).append(service)
         merged: dict[tuple[tuple[int, ...], bytes], list[str]] = {}
+        settled: set[_Assignment] = set()
         for members, tables in groups.items():
+            self._between_steps()
             for services in tables.values():
                 old = next(filter(None, map(table_of.get, services)), None)
-                owners = self._owners(previous, servers, members, old, now_s)
+                if (
+                    weigh
+                    or old is None
+                    or _at(members, servers) != _at(old.members, previous.servers)
+                ):
+                    owners = self._owners(previous, servers, members, old, settled, now_s)
+                else:
+                    owners = old.owners
                 merged.setdefault((members, owners), []).extend(services)
+        self._settled = settled if weigh else self._settled
         return [
             ServiceTable(tuple(sorted(services)), members, owners)
             for (members, owners), services in merged.items()
@@ -256,13 +411,17 @@ class SlotPlanner:
         servers: tuple[ServerEntry, ...],
         members: tuple[int, ...],
         old: ServiceTable | None,
+        settled: set[_Assignment],
         now_s: float,
     ) -> bytes:
-        """Return the owners of a table over `members`, which are positions in `servers`."""
+        """Return the owners of a table over `members`, which are positions in `servers`.
+
+        A table that the last plan left as it was is not computed again for the same weights.
+        """
         weights = {
             entry.address: 0.0
             if entry.state is ServerState.DRAINING
-            else self._ramped(entry.address, now_s)
+            else self._known[entry.address].used
             for entry in map(servers.__getitem__, members)
         }
         before = None
@@ -270,11 +429,49 @@ class SlotPlanner:
             before = Assigned(
                 tuple(previous.servers[index].address for index in old.members), old.owners
             )
-        return assign(before, weights, self._policy, self._kind).owners
+        assignment = before, tuple(weights.items())
+        if before is None or assignment not in self._settled:
+            policy = self._policy_for([self._known[address] for address in weights], now_s)
+            after = assign(before, weights, policy, self._kind)
+            if before is None or after != before:
+                return after.owners
+        settled.add(assignment)
+        return before.owners
+
+    def _policy_for(self, servers: list[ServerWeight], now_s: float) -> AssignmentPolicy:
+        """Return how many slots of a table over these servers may move now."""
+        if all(now_s - each.joined_s < self._weights.together_s for each in servers):
+            return replace(self._policy, moved_share_max=1.0)  # no key has had its server for long
+        if any(each.queued and each.used_s == now_s for each in servers):
+            share = QUEUED_ROUNDS * self._policy.moved_share_max
+            return replace(self._policy, moved_share_max=share)
+        return self._policy
 
 
-def _weighted(entry: ServerEntry, weight: float) -> ServerEntry:
-    return entry if weight == entry.weight else replace(entry, weight=weight)
+def _at(
+    members: tuple[int, ...], servers: tuple[ServerEntry, ...]
+) -> list[tuple[str, ServerState]]:
+    return [(servers[each].address, servers[each].state) for each in members]
+
+
+def _in_range(weight: float) -> float:
+    return min(WEIGHT_MAX, max(WEIGHT_MIN, weight))
+
+
+def _weighted(
+    entry: ServerEntry, known: ServerWeight | None, kept: ServerEntry | None
+) -> ServerEntry:
+    """Return the entry with the weight to publish; `kept` if only its load and age differ."""
+    weight = known.used if known is not None and entry.state is ServerState.UP else 0.0
+    if (
+        kept is not None
+        and abs(kept.weight - weight) <= WEIGHT_MIN / 2
+        and (kept.state, kept.services, kept.tags) == (entry.state, entry.services, entry.tags)
+    ):
+        return kept
+    return ServerEntry(  # `dataclasses.replace` takes twice as long
+        entry.address, entry.services, weight, entry.state, entry.age_s, entry.load, entry.tags
+    )
 
 
 def _groups(servers: tuple[ServerEntry, ...]) -> dict[tuple[str, ...], str]:

@@ -50,8 +50,10 @@ from center.core.messages import (
 )
 from center.core.node import Node
 from center.core.record import NO_STAMP, MapRecord, Record, Voters
+from center.figures import Figures
+from center.long_polls import WaitingClients
 from center.served_snapshot import ServedSnapshot
-from center.service import CenterService, Figures, WaitingClients
+from center.service import CenterService
 from center.sim.checker import PlannedMap, decoded_map
 from center.sim.scenario import Moment, StepCrash
 from center.sim.world import Disk, Network, World, brief, client_addresses_of, list_text
@@ -290,7 +292,12 @@ class CenterHost:
             response = handler(request)
         if response is not None:
             reply(response, "")
+        elif method == "pull":
+            self._check_waiting()
         self._arm_waiting()
+
+    def give_way(self) -> None:
+        """Do nothing: a simulated center has one thread."""
 
     def note_reporter(self, address: str, peer: str) -> None:
         """Do nothing: simulated servers have one address each."""
@@ -301,12 +308,19 @@ class CenterHost:
 
     def _snapshot_changed(self) -> None:
         self._waiting.snapshot_changed(self._world.now_s)
+        self._check_waiting()
         self._arm_waiting()
+
+    def _check_waiting(self) -> None:
+        if (served := self.snapshot.map) is not None:
+            for poll in self._waiting.polls():
+                for check in self._world.checkers.client_waits:
+                    check(self.id, poll.service, poll.stamp, served)
 
     def _arm_waiting(self) -> None:
         """Have the waiting clients answered when the next of them is due."""
         due_s = self._waiting.next_deadline_s()
-        if due_s is not None and due_s < self._waiting_due_s:
+        if due_s < self._waiting_due_s:
             self._waiting_due_s = due_s
             self._world.scheduler.at(due_s, self._answer_waiting, self._waiting, due_s)
 
@@ -314,8 +328,7 @@ class CenterHost:
         if self.node is None or waiting is not self._waiting or due_s != self._waiting_due_s:
             return
         self._waiting_due_s = NEVER_S
-        for callback in waiting.pop_due(self._world.now_s):
-            callback()
+        waiting.tick(self._world.now_s)
         self._arm_waiting()
 
     # Events ---------------------------------------------------------------------------------
@@ -521,8 +534,7 @@ class CenterHost:
         world.on_change()
 
     def _serve(self, record: MapRecord) -> None:
-        old, served = self.snapshot, decoded_map(record.payload)
-        self.snapshot = ServedSnapshot(old.addresses, old.state, old.leader, served, record)
+        self.snapshot = self.snapshot.with_map(decoded_map(record.payload), record)
         self._snapshot_changed()
 
     def _change_role(self, node: Node, state: State, leader: int | None, epoch: int) -> None:

@@ -26,8 +26,8 @@ __all__ = [
 DECODED_MAX = 64
 """Decoded maps that are kept."""
 
-PlanInput = tuple[ClusterMap, tuple[ServerEntry, ...], float, bool]
-"""What a planner is called with: previous map, servers, time, whether to adjust weights."""
+PlanInput = tuple[ClusterMap, tuple[ServerEntry, ...], float, dict[str, Any]]
+"""What a planner is called with: previous map, servers, time, and its keywords."""
 Plan = tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]
 """What a planner returns."""
 
@@ -36,7 +36,7 @@ class Violation(Exception):  # noqa: N818  it is a finding, not an error of the 
     """An invariant does not hold.
 
     Attributes:
-        invariant: "I1" .. "I13", see `invariants`; "L1" .. "L3", see `play`; "L0" for a scenario
+        invariant: "I1" .. "I14", see `invariants`; "L1" .. "L3", see `play`; "L0" for a scenario
             without an end; "I0" for an exception in production code.
         text: what was seen.
     """
@@ -166,6 +166,9 @@ class Checker:
         self, client: str, held: ClusterMap | None, usable: ClusterMap | None
     ) -> None:
         """A client holds another map than before, or balances over another one."""
+
+    def client_waits(self, center: int, service: str, held: Stamp, served: ClusterMap) -> None:
+        """A center that serves `served` leaves a client that holds the map of `held` waiting."""
 
     # The end
 

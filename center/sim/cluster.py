@@ -8,7 +8,6 @@ from random import Random
 from center.core.election import majority
 from center.core.events import Dial, LinkDown, LinkUp
 from center.core.messages import Body, State
-from center.core.planning import SlotPlanner
 from center.core.record import Record, Voters
 from center.sim.centers import CenterHost
 from center.sim.checker import Checker, Checkers, decoded_map
@@ -29,10 +28,11 @@ from center.sim.invariants import (
     ServerExpiry,
     SlotMoves,
     SlotOwners,
+    routes_of,
 )
 from center.sim.scenario import LIST_LEARNT_S, ListChange
 from center.sim.servers_and_clients import AccessNetwork, ClientHost, ServerHost
-from center.sim.world import SERVICE, Network, World, client_address_of, list_text, voters_of
+from center.sim.world import Network, World, client_address_of, list_text, new_planner, voters_of
 
 __all__ = ["Cluster", "is_allowed_change"]
 
@@ -186,7 +186,7 @@ class Cluster:
             CommittedCopies(history),
             LinearHistory(history),
             NeverBack(),
-            ClientMaps(SERVICE),
+            ClientMaps({client.name: client.service for client in self.clients.values()}),
             Leases(timing.lease_s, overlap_s=lease_s if scenario.may_overlap else 0.0),
             QuorumContact(history, lease_s=lease_s),
             ServerExpiry(evidence, timing.expire_s * EXPIRY_MARGIN),
@@ -195,7 +195,7 @@ class Cluster:
             SlotOwners(),
         ]
         if scenario.slots:
-            checkers += [SlotMoves(history), SamePlans(SlotPlanner)]
+            checkers += [SlotMoves(history), SamePlans(new_planner)]
         return checkers
 
     def _deliver(self, to: int, sender: int, incarnation: int, body: Body) -> None:
@@ -345,15 +345,16 @@ class Cluster:
         return frozenset(server.name for server in self.servers.values() if server.running)
 
     def is_up_to_date(self) -> bool:
-        """Return whether the map has exactly the running servers and every client holds it."""
+        """Return whether the map has exactly the running servers and no client lacks a change."""
         newest = self.world.history.newest
         if newest is None or not self.has_leader():
             return False
-        listed = {entry.address for entry in decoded_map(newest.payload).servers}
+        whole = decoded_map(newest.payload)
+        listed = {entry.address for entry in whole.servers}
         return listed == self.running_servers() and all(
             client.cache is not None
             and client.cache.map is not None
-            and client.cache.map.stamp == newest.stamp
+            and routes_of(client.cache.map, client.service) == routes_of(whole, client.service)
             for client in self.clients.values()
             if client.running
         )

@@ -1,4 +1,4 @@
-"""The invariants I1 to I13 of a cluster, one checker each (I7 and I8 have two).
+"""The invariants I1 to I14 of a cluster, one checker each (I7 and I8 have two, I5 and I14 one).
 
 A checker judges only by what it has seen itself, never by the state of the code that it checks.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass
 
 from center.core.assignment import USUAL_POLICY
@@ -58,6 +58,7 @@ __all__ = [
     "ServerExpiry",
     "SlotMoves",
     "SlotOwners",
+    "routes_of",
 ]
 
 NEVER_S = float("-inf")
@@ -227,11 +228,16 @@ class NeverBack(Checker):
 class ClientMaps(Checker):
     """I5: a client's map is exactly the part of a committed map for its service.
 
+    I14: no client waits at a center that serves a newer map in which its service differs.
+
     Several committed maps may have one stamp after the centers' disks were restored.
+
+    Args:
+        services: the service of each client.
     """
 
-    def __init__(self, service: str) -> None:
-        self._service = service
+    def __init__(self, services: Mapping[str, str]) -> None:
+        self._services = services
         self._commits: dict[Stamp, list[MapRecord]] = {}
 
     def map_served(self, center: int, record: MapRecord, now_s: float) -> None:
@@ -250,8 +256,25 @@ class ClientMaps(Checker):
             records = self._commits.get(each.stamp)
             if records is None:
                 raise Violation("I5", f"{client} holds {each.stamp}, which was never committed")
-            if all(decoded_map(record.payload).part(self._service) != each for record in records):
+            parts = (decoded_map(r.payload).part(self._services[client]) for r in records)
+            if each not in parts:
                 raise Violation("I5", f"{client} holds another map {each.stamp} than the centers")
+
+    def client_waits(self, center: int, service: str, held: Stamp, served: ClusterMap) -> None:
+        """Compare the service in both maps."""
+        if held == served.stamp or held[0] > served.epoch or held[1] > served.version:
+            return
+        routes = [routes_of(decoded_map(r.payload), service) for r in self._commits.get(held, ())]
+        if routes_of(served, service) not in routes:
+            text = f"a client of {service} waits with {held} at center {center}, which serves"
+            raise Violation("I14", f"{text} a change of it in {served.stamp}")
+
+
+def routes_of(whole: ClusterMap, service: str) -> tuple[object, ...]:
+    """Return all that a client of `service` must learn at once."""
+    part = whole.part(service)
+    servers = [(each.address, each.state, each.weight, each.tags) for each in part.servers]
+    return whole.cluster_id, whole.epoch, servers, [table.owners for table in part.tables]
 
 
 class ListOrder(Checker):
@@ -849,6 +872,6 @@ class SamePlans(Checker):
         """Compute the plans again."""
         for plans in self._plans.values():
             planner = self._new_planner()
-            for (previous, servers, now_s, weigh), plan in plans:
-                if planner.plan(previous, servers, now_s, weigh=weigh) != plan:
+            for (previous, servers, now_s, options), plan in plans:
+                if planner.plan(previous, servers, now_s, **options) != plan:
                     raise Violation("I11", f"two plans over {previous.stamp} differ")

@@ -15,7 +15,7 @@ from typing import Any, assert_never
 from center.core.events import Dial, DialOutcome, DialResult
 from center.sim.centers import CenterHost, Reply
 from center.sim.scenario import PULL_POLICY
-from center.sim.world import SERVICE, Scheduler, World, client_addresses_of
+from center.sim.world import SECOND_SERVICE, SERVICE, Scheduler, World, client_addresses_of
 from libevrpc.cluster.mapcache import (
     CacheAction,
     DialServers,
@@ -43,8 +43,6 @@ from libevrpc.gen import center_pb2
 
 __all__ = ["AccessNetwork", "ClientHost", "ServerHost"]
 
-SECOND_SERVICE = "sum.SumService"
-"""Offered by every other server, besides `SERVICE`."""
 DELAY_S = 0.0005
 """Shortest delay of a message; the longest is twice this."""
 TAIL_SHARE = 0.1
@@ -328,6 +326,7 @@ class ClientHost(_Process):
     ) -> None:
         super().__init__(f"client {number}", world, access)
         self.cache: MapCache | None = None
+        self.service = SECOND_SERVICE if number % 2 == 0 else SERVICE
         self._servers = servers
         self._checked: tuple[object, object] = (None, None)
 
@@ -387,7 +386,7 @@ class ClientHost(_Process):
         epoch, version = pull.stamp
         request = center_pb2.PullRequest(
             client_id=self.name,
-            service=SERVICE,
+            service=self.service,
             cluster_id=pull.cluster_id,
             epoch=epoch,
             version=version,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterable
-from dataclasses import fields, is_dataclass
+from dataclasses import fields, is_dataclass, replace
 from enum import Enum
 from random import Random
 from typing import Any
@@ -12,13 +12,14 @@ from typing import Any
 from center.centers_list import CenterLine, CentersList
 from center.core.events import Persist, Persisted, PersistFailed, Planner, Timing
 from center.core.messages import Body
-from center.core.planning import SlotPlanner
+from center.core.planning import SlotPlanner, WeightPolicy
 from center.core.record import Record, Voters
 from center.sim.checker import Checkers, MapHistory, Plan, PlanInput, Violation
 from center.sim.scenario import GOOD_LINKS, DiskSpeed, LinkQuality, Scenario
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 
 __all__ = [
+    "SECOND_SERVICE",
     "SERVICE",
     "Disk",
     "Network",
@@ -38,10 +39,13 @@ LINES_MAX = 200_000
 """Longest trace; when it is full the oldest tenth is dropped."""
 
 SERVICE = "echo.EchoService"
-"""The service of all servers, which all clients call."""
+"""The service of all servers."""
+SECOND_SERVICE = "sum.SumService"
+"""Offered by every other server, and called by every other client."""
 PEER_PORT = 8898
 CLIENT_PORT = 8899
-USUAL_TIMING = Timing()
+USUAL_TIMING = Timing(loads_s=0.5)
+"""Scenarios last seconds, and are to have maps in which only loads change."""
 
 
 # Time ---------------------------------------------------------------------------------------------
@@ -312,18 +316,25 @@ class PlainPlanner:
         previous: ClusterMap,
         servers: tuple[ServerEntry, ...],
         now_s: float,
-        *,
-        weigh: bool,
+        **options: Any,
     ) -> tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]:
         """Return the servers unchanged."""
         return servers, ()
+
+
+def new_planner() -> SlotPlanner:
+    """Return the production planner, for which no servers start together.
+
+    In a scenario of seconds all would, and their slots would move without the limit to check.
+    """
+    return SlotPlanner(weights=WeightPolicy(together_s=0.0))
 
 
 class CheckedPlanner:
     """Calls the production planner, and `on_plan` with what was given and returned."""
 
     def __init__(self, on_plan: Callable[[PlanInput, Plan], object]) -> None:
-        self._planner = SlotPlanner()
+        self._planner = new_planner()
         self._on_plan = on_plan
 
     def plan(
@@ -331,12 +342,13 @@ class CheckedPlanner:
         previous: ClusterMap,
         servers: tuple[ServerEntry, ...],
         now_s: float,
-        *,
-        weigh: bool,
+        **options: Any,
     ) -> tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]:
         """Return the plan of the production planner."""
-        plan = self._planner.plan(previous, servers, now_s, weigh=weigh)
-        self._on_plan((previous, servers, now_s, weigh), plan)
+        if "occasion" in options:  # a plan takes no time here, and must be the same when repeated
+            options["occasion"] = replace(options["occasion"], superseded=bool)
+        plan = self._planner.plan(previous, servers, now_s, **options)
+        self._on_plan((previous, servers, now_s, options), plan)
         return plan
 
 
@@ -432,4 +444,4 @@ class World:
 def _timing_of(lease_s: float) -> Timing:
     """Return the usual timing with another lease, and the patience in proportion to it."""
     patience_s = USUAL_TIMING.patience_s * (lease_s / USUAL_TIMING.lease_s)
-    return Timing(lease_s=lease_s, patience_s=patience_s)
+    return replace(USUAL_TIMING, lease_s=lease_s, patience_s=patience_s)

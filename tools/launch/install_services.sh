@@ -21,6 +21,7 @@ packages=(
   libfaketime           # wall clocks that jump: unit_test/faults/test_clock.py
   chromium-driver       # the pages in a browser: unit_test/center/test_cluster_page.py
   fonts-dejavu-core
+  prometheus            # scrapes a cluster: unit_test/center/test_services.py
 )
 
 fail() { echo "make services: $*" >&2; exit 1; }

@@ -10,6 +10,7 @@ from launch.process import free_ports
 
 from center.embed import CenterNode
 from libevrpc import RpcClient
+from unit_test.center.test_services import start_server
 from unit_test.support.pages import get, report, samples
 from unit_test.support.rpc import WAIT_S, wait_until
 from unit_test.support.services import require
@@ -144,3 +145,40 @@ def test_in_a_browser(browser, rpc_serve, tmp_path):
         servers[0].server.stop()
         wait_until(lambda: "does not answer" in text("notice"))
         look(browser, tmp_path, "rpcz")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+def test_services_in_a_browser(browser, tmp_path):
+    """Leaves screenshots in its folder."""
+
+    def read(script):
+        return browser.execute_script(f"return {script}")
+
+    def red():
+        return read("[...document.querySelectorAll('#services .alarm a')].map(a => a.innerText)")
+
+    with CenterCluster(tmp_path) as cluster, RpcClient(cluster.target()) as client:
+        for settings in ({}, {"weight": 2, "adapt_weight": False}, {"share_percent": 5}):
+            start_server(cluster, "shop.Stock", **settings)
+        lost = start_server(cluster, "shop.Billing")
+        browser.get(f"http://{cluster.address(2)}/")
+        wait_until(lambda: "shop.Billing" in read("document.body.innerText"))
+        assert red() == []
+
+        def charted():
+            client.call("shop.Stock.owner")
+            lines = "[...document.querySelectorAll('#services polyline')]"
+            return any(each > 3 for each in read(f"{lines}.map(line => line.points.length)"))
+
+        wait_until(charted, 60.0)
+        lost.kill()
+        wait_until(
+            lambda: "LOST" in read("document.querySelector('#departed tbody').innerText"), 40.0
+        )
+        assert red() == ["shop.Billing"]
+        look(browser, tmp_path, "services")
+        read("document.querySelector('#services a[href*=Stock]').click()")
+        wait_until(lambda: "share 5 %" in read("document.body?.innerText || ''"))
+        look(browser, tmp_path, "service")
+        assert browser.get_log("browser") == []

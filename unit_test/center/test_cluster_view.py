@@ -8,7 +8,10 @@ import pytest
 from center import history
 from center.core.events import CenterStatus, NodeStatus
 from center.core.messages import State
+from center.figures import Figures
+from center.long_polls import WaitingClients
 from center.monitor import ClusterView
+from center.overview import Overview
 from center.served_snapshot import ServedSnapshot
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
 from libevrpc.protocols.http.report import render
@@ -23,7 +26,7 @@ def map_of(count, moved=0, **fields):
 @pytest.fixture
 def changes(monkeypatch):
     def after(*maps):
-        kept = history.History()
+        kept = history.History(print)
         for each in maps:
             kept.add_map(each)
         return [each[-2:] for each in kept.maps]
@@ -37,7 +40,10 @@ def text_of(served, center=1, state=State.LEADING):
     status = NodeStatus(
         center, state, 1, 1, 1, 1, (1, 1), 0, "c", True, centers, served.servers, ""
     )
-    report = ClusterView(status, ServedSnapshot({}, map=served), []).report(history.History(), "k")
+    snapshot = ServedSnapshot({}, map=served)
+    overview = Overview(lambda: snapshot, Figures(3.0), {}, {})
+    view = ClusterView(status, snapshot, WaitingClients(lambda: snapshot), overview)
+    report = view.report(history.History(print), "k")
     request = SimpleNamespace(head=SimpleNamespace(query="", headers={}))
     return render(request, report, []).body.decode()
 
@@ -75,3 +81,18 @@ def test_one_long_cell_does_not_widen_every_row():
     served = map_of(100)
     wide = replace(served.servers[0], services=("x" * 1000,))
     assert len(text_of(replace(served, servers=(wide, *served.servers[1:])))) < 20_000
+
+
+@pytest.mark.parametrize(
+    ("tags", "services", "why"),
+    [
+        (("evrpc-share=5",), ("S",), "has a share of 5%"),
+        (("evrpc-not-ready=S",), (), "is not ready"),
+        (("red",), ("S",), "has other services or tags"),
+    ],
+)
+def test_the_history_names_what_a_server_has_changed(changes, tags, services, why):
+    before = map_of(2)
+    changed = replace(before.servers[0], tags=tags, services=services)
+    after = replace(before, servers=(changed, before.servers[1]))
+    assert changes(before, after)[0][1] == (f"127.7.7.7:1 {why}",)

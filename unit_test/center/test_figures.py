@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from center import service
-from center.service import Figures
+from center import figures as module
+from center.figures import Figures
 from libevrpc.gen import center_pb2
 
 EXPIRY_S = 3.0
@@ -22,8 +22,8 @@ GIVEN: dict[str, Any] = {
 }
 
 
-def report(**figures: Any) -> center_pb2.ReportRequest:
-    return center_pb2.ReportRequest(address="a:1", load=0.5, **figures)
+def report(address: str = "a:1", **figures: Any) -> center_pb2.ReportRequest:
+    return center_pb2.ReportRequest(address=address, load=0.5, **figures)
 
 
 def view_of(figures: Figures, address: str = "a:1") -> center_pb2.ServerView:
@@ -35,45 +35,45 @@ def view_of(figures: Figures, address: str = "a:1") -> center_pb2.ServerView:
 
 def test_the_status_has_all_figures_of_the_newest_report() -> None:
     figures = Figures(EXPIRY_S)
-    figures.keep("a:1", report(memory_bytes=1))
-    figures.keep("a:1", report(**GIVEN))
-    assert view_of(figures).figures == center_pb2.ServerFigures(**GIVEN)
+    figures.keep(report(memory_bytes=1))
+    figures.keep(report(**GIVEN))
+    assert view_of(figures).figures == center_pb2.ServerFigures(**GIVEN, load=0.5)
     assert not view_of(figures, "b:1").HasField("figures")
 
 
 def test_what_earlier_servers_do_not_send_is_missing_and_not_zero() -> None:
     figures = Figures(EXPIRY_S)
-    figures.keep("a:1", report())
+    figures.keep(report())
     assert not view_of(figures).HasField("figures")
-    figures.keep("a:1", report(cpu=0.25, memory_bytes=5))
-    assert view_of(figures).figures == center_pb2.ServerFigures(cpu=0.25, memory_bytes=5)
+    figures.keep(report(cpu=0.25, memory_bytes=5))
+    assert view_of(figures).figures == center_pb2.ServerFigures(cpu=0.25, memory_bytes=5, load=0.5)
     assert not view_of(figures).figures.HasField("host_load")
 
 
 @pytest.mark.parametrize("bad", [{"cpu": math.nan}, {"qps": math.inf}, {"cpu": -math.inf}])
 def test_figures_that_are_no_numbers_are_left_out(bad: dict[str, float]) -> None:
     figures = Figures(EXPIRY_S)
-    figures.keep("a:1", report(**{**GIVEN, **bad}))
+    figures.keep(report(**{**GIVEN, **bad}))
     assert not view_of(figures).HasField("figures")
 
 
 def test_a_memory_beyond_all_machines_does_no_harm() -> None:
     figures = Figures(EXPIRY_S)
-    figures.keep("a:1", report(memory_bytes=(1 << 64) - 1, in_flight=(1 << 32) - 1))
-    assert view_of(figures).figures.memory_bytes == 1 << 53
+    figures.keep(report(memory_bytes=(1 << 64) - 1, in_flight=(1 << 32) - 1))
+    assert view_of(figures).figures.memory_bytes == (1 << 64) - 1
     assert view_of(figures).figures.in_flight == (1 << 32) - 1
 
 
 def test_figures_go_with_the_connection_and_with_time(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 100.0
-    monkeypatch.setattr(service, "monotonic_s", lambda: now_s)
+    monkeypatch.setattr(module, "monotonic_s", lambda: now_s)
     figures = Figures(EXPIRY_S)
-    figures.keep("a:1", report(**GIVEN))
+    figures.keep(report(**GIVEN))
     now_s += EXPIRY_S - 0.1
     assert view_of(figures).HasField("figures")
     now_s += 0.1
     assert not view_of(figures).HasField("figures"), "it reports to another center by now"
-    figures.keep("a:1", report(**GIVEN))
+    figures.keep(report(**GIVEN))
     assert view_of(figures).HasField("figures")
     figures.remove("a:1")
     figures.remove("a:1")
@@ -81,11 +81,30 @@ def test_figures_go_with_the_connection_and_with_time(monkeypatch: pytest.Monkey
 
 
 def test_figures_of_few_servers_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "SERVERS_MAX", 2)
+    monkeypatch.setattr(module, "SERVERS_MAX", 2)
     figures = Figures(EXPIRY_S)
     for address in ("a:1", "b:1", "c:1"):
-        figures.keep(address, report(**GIVEN))
-    figures.keep("a:1", report(memory_bytes=6))
+        figures.keep(report(address, **GIVEN))
+    figures.keep(report(memory_bytes=6))
     assert view_of(figures).figures.memory_bytes == 6
     assert view_of(figures, "b:1").HasField("figures")
     assert not view_of(figures, "c:1").HasField("figures")
+
+
+def test_other_centers_get_the_figures_without_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 100.0
+    monkeypatch.setattr(module, "monotonic_s", lambda: now_s)
+    old, new, reader = (Figures(EXPIRY_S) for _ in range(3))
+    old.keep(report(qps=1.0))
+    now_s += 1.0
+    new.keep(report(qps=2.0, services=["x" * 4000], service_rates=[2, 1], cluster_id="y" * 4000))
+    new.keep(report("b:1", services=["x"], service_rates=[1] * 1000))
+    assert new.own().ByteSize() < 100
+    for answers in ([old.own(), new.own()], [new.own(), old.own()]):
+        reader.take(answers)
+        assert (reader.of("a:1").qps, reader.of("a:1").service_rates) == (2.0, [2, 1])
+    assert not reader.own().addresses, "it passes on only what was reported to it"
+    now_s += EXPIRY_S + 2 * module.EXCHANGE_S
+    assert reader.of("a:1") is None
+    reader.take([center_pb2.FiguresResponse(addresses=["a:1"], ages_s=[0], reports=[b"\xff"])])
+    assert reader.of("a:1") is None

@@ -10,11 +10,13 @@ from unittest.mock import Mock
 
 import pytest
 
+from center import long_polls
 from center import service as service_module
 from center.core.messages import State
 from center.core.record import MapRecord
+from center.long_polls import LongPoll, LongPolls, WaitingClients, pull_response
 from center.served_snapshot import ServedSnapshot
-from center.service import CenterService, LongPoll, LongPolls, pull_response
+from center.service import CenterService
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 from libevrpc.gen.center_pb2 import PullRequest
@@ -51,9 +53,9 @@ class Waiting:
 class PolledCenter:
     """Holds the snapshot that a test puts there."""
 
-    def __init__(self) -> None:
+    def __init__(self, clients_max: int = 1000) -> None:
         self.snapshot = snapshot_of(1)
-        self.polls = LongPolls(lambda: self.snapshot)
+        self.polls = LongPolls(lambda: self.snapshot, clients_max)
 
     def publish(self, snapshot: ServedSnapshot) -> None:
         self.snapshot = snapshot
@@ -113,7 +115,7 @@ def test_a_cancelled_request_is_not_answered(center: PolledCenter) -> None:
 def test_without_a_leader_clients_are_answered_soon(
     center: PolledCenter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_module, "LEADERLESS_S", 0.02)
+    monkeypatch.setattr(long_polls, "LEADERLESS_S", 0.02)
     waiting, _ = center.ask(1)
     center.settle()
     center.publish(snapshot_of(1, State.LOOKING))
@@ -124,7 +126,7 @@ def test_without_a_leader_clients_are_answered_soon(
 def test_a_short_election_answers_no_client(
     center: PolledCenter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_module, "LEADERLESS_S", LONG_S)
+    monkeypatch.setattr(long_polls, "LEADERLESS_S", LONG_S)
     waiting, _ = center.ask(1)
     center.settle()
     for state in (State.LOOKING, State.OBSERVING, State.FOLLOWING):
@@ -135,14 +137,17 @@ def test_a_short_election_answers_no_client(
     assert waiting.answer().map
 
 
-def test_too_many_are_answered_at_once(
-    center: PolledCenter, monkeypatch: pytest.MonkeyPatch
+def test_too_many_are_asked_to_back_off_and_the_log_says_so(
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(service_module, "POLLS_MAX", 1)
-    first, _ = center.ask(1)
-    second, _ = center.ask(1)
-    assert second.answer().map == b""
+    center = PolledCenter(clients_max=1)
+    first, second, third = (center.ask(1)[0] for _ in range(3))
+    for each in (second.answer(), third.answer()):
+        assert (each.map, each.retry_after_ms) == (b"", long_polls.RETRY_AFTER_MS)
     assert first.replies.empty()
+    assert (center.polls.clients.refused, caplog.text.count("raise clients_max")) == (2, 1)
+    center.snapshot = snapshot_of(2)
+    assert center.ask(1)[0].answer().map, "a client without a place still learns of a change"
 
 
 def test_a_failing_reply_does_not_stop_the_others(
@@ -166,20 +171,20 @@ def test_stopping_answers_waiting_clients() -> None:
 
 def test_the_response_depends_on_leader_and_map() -> None:
     led, alone = snapshot_of(2), snapshot_of(2, State.LOOKING)
-    assert pull_response(led, "x.Y", (1, 1)).map == led.part("x.Y")
-    assert pull_response(led, "", (1, 1)).map == led.record.payload  # type: ignore[union-attr]
-    assert not pull_response(led, "x.Y", (1, 2)).not_ready
-    older = pull_response(alone, "x.Y", (1, 1))
+    assert pull_response(led, "x.Y", True).map == led.part("x.Y")
+    assert pull_response(led, "", True).map == led.record.payload  # type: ignore[union-attr]
+    assert not pull_response(led, "x.Y", False).not_ready
+    older = pull_response(alone, "x.Y", True)
     assert older.map == alone.part("x.Y")
     assert older.stale
-    assert pull_response(alone, "x.Y", (1, 2)).not_ready
+    assert pull_response(alone, "x.Y", False).not_ready
     empty = ServedSnapshot(ADDRESSES, State.FOLLOWING, 1)
-    assert pull_response(empty, "x.Y", (0, 0)).not_ready
+    assert pull_response(empty, "x.Y", False).not_ready
     assert (empty.part("x.Y"), empty.places("h:1"), empty.stamp) == (b"", [], (0, 0))
 
 
 def test_only_immediate_responses_with_a_leader_name_the_clients_centers() -> None:
-    unused: Any = None
+    unused = Mock()
 
     def places(state: State = State.FOLLOWING, client: str = "c", wait_ms: int = 0) -> list[str]:
         snapshot = snapshot_of(2, state)
@@ -222,11 +227,11 @@ def test_the_part_of_the_only_service_is_the_map_itself() -> None:
 
 def test_a_response_for_an_unknown_service_lists_the_known_ones() -> None:
     snapshot = snapshot_of(2)
-    for stamp in ((0, 0), (1, 2)):  # with the map, and without anything newer
-        assert list(pull_response(snapshot, "x.Z", stamp).services) == ["x.W", "x.Y"]
-        assert not pull_response(snapshot, "x.Y", stamp).services
-        assert not pull_response(snapshot, "", stamp).services
-    assert not pull_response(ServedSnapshot(ADDRESSES), "x.Z", (0, 0)).services
+    for with_map in (True, False):
+        assert list(pull_response(snapshot, "x.Z", with_map).services) == ["x.W", "x.Y"]
+        assert not pull_response(snapshot, "x.Y", with_map).services
+        assert not pull_response(snapshot, "", with_map).services
+    assert not pull_response(ServedSnapshot(ADDRESSES), "x.Z", False).services
 
 
 def test_a_snapshot_finds_the_servers_of_its_map() -> None:
@@ -244,3 +249,113 @@ def test_a_client_cannot_wait_longer_than_the_limit() -> None:
     assert service.pull(request, Mock()) is None
     (poll,) = polls.add.call_args.args
     assert poll.until_s == service_module.WAIT_MAX_S
+
+
+class Fleet:
+    """Waiting clients of the services A and B, with a clock that the test sets."""
+
+    def __init__(self) -> None:
+        self.servers = {name: ServerEntry(f"{name.lower()}:1", (name,)) for name in "AB"}
+        self.snapshot = ServedSnapshot(ADDRESSES, State.FOLLOWING, 1)
+        self.clients = WaitingClients(lambda: self.snapshot)
+        self.publish()
+
+    def publish(self, name: str = "A", step: int = 1, epoch: int = 1, **fields: Any) -> None:
+        self.servers[name] = replace(self.servers[name], **fields)
+        tables = tuple(ServiceTable((each,), (at,), bytes(2)) for at, each in enumerate("AB"))
+        version = self.snapshot.stamp[1] + step
+        found = ClusterMap("c", epoch, version, tuple(self.servers.values()), tables)
+        record = MapRecord(epoch, version, (0, 0), found.encode())
+        self.snapshot = self.snapshot.with_map(found, record)
+        self.clients.snapshot_changed(0.0)
+
+    def wait(self, service: str, version: int = 1, count: int = 1) -> Waiting:
+        waiting = Waiting()
+        for _ in range(count):
+            self.clients.add(LongPoll(waiting, service, (1, version), LONG_S))  # type: ignore[arg-type]
+        return waiting
+
+
+def test_a_client_is_answered_for_its_own_service_only() -> None:
+    fleet = Fleet()
+    of_a, of_b, of_all, of_none = (fleet.wait(each) for each in ("A", "B", "", "C"))
+    fleet.publish(load=0.9)
+    assert [each.replies.qsize() for each in (of_a, of_b, of_all)] == [0, 0, 1]
+    fleet.publish(tags=("red",))
+    assert ClusterMap.decode(of_a.answer().map).servers[0].tags == ("red",)
+    assert fleet.wait("B").replies.empty(), "also if it asks with the older version"
+    assert fleet.wait("A").answer().map
+    fleet.clients.tick(LONG_S)
+    assert of_b.answer().map == of_none.answer().map == b""
+    assert fleet.clients.polls() == []
+
+
+def test_a_pull_that_does_not_wait_gets_the_loads() -> None:
+    fleet = Fleet()
+    fleet.publish(load=0.9)
+    service = CenterService(lambda: fleet.snapshot, fleet.clients, Mock(), Mock())
+    request = PullRequest(service="A", cluster_id="c", epoch=1, version=1)
+    assert ClusterMap.decode(service.pull(request, Mock()).map).servers[0].load == 0.9
+    request.wait_ms = 1000
+    assert service.pull(request, Mock()) is None
+
+
+def test_a_client_whose_version_this_center_skips_is_answered() -> None:
+    fleet = Fleet()
+    skipped, served = fleet.wait("B", version=3), fleet.wait("B", version=4)
+    fleet.publish(load=0.1)
+    assert skipped.replies.empty()
+    fleet.publish(step=2, load=0.2)
+    assert skipped.answer().map
+    fleet.publish(load=0.3)
+    assert served.replies.empty()
+
+
+def lose_leader(fleet: Fleet, now_s: float = 0.0) -> None:
+    fleet.snapshot = replace(fleet.snapshot, state=State.LOOKING)
+    fleet.clients.snapshot_changed(now_s)
+
+
+def answered_s(fleet: Fleet) -> float:
+    """Return when the last client has had its turn."""
+    while fleet.clients.polls():
+        fleet.clients.tick(now_s := fleet.clients.next_deadline_s())
+    return now_s
+
+
+@pytest.mark.parametrize(("elections", "spread_s"), [(1, 2.0), (2, 4.0), (3, 8.0)])
+def test_each_further_election_wakes_the_clients_more_slowly(elections, spread_s) -> None:
+    fleet = Fleet()
+    waiting = fleet.wait("A", count=10_000)
+    for number in range(elections):
+        lose_leader(fleet)
+        assert fleet.clients.next_deadline_s() == long_polls.LEADERLESS_S, "no turn until then"
+        fleet.snapshot = replace(fleet.snapshot, state=State.FOLLOWING)
+        fleet.publish(epoch=2 + number)
+    assert answered_s(fleet) == pytest.approx(spread_s, rel=0.1)
+    assert waiting.replies.qsize() == 10_000
+
+
+def test_a_center_without_a_leader_sends_new_clients_away_in_turns() -> None:
+    fleet = Fleet()
+    lose_leader(fleet)
+    early = fleet.wait("A")
+    assert answered_s(fleet) == long_polls.LEADERLESS_S
+    late = fleet.wait("A", count=10 * long_polls.TURN_CLIENTS)
+    assert answered_s(fleet) == pytest.approx(1.0 + 10 * long_polls.TURN_PAUSE_S)
+    assert (early.answer().not_ready, late.answer().not_ready) == (True, True)
+
+
+@pytest.mark.parametrize("change", [{"weight": 2.0}, {"epoch": 2}])
+def test_weights_and_epochs_go_out_in_turns_and_servers_at_once(change: dict[str, Any]) -> None:
+    fleet, many = Fleet(), 5000
+    of_a, of_b = fleet.wait("A", count=many), fleet.wait("B", count=100)
+    fleet.publish(**change)
+    assert of_a.replies.qsize() == long_polls.TURN_CLIENTS
+    fleet.publish("B", epoch=change.get("epoch", 1), address="other:1")
+    assert of_b.replies.qsize() == 100
+    assert of_a.replies.qsize() == long_polls.TURN_CLIENTS
+    while of_a.replies.qsize() < many:
+        fleet.clients.tick(now_s := fleet.clients.next_deadline_s())
+    assert long_polls.SPREAD_S / 2 < now_s <= long_polls.SPREAD_S
+    assert of_a.answer().spread_ms > 1000, "so many must not move to another center at once"

@@ -342,7 +342,7 @@ def read_beside(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
     first_waits, go = threading.Event(), threading.Event()
     usual = runner_module.read_map
 
-    def slowly(record: MapRecord) -> ReadMap:
+    def slowly(record: MapRecord, like: Any) -> ReadMap:
         readers.add(threading.current_thread().name)
         read.append(record)
         if len(read) == 2:
@@ -351,8 +351,20 @@ def read_beside(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
         return usual(record)
 
     monkeypatch.setattr(runner_module, "READ_AT_ONCE_BYTES_MAX", 0)
-    never = property(lambda self: PlannedMap(None), lambda self, made: None)
-    monkeypatch.setattr(Runner, "_made", never, raising=False)  # as if another center made them
+    planned = runner_module.plan_map
+
+    def elsewhere(plan: Any) -> Any:
+        done = planned(plan)
+        return replace(done, made=Unshared(done.made.map, done.made.payload))
+
+    class Unshared(PlannedMap):
+        """Has another copy of the payload each time, as if another center had made the map."""
+
+        def __getattribute__(self, name: str) -> Any:
+            value = super().__getattribute__(name)
+            return bytes(bytearray(value)) if name == "payload" else value
+
+    monkeypatch.setattr(runner_module, "plan_map", elsewhere)
     monkeypatch.setattr(runner_module, "read_map", slowly)
     runner.start()
     wait_until(lambda: leads(runner))

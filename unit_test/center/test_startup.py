@@ -125,7 +125,7 @@ def test_loopback_addresses_are_recognized() -> None:
 
 HEAPS = """
 import ctypes, sys, threading
-from center.__main__ import keep_one_heap
+from center.memory import keep_one_heap
 libc = ctypes.CDLL(None)
 libc.fopen.restype = ctypes.c_void_p
 keep_one_heap() if sys.argv[1] == "one" else None

@@ -46,8 +46,7 @@ class PlainPlanner:
         previous: ClusterMap,
         servers: tuple[ServerEntry, ...],
         now_s: float,
-        *,
-        weigh: bool,
+        **options: object,
     ) -> tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]:
         return servers, ()
 

@@ -1,8 +1,13 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+import pytest
 
 from center.core.assignment import AssignmentKind
+from center.core.events import Occasion, SupersededError
 from center.core.planning import SlotPlanner
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
 
@@ -19,8 +24,11 @@ def plan(
     *servers: ServerEntry,
     now_s: float = 100.0,
     weigh: bool = False,
+    **occasion: Any,
 ) -> ClusterMap:
-    planned, tables = planner.plan(previous, servers, now_s, weigh=weigh)
+    planned, tables = planner.plan(
+        previous, servers, now_s, weigh=weigh, occasion=Occasion(**occasion)
+    )
     return ClusterMap("c", 1, previous.version + 1, planned, tables)
 
 
@@ -44,11 +52,11 @@ def test_services_of_the_same_servers_share_a_table() -> None:
 
 def test_the_first_servers_start_at_full_weight_and_later_ones_slowly() -> None:
     planner = SlotPlanner()
-    first = plan(planner, EMPTY, entry("a"), entry("b"))
+    first = plan(planner, EMPTY, entry("a"), entry("b"), now_s=0.0)
     assert [each.weight for each in first.servers] == [1.0, 1.0]
     second = plan(planner, first, entry("a"), entry("b"), entry("c"))
     assert [each.weight for each in second.servers] == [1.0, 1.0, 0.1]
-    later = plan(planner, second, entry("a"), entry("b"), entry("c"), now_s=130.0)
+    later = plan(planner, second, entry("a"), entry("b"), entry("c"), now_s=130.0, weigh=True)
     assert [each.weight for each in later.servers] == [1.0, 1.0, 1.0]
 
 
@@ -67,7 +75,7 @@ def test_an_operators_new_weight_scales_the_present_one() -> None:
 
 def test_a_server_that_comes_back_after_it_was_gone_starts_slowly() -> None:
     planner = SlotPlanner()
-    both = plan(planner, EMPTY, entry("a"), entry("b"))
+    both = plan(planner, EMPTY, entry("a"), entry("b"), now_s=0.0)
     alone = plan(planner, both, entry("a"))
     assert plan(planner, alone, entry("a"), entry("b")).servers[1].weight == 0.1
 
@@ -112,7 +120,12 @@ def test_slots_of_a_removed_server_move_at_once_and_the_others_stay() -> None:
 def test_a_service_keeps_its_slots_when_it_comes_to_share_its_servers_with_another() -> None:
     planner = SlotPlanner()
     made = plan(
-        planner, EMPTY, entry("a", "x.X", "y.Y"), entry("b", "x.X", "y.Y"), entry("c", "x.X")
+        planner,
+        EMPTY,
+        entry("a", "x.X", "y.Y"),
+        entry("b", "x.X", "y.Y"),
+        entry("c", "x.X"),
+        now_s=0.0,
     )
     left = plan(planner, made, entry("a", "x.X", "y.Y"), entry("b", "x.X", "y.Y", "z.Z"))
     before, after = made.table_of("y.Y"), left.table_of("y.Y")
@@ -131,3 +144,134 @@ def test_the_same_input_gives_the_same_plan_also_by_ring() -> None:
     for kind in AssignmentKind:
         made = [plan(SlotPlanner(kind), EMPTY, entry("a"), entry("b")) for _ in range(2)]
         assert made[0] == made[1]
+
+
+def weights(made: ClusterMap) -> list[float]:
+    return [each.weight for each in made.servers]
+
+
+def rounds(
+    planner: SlotPlanner, made: ClusterMap, servers: list[ServerEntry], count: int
+) -> list[ClusterMap]:
+    maps = [made]
+    for second in range(count):
+        maps.append(plan(planner, maps[-1], *servers, now_s=101.0 + second, weigh=True))
+    return maps[1:]
+
+
+def test_servers_that_start_together_get_their_weights_and_slots_at_once() -> None:
+    planner, old = SlotPlanner(), entry("a", "health.H")
+    made = plan(planner, EMPTY, old, now_s=0.0)
+    new = [entry(name, "health.H", "s.S") for name in "bcd"]
+    for count in (1, 2):
+        made = plan(planner, made, old, *new[:count], now_s=100.0 + count)
+    assert weights(made) == [1.0, 1.0, 1.0]
+    assert slots_by_owner(made.table_of("s.S")) == {1: 256, 2: 256}
+    assert weights(plan(planner, made, old, *new, now_s=106.0))[-1] == 0.1
+
+
+def test_a_slow_start_takes_few_maps_and_ends_on_time() -> None:
+    planner, servers = SlotPlanner(), [entry("a"), entry("b")]
+    made = plan(planner, plan(planner, EMPTY, servers[0], now_s=0.0), *servers)
+    ramp = [weights(each)[1] for each in rounds(planner, made, servers, 30)]
+    assert (ramp == sorted(ramp), ramp[-1]) == (True, 1.0)
+    assert 5 < len(set(ramp)) <= 10
+
+
+def test_a_server_that_is_not_ready_has_no_table_and_starts_slowly_afterwards() -> None:
+    planner = SlotPlanner()
+    made = plan(planner, EMPTY, entry("a"), entry("b"), now_s=0.0)
+    made = plan(planner, made, entry("a"), ServerEntry("b:80"), weigh=True)
+    assert (weights(made), made.tables[0].members) == ([1.0, 0.0], (0,))
+    assert weights(plan(planner, made, entry("a"), entry("b"))) == [1.0, 0.1]
+
+
+def test_small_changes_of_weight_are_collected() -> None:
+    planner = SlotPlanner()
+    made = plan(planner, EMPTY, entry("a"), entry("b"))
+    made = plan(planner, made, entry("a", load=0.56), entry("b", load=0.44), weigh=True)
+    later = rounds(planner, made, [entry("a", load=0.5), entry("b", load=0.5)], 10)
+    assert [weights(each) == [1.0, 1.0] for each in (made, *later)] == [True] * 10 + [False]
+    assert 0.9 < weights(later[-1])[0] < 1.0
+
+
+def test_many_groups_take_turns_and_none_overshoots_meanwhile() -> None:
+    planner = SlotPlanner()
+    servers = [
+        entry(f"s{n:02}{name}", f"s.S{n}", load=load)
+        for n in range(20)
+        for name, load in (("a", 0.9), ("b", 0.1))
+    ]
+    maps = rounds(planner, plan(planner, EMPTY, *servers, now_s=0.0), servers, 4)
+    assert [sum(each < 1.0 for each in weights(made)) for made in maps] == [5, 10, 15, 20]
+    assert len(set(weights(maps[-1]))) == 2
+    assert slots_by_owner(maps[0].table_of("s.S0"))[0] < 0.45 * 512, "more than a round's 2 %"
+
+
+def test_a_fixed_weight_follows_no_load_and_its_keys_stay() -> None:
+    planner, tags = SlotPlanner(), ("evrpc-fixed-weight",)
+    servers = [entry("a", load=0.9, tags=tags), entry("b", load=0.1, weight=2.0, tags=tags)]
+    made = plan(planner, EMPTY, *servers)
+    last = rounds(planner, made, servers, 40)[-1]
+    assert (weights(last), last.tables) == ([1.0, 2.0], made.tables)
+    late = entry("c", weight=3.0, tags=tags)
+    assert weights(plan(planner, last, *servers, late, now_s=200.0)) == [1.0, 2.0, 3.0]
+
+
+@pytest.mark.parametrize(
+    ("percents", "shares"),
+    [
+        ((5, 0, 0), (5, 47.5, 47.5)),
+        ((5, 15), (25, 75)),
+        ((5,), (100,)),
+        ((80, 80, 0), (49.5, 49.5, 1)),
+    ],
+)
+def test_a_share_gets_the_weight_that_amounts_to_it(percents, shares) -> None:
+    planner = SlotPlanner()
+    servers = [
+        entry(f"s{n}", load=0.01 if each else 0.9, tags=(f"evrpc-share={each}",))
+        for n, each in enumerate(percents)
+    ]
+    made = plan(planner, EMPTY, *servers)
+    for used in map(weights, (made, rounds(planner, made, servers, 40)[-1])):
+        assert [100 * each / sum(used) for each in used] == pytest.approx(shares, abs=0.05)
+
+
+@pytest.mark.parametrize(("offered", "percent"), [(1, 5.0), (2, 2.3), (3, 2.3)])
+def test_a_share_is_not_exceeded_in_any_service_of_a_canary(offered, percent) -> None:
+    def server(name, count, **more):
+        return replace(entry(name, **more), services=("a.All", "b.Few", "c.Own")[:count])
+
+    others = [server(f"s{n}", 2 if n < 4 else 1) for n in range(9)]
+    made = plan(SlotPlanner(), EMPTY, server("canary", offered, tags=("evrpc-share=5",)), *others)
+    assert 100 * weights(made)[0] / sum(weights(made)) == pytest.approx(percent, abs=0.05)
+
+
+@pytest.mark.parametrize(("load", "kept"), [(0.5, [0.5, 1.5]), (0.0, [1.0, 1.0])])
+def test_a_new_leader_keeps_the_weights_that_loads_have_caused(load, kept) -> None:
+    planner = SlotPlanner()
+    old = ClusterMap("c", 1, 1, (entry("a", weight=0.5), entry("b", weight=1.5)))
+    made = plan(planner, old, *old.servers, unreported={"a:80", "b:80"})
+    made = plan(planner, made, entry("a", load=load), entry("b", load=load))
+    assert weights(made) == kept
+    made = plan(planner, made, entry("a", load=load, weight=2.0), entry("b", load=load))
+    assert weights(made) == [2 * kept[0], kept[1]], "a later command counts"
+
+
+def test_unchanged_servers_keep_their_entries_while_newer_loads_move_weights() -> None:
+    planner, servers = SlotPlanner(), (entry("a"), entry("b"), entry("c", "t.T"))
+    made = plan(planner, EMPTY, *servers)
+    loads = {"a:80": 0.9, "b:80": 0.1}
+    servers = (*servers[:2], entry("c", "t.T", load=0.7))
+    weighed = plan(planner, made, *servers, weigh=True, renews_loads=False, loads=loads)
+    assert weights(weighed)[0] < 1.0
+    assert weighed.servers[2] is made.servers[2]
+
+
+def test_a_superseded_round_ends_and_the_next_plan_is_whole() -> None:
+    planner, servers = SlotPlanner(), (entry("a", load=0.9), entry("b", load=0.1))
+    made = plan(planner, EMPTY, *servers)
+    with pytest.raises(SupersededError):
+        plan(planner, made, *servers, weigh=True, superseded=iter([False, True]).__next__)
+    assert weights(plan(planner, made, *servers))[0] < 1.0

@@ -85,8 +85,10 @@ def test_steady_reports_make_no_versions_and_large_changes_of_load_do() -> None:
     version = pump.map_of(1).version
     keep_reporting(pump, 5.0, 1, through=1)
     assert pump.map_of(1).version == version
-    pump.feed(1, ServerReport(report(1, load=0.5)))
-    pump.run(1.2)
+    for _ in range(30):  # loads alone are committed every 30 s
+        pump.feed(1, ServerReport(report(1, load=0.5)))
+        pump.run(1.0)
+    assert pump.map_of(1).version == version + 1
     assert pump.map_of(1).servers[0].load == 0.5
 
 

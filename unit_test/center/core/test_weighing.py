@@ -105,7 +105,7 @@ def test_a_server_without_a_peer_returns_to_the_weight_it_was_given() -> None:
     left = ClusterMap("c", 1, 1, (entry("a", "x.X", weight=0.2),))  # by a peer that has left
     one = [entry("a", "x.X", load=0.9, weight=2.0)]
     assert weights(rounds(one, 1, left))["a"] == 0.25, "step by step"
-    assert weights(rounds(one, 20, left))["a"] == pytest.approx(2.0, abs=0.002)
+    assert weights(rounds(one, 30, left))["a"] == pytest.approx(2.0, abs=0.002)
 
 
 @settings(max_examples=50, deadline=None)

@@ -14,7 +14,7 @@ from itertools import repeat
 from typing import Any
 
 from center.centers_list import CentersList
-from center.core import election, members
+from center.core import changes, election, members
 from center.core.assignment import _Stock, _Table
 from center.core.election import Candidacy, Election, Outcome, VotingRight
 from center.core.events import Persist, Send
@@ -616,3 +616,13 @@ def last_messages_not_awaited(before):
 @planted(267, "I1", "operator: all added centers get --new-cluster", Operator, "_founding")
 def all_added_centers_found_a_cluster(before):
     return lambda self, old, added: added
+
+
+@planted(11, "I14", "a client misses a change of its service", changes, "_services_of")
+def client_misses_a_change(before):
+    return lambda whole: dict(sorted(before(whole).items())[:1])
+
+
+@planted(395, "I14", "a skipped version counts as unchanged", changes.Changes, "is_unchanged")
+def skipped_version_trusted(is_unchanged):
+    return lambda self, *given: is_unchanged(replace(self, served=-1), *given)

@@ -268,13 +268,22 @@ def test_restored_disks_change_the_past_of_centers_but_not_of_clients() -> None:
 
 def test_client_map_that_was_never_committed() -> None:
     record = made((1, 1), "a:1")
-    checker = ClientMaps(SERVICE)
+    checker = ClientMaps({"c": SERVICE})
     part = decoded(record).part(SERVICE)
     assert "never committed" in violated("I5", lambda: checker.client_map_changed("c", part, None))
     checker.map_served(1, record, 0.0)
     checker.client_map_changed("c", part, part)
     other = decoded(made((1, 1), "b:1")).part(SERVICE)
     assert "another map" in violated("I5", lambda: checker.client_map_changed("c", None, other))
+
+
+def test_a_client_that_waits_beside_a_change_of_its_service() -> None:
+    checker = ClientMaps({})
+    checker.map_served(1, made((1, 1), "a:1"), 0.0)
+    checker.client_waits(1, SERVICE, (1, 1), decoded(made((1, 2), "a:1")))
+    changed = decoded(made((1, 2), "b:1"))
+    checker.client_waits(1, SERVICE, (1, 3), changed)
+    assert "waits" in violated("I14", lambda: checker.client_waits(1, SERVICE, (1, 1), changed))
 
 
 def test_leader_outside_its_lease() -> None:

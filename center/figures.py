@@ -1,0 +1,120 @@
+"""What servers report for operators, and which of them have said goodbye."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+from google.protobuf.message import DecodeError
+
+from center.core.members import SERVERS_MAX
+from libevrpc.clock import monotonic_s
+from libevrpc.gen.center_pb2 import FiguresResponse, ReportRequest, StatusResponse
+
+EXCHANGE_S = 2.0
+"""How often a center asks the others for their figures."""
+_NO_FIGURES = "address", "services", "tags", "session", "cluster_id", "epoch", "version"
+
+
+class Figures:
+    """The newest report of each server, without its names. Thread-safe: each step is one operation
+    of a dict.
+
+    Figures are not part of the map, which would change every second. Nor do they pass the links
+    between centers: a center of an earlier version would reject reports with more fields. They
+    stay encoded, which takes a tenth of the memory.
+
+    Args:
+        expiry_s: older figures are not shown: the server is silent, or reports to another center.
+    """
+
+    def __init__(self, expiry_s: float) -> None:
+        self._expiry_s = expiry_s
+        self._own: dict[str, tuple[float, bytes, int]] = {}  # time, report, see `keep`
+        self._of_others: dict[str, tuple[float, bytes]] = {}
+        self._goodbyes: dict[str, float] = {}
+
+    def keep(self, report: ReportRequest, registration: int = 0) -> None:
+        """Keep a valid report, and clear its names; `registration` is a hash of those."""
+        address = report.address
+        if address not in self._own and len(self._own) >= SERVERS_MAX:
+            return
+        if len(report.service_rates) != 2 * len(report.services):
+            report.ClearField("service_rates")
+        for name in _NO_FIGURES:
+            report.ClearField(name)
+        report.DiscardUnknownFields()
+        self._own[address] = monotonic_s(), report.SerializeToString(), registration
+
+    def has(self, address: str, registration: int) -> bool:
+        """Return whether the server's last report here had a registration with this hash."""
+        held = self._own.get(address)
+        return held is not None and held[2] == registration
+
+    def remove(self, address: str) -> None:
+        """Drop the figures of a server whose connection has closed."""
+        self._own.pop(address, None)
+
+    def of(self, address: str) -> ReportRequest | None:
+        """Return the figures of a server; None if they are too old, or have invalid numbers."""
+        now_s = monotonic_s()
+        at_s, encoded, _ = self._own.get(address, (-math.inf, b"", 0))
+        if now_s - at_s >= self._expiry_s:
+            at_s, encoded = self._of_others.get(address, (-math.inf, b""))
+            if now_s - at_s >= self._expiry_s + 2 * EXCHANGE_S:
+                return None
+        try:
+            found = ReportRequest.FromString(encoded)
+        except DecodeError:
+            return None
+        numbers = found.load + found.cpu + found.qps + sum(found.service_rates)
+        return found if math.isfinite(numbers) else None
+
+    def add_to(self, status: StatusResponse) -> None:
+        """Give the servers of `status` their newest loads, and their other figures."""
+        for server in status.servers:
+            if (found := self.of(server.address)) is None:
+                continue
+            server.load = min(1.0, found.load)
+            if found.memory_bytes:  # servers of earlier versions send only their load
+                for name in ("cpu", "qps", "memory_bytes", "in_flight", "connections"):
+                    setattr(server.figures, name, getattr(found, name))
+                server.figures.load = server.load
+                if found.HasField("host_load") and math.isfinite(found.host_load):
+                    server.figures.host_load = found.host_load
+
+    # -- between centers ------------------------------------------------------------------
+
+    def own(self) -> FiguresResponse:
+        """Return the figures of the servers that report to this center."""
+        held, now_s = self._own.copy(), monotonic_s()
+        return FiguresResponse(
+            addresses=held,
+            ages_s=[now_s - each[0] for each in held.values()],
+            reports=[each[1] for each in held.values()],
+        )
+
+    def take(self, answers: Iterable[FiguresResponse]) -> None:
+        """Replace the figures of the servers that report to other centers."""
+        taken: dict[str, tuple[float, bytes]] = {}
+        now_s = monotonic_s()
+        for each in answers:
+            for address, age_s, report in zip(
+                each.addresses, each.ages_s, each.reports, strict=False
+            ):
+                if address not in taken or taken[address][0] < now_s - age_s:
+                    taken[address] = now_s - age_s, report
+        self._of_others = taken
+
+    def note_goodbye(self, address: str) -> None:
+        """Note that a server has stopped on purpose."""
+        if address in self._goodbyes or len(self._goodbyes) < SERVERS_MAX:
+            self._goodbyes[address] = monotonic_s()
+
+    def goodbyes(self, within_s: float) -> dict[str, float]:
+        """Return when each server said goodbye, and forget goodbyes that are older."""
+        oldest_s, found = monotonic_s() - within_s, self._goodbyes.copy()
+        for address in [each for each, at_s in found.items() if at_s < oldest_s]:
+            self._goodbyes.pop(address, None)
+            del found[address]
+        return found

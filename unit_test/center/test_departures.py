@@ -1,0 +1,63 @@
+"""How a center tells a crashed server from a stopped one."""
+
+from center.overview import (
+    DEPARTED_S,
+    LEFT,
+    LOST,
+    ORPHANED_S,
+    STOPPED,
+    Departed,
+    Departures,
+)
+from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState
+
+
+def map_of(*services):
+    """Return a map with the server "a:1" for these services; without any, an empty one."""
+    server = ServerEntry("a:1", services, state=ServerState.UP, weight=1.0, load=0.0, age_s=0.0)
+    return ClusterMap("cluster", 1, 1, servers=(server,) * bool(services), tables=(), centers=(1,))
+
+
+def states(departures):
+    return {service: each.state for (service, _), each in departures.copy().items()}
+
+
+def left_at(now_s):
+    departures = Departures()
+    departures.compare(map_of("S"), map_of(), now_s)
+    return departures
+
+
+def test_a_server_is_lost_only_once_all_centers_were_asked_for_its_goodbye():
+    departures = left_at(10.0)
+    departures.settle({}, 9.0)
+    assert states(departures) == {"S": LEFT}
+    departures.settle({"other:1": 9.9}, 11.0)
+    assert states(departures) == {"S": LOST}
+    departures.settle({"a:1": 9.9}, 12.0)
+    assert states(departures) == {"S": STOPPED}
+
+
+def test_a_goodbye_before_a_restart_does_not_explain_the_next_crash():
+    departures = left_at(10.0)
+    departures.compare(map_of(), map_of("S"), 11.0)
+    departures.add("S", "a:1", Departed(STOPPED, 10.0))
+    assert states(departures) == {}
+    departures.compare(map_of("S"), map_of(), 12.0)
+    departures.settle({"a:1": 9.9}, 13.0)
+    assert states(departures) == {"S": LOST}
+
+
+def test_a_removed_service_was_stopped():
+    departures = Departures()
+    departures.compare(map_of("S", "T"), map_of("T"), 1.0)
+    assert states(departures) == {"S": STOPPED}
+
+
+def test_a_service_without_servers_is_remembered_for_longer():
+    departures = Departures()
+    departures.compare(map_of("S", "T"), map_of(), 0.0)
+    departures.expire("S".__eq__, DEPARTED_S + 1)
+    assert set(states(departures)) == {"T"}
+    departures.expire("S".__eq__, ORPHANED_S + 1)
+    assert states(departures) == {}

@@ -1,0 +1,119 @@
+"""What keeps a center's node from pausing: no garbage from clients, and precedence."""
+
+import gc
+import socket
+import sys
+from collections import Counter
+from contextlib import ExitStack
+from threading import local
+from types import SimpleNamespace
+
+import pytest
+from launch.centers import ask
+from launch.process import closed_address, free_ports
+
+from center import memory, overview, precedence
+from center.embed import CenterNode
+from center.figures import Figures
+from center.served_snapshot import ServedSnapshot
+from libevrpc import RpcError
+from libevrpc.cluster.clustermap import ClusterMap
+from libevrpc.gen.center_pb2 import PullRequest, PullResponse
+from libevrpc.protocols.prpc.codec import encode_request
+from unit_test.support.pages import samples
+from unit_test.support.rpc import WAIT_S, wait_until
+
+CLIENTS = 200
+
+
+class Garbage:
+    def begin(self):
+        gc.collect()
+        gc.disable()
+
+    def found(self):
+        """Count our objects in the cycles since `begin`, by their class."""
+        gc.set_debug(gc.DEBUG_SAVEALL)
+        gc.collect()
+        kinds = map(type, gc.garbage)
+        return Counter(each for each in kinds if each.__module__.startswith(("libevrpc", "center")))
+
+
+@pytest.fixture
+def garbage():
+    yield Garbage()
+    gc.set_debug(0)
+    gc.garbage.clear()
+    gc.enable()
+
+
+@pytest.mark.live
+def test_waiting_clients_leave_no_cycles(tmp_path, garbage):
+    peer_port, port = free_ports(2)
+    (tmp_path / "list").write_text(f"1 127.0.0.1 {peer_port} {port}\n")
+    with CenterNode(1, tmp_path / "list", data_dir=tmp_path / "data", in_process=True) as node:
+        wait_until(lambda: node.status().map_epoch)
+        held = ClusterMap.decode(ask(node.address, "Pull", PullRequest(), PullResponse, WAIT_S).map)
+        pull = PullRequest(service="S", cluster_id=held.cluster_id, epoch=1, version=held.version)
+        garbage.begin()
+        with ExitStack() as stack:
+            for number in range(CLIENTS):
+                pull.wait_ms = 50 if number % 2 else 40_000  # answered, or left by the client
+                body = pull.SerializeToString()
+                sock = stack.enter_context(socket.create_connection(("127.0.0.1", port), WAIT_S))
+                sock.sendall(bytes(encode_request("evrpc.Center", "Pull", 1, body, timeout_ms=0)))
+            assert sock.recv(4) == b"PRPC"
+        wait_until(lambda: samples(node.address)["center_clients",] == 0)
+        assert max(garbage.found().values(), default=0) < CLIENTS / 4
+
+
+@pytest.mark.live
+def test_a_center_that_is_down_leaves_no_cycles(garbage, monkeypatch):
+    """Each would keep the other centers' figures in memory."""
+    monkeypatch.setattr(overview, "EXCHANGE_S", 0.005)
+    exchanges = []
+
+    def snapshot():
+        exchanges.append(None)
+        return ServedSnapshot({})
+
+    view = overview.Overview(snapshot, Figures(3.0), {2: closed_address(0)}, {})
+    garbage.begin()
+    view.start()
+    try:
+        wait_until(lambda: len(exchanges) > 100)
+        assert view.missing
+        assert garbage.found()[RpcError] < 10
+    finally:
+        view.stop()
+
+
+def test_garbage_is_collected_when_connections_do_not_explain_the_memory(monkeypatch):
+    now, done = {"blocks": 1000, "connections": 0}, []
+    monkeypatch.setattr(sys, "getallocatedblocks", lambda: now["blocks"])
+    for name in ("freeze", "disable", "collect"):
+        monkeypatch.setattr(gc, name, lambda name=name: done.append(name))
+    collections = memory.RareCollections(lambda: now["connections"])
+    for blocks, connections, count in (
+        (1900, 0, 0),
+        (50_000, 500, 0),
+        (50_000, 0, 1),
+        (60_000, 0, 1),
+    ):
+        now.update(blocks=blocks, connections=connections)
+        collections.check()
+        assert done.count("collect") == count
+
+
+def test_a_thread_gives_way_but_is_not_starved(monkeypatch):
+    pauses = []
+    event = SimpleNamespace(wait=pauses.append)
+    monkeypatch.setattr(precedence, "threading", SimpleNamespace(Event=lambda: event, local=local))
+    turn = precedence.Precedence()
+    monkeypatch.setattr(precedence, "monotonic_s", lambda: 0.0)
+    turn.give_way()
+    assert not pauses
+    turn.busy = True
+    turn.give_way()
+    turn.give_way()
+    assert len(pauses) == precedence.PAUSES_MAX
