@@ -75,6 +75,10 @@ class EtcdCluster(Cluster):
         """Return whether the node answers and has a leader."""
         return self._ask(node, "GET", "/health", "").get("health") == "true"
 
+    def term(self, node: int) -> int:
+        """Return the number of the leadership, as a node knows it; 0 without an answer."""
+        return int(self._status(node).get("raftTerm", 0))
+
     def _status(self, node: int) -> dict[str, Any]:
         return self._ask(node, "POST", "/v3/maintenance/status", "{}")
 

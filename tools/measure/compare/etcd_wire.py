@@ -40,7 +40,7 @@ _MESSAGES = {
     "LeaseKeepAliveResponse": "header ResponseHeader 1, ID int64 2, TTL int64 3",
     "WatchCreateRequest": "key bytes 1, range_end bytes 2, start_revision int64 3",
     "WatchRequest": "create_request WatchCreateRequest 1",
-    "WatchResponse": "header ResponseHeader 1, created bool 3, events *Event 11",
+    "WatchResponse": "header ResponseHeader 1, watch_id int64 2, created bool 3, events *Event 11",
 }
 RECONNECT = [
     ("grpc.initial_reconnect_backoff_ms", 10),
