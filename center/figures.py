@@ -1,4 +1,4 @@
-"""What servers report for operators, and which of them have said goodbye."""
+"""What servers report for operators, and which servers have deregistered (`Goodbye`)."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ class Figures:
             self._goodbyes[address] = monotonic_s()
 
     def goodbyes(self, within_s: float) -> dict[str, float]:
-        """Return when each server said goodbye, and forget goodbyes that are older."""
+        """Return when each server deregistered, and forget the older deregistrations."""
         oldest_s, found = monotonic_s() - within_s, self._goodbyes.copy()
         for address in [each for each, at_s in found.items() if at_s < oldest_s]:
             self._goodbyes.pop(address, None)

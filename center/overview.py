@@ -40,12 +40,12 @@ ORPHANED_S = 86_400.0
 DEPARTED_MAX = 10_000
 """Most departures that are kept; those of services with other servers are dropped first."""
 RECENT_S = 60.0
-"""How long a goodbye is kept for the other centers."""
+"""How long a server's deregistration (`Goodbye`) is kept for the other centers."""
 ANSWERS_WAITING_MAX = 32
 
 UP, DRAINING, NOT_READY, SUSPECT = "UP", "DRAINING", "NOT_READY", "SUSPECT"
 LOST, LEFT, STOPPED = "LOST", "LEFT", "STOPPED"
-"""A server that has LEFT is LOST unless the next exchange finds its goodbye at some center."""
+"""A server that has LEFT is LOST unless the next exchange finds that it has deregistered."""
 STATES = UP, SUSPECT, LOST, NOT_READY, DRAINING, LEFT, STOPPED
 """Of a server in a service. The service has the first state that one of its servers has."""
 
