@@ -5,7 +5,9 @@ from __future__ import annotations
 import argparse
 from dataclasses import dataclass
 
+from libevrpc import RpcClient
 from libevrpc.cli.arguments import add_client_arguments, client_settings, open_client, seconds
+from libevrpc.cli.descriptions import describe
 from libevrpc.cli.output import ExitStatus, print_json, print_line
 from libevrpc.config.settings import ServerSettings, rules_of
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
@@ -77,6 +79,9 @@ class SteerCommand:
             try:
                 state: SteerResponse = steer(request)
             except RpcError as exc:
+                if exc.code is StatusCode.PERMISSION_DENIED and _is_center(client):
+                    text = f"{given.address} is a center; {self.name} takes the address of a server"
+                    raise UsageError(text) from None
                 if exc.errno not in (Errno.NO_SERVICE, Errno.NO_METHOD):
                     raise
                 text = f"{given.address} takes no commands: it is of an earlier version of libevrpc"
@@ -114,6 +119,7 @@ class SteerCommand:
                 "stored",
                 "in_flight",
                 "processes",
+                "application_ready",
             ]
             print_json({"address": given.address} | {name: getattr(state, name) for name in names})
             return
@@ -126,8 +132,17 @@ class SteerCommand:
             print_line("the centers adjust it to the load: see adapt_weight, and libevrpc share")
         if self.name == "weight" and state.share_percent:
             print_line("the weight has no effect while the server has a share")
+        if not state.application_ready:
+            print_line("it gets no calls until its application is ready (set_ready, ready_check)")
         if not state.stored:
             print_line("this ends with the process: it has no fixed port, or no usable state_dir")
+
+
+def _is_center(client: RpcClient) -> bool:
+    try:
+        return any(each.name == "evrpc.Center" for each in describe(client).services)
+    except RpcError:  # the caller may not ask that either
+        return False
 
 
 DRAIN, RESUME = SteerCommand("drain"), SteerCommand("resume")

@@ -55,7 +55,7 @@ class SteerRequest(_message.Message):
     def __init__(self, command: _Optional[str] = ..., value: _Optional[float] = ..., force: _Optional[bool] = ..., reset: _Optional[bool] = ...) -> None: ...
 
 class SteerResponse(_message.Message):
-    __slots__ = ("drained", "weight", "share_percent", "weight_adapts", "stored", "in_flight", "calls", "processes")
+    __slots__ = ("drained", "weight", "share_percent", "weight_adapts", "stored", "in_flight", "calls", "processes", "application_ready")
     DRAINED_FIELD_NUMBER: _ClassVar[int]
     WEIGHT_FIELD_NUMBER: _ClassVar[int]
     SHARE_PERCENT_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class SteerResponse(_message.Message):
     IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     CALLS_FIELD_NUMBER: _ClassVar[int]
     PROCESSES_FIELD_NUMBER: _ClassVar[int]
+    APPLICATION_READY_FIELD_NUMBER: _ClassVar[int]
     drained: bool
     weight: float
     share_percent: float
@@ -72,7 +73,8 @@ class SteerResponse(_message.Message):
     in_flight: int
     calls: int
     processes: int
-    def __init__(self, drained: _Optional[bool] = ..., weight: _Optional[float] = ..., share_percent: _Optional[float] = ..., weight_adapts: _Optional[bool] = ..., stored: _Optional[bool] = ..., in_flight: _Optional[int] = ..., calls: _Optional[int] = ..., processes: _Optional[int] = ...) -> None: ...
+    application_ready: bool
+    def __init__(self, drained: _Optional[bool] = ..., weight: _Optional[float] = ..., share_percent: _Optional[float] = ..., weight_adapts: _Optional[bool] = ..., stored: _Optional[bool] = ..., in_flight: _Optional[int] = ..., calls: _Optional[int] = ..., processes: _Optional[int] = ..., application_ready: _Optional[bool] = ...) -> None: ...
 
 class ServiceDescription(_message.Message):
     __slots__ = ("name", "methods", "plain")

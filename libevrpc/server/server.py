@@ -433,7 +433,12 @@ class RpcServer:
             return list(self._offers) if self._addresses and ready else []
 
         return SteeredServer(
-            lambda: self.settings, self.statistics, services, self._registered, self._announce_now
+            lambda: self.settings,
+            self.statistics,
+            lambda: self._readiness.ready,
+            services,
+            self._registered,
+            self._announce_now,
         )
 
     def _registered(self) -> set[str]:

@@ -58,6 +58,7 @@ class SteeredServer:
 
     Attributes:
         settings, statistics: return those of the server.
+        ready: returns whether the application can serve, in this process.
         services: returns the services that clients call it for at present.
         addresses: returns those under which its processes are registered.
         announce: makes the overrides known to its registries and its processes.
@@ -65,6 +66,7 @@ class SteeredServer:
 
     settings: Callable[[], ServerSettings]
     statistics: Callable[[], ServerStatistics]
+    ready: Callable[[], bool]
     services: Callable[[], Collection[str]]
     addresses: Callable[[], Collection[str]]
     announce: Callable[[], None]
@@ -93,10 +95,13 @@ class Steering:
             RpcError: FAILED_PRECONDITION, a registry cannot carry the change, or a service would
                 be left without a server.
         """
+        _changed(self.overrides, request).over(self._server.settings())
+        state = (self.ask_parent or self._carry_out)(request, who)
+        state.application_ready = self._server.ready()
+        return state
+
+    def _carry_out(self, request: SteerRequest, who: str) -> SteerResponse:
         settings = self._server.settings()
-        _changed(self.overrides, request).over(settings)
-        if self.ask_parent is not None:
-            return self.ask_parent(request, who)
         if request.command:
             with self._lock:
                 wanted = _changed(self.overrides, request)

@@ -125,6 +125,11 @@ def test_a_wrong_command_line_is_explained(run, words, text):
     assert (outcome.status, text in outcome.err) == (2, True)
 
 
+def test_a_command_sent_to_a_center_is_explained(cluster, run):
+    outcome = run("drain", cluster.address(1))
+    assert (outcome.status, "is a center" in outcome.err) == (2, True)
+
+
 @pytest.mark.parametrize("balancer", ["p2c", "round_robin"])
 def test_a_canary_gets_its_share(cluster, serve, balancer):
     *_, canary = serve(), serve(weight=4), serve(share_percent=5)
@@ -191,6 +196,8 @@ def test_several_processes_are_steered_as_one(cluster, serve, run, tmp_path):
     wait_until(lambda: states() == ["UP"] * 2)
     parent.ask("server.set_ready(False)")
     wait_until(lambda: states() == [])
+    assert "until its application is ready" in operator("resume", address).out
     parent.ask("server.set_ready(True)")
     wait_until(lambda: states() == ["UP"] * 2)
+    assert "until its application is ready" not in operator("resume", address).out
     assert "share by ops" in parent.log.read_text()
