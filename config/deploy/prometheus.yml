@@ -16,17 +16,23 @@ scrape_configs:
         # authorization:
         #   type: Bearer  # Prometheus 2.42 has no default here
         #   credentials_file: prometheus.token
+        # tls_config:
+        #   ca_file: ca.pem
+        #   cert_file: prometheus.pem
+        #   key_file: prometheus.key
     # With a token, both the list above and the processes need it.
     # authorization:
     #   credentials_file: prometheus.token
-    # With TLS, write https above too, and give each entry this tls_config.
+    # With TLS, write https above, and enable both tls_config. Prometheus needs a certificate of its
+    # own only if clients do.
     # scheme: https
     # tls_config:
     #   ca_file: ca.pem
-    #   cert_file: prometheus.pem  # these two if clients need a certificate
+    #   cert_file: prometheus.pem
     #   key_file: prometheus.key
+    #   server_name: shop.test  # only in the job of the servers, see below
     # Servers whose certificates have a common name (tls_server_name) and not their addresses need a
-    # job of their own. Copy this one, add `server_name` to the copy's last tls_config, and let each
-    # job keep one role, center or server:
+    # job of their own. Copy this one under another job_name, set the server_name in the copy, and
+    # let each job keep one role, center or server:
     # relabel_configs:
     #   - {source_labels: [role], regex: center, action: keep}

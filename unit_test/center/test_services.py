@@ -1,12 +1,14 @@
 """Services as every center of a cluster shows them, and as Prometheus finds them."""
 
 import json
+import re
 import shutil
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
+import trustme
 from launch.centers import CenterCluster
 from launch.process import ROOT, Process, free_ports
 
@@ -103,36 +105,48 @@ def test_embedded_centers_list_targets_and_share_their_figures(tmp_path, rpc_ser
             wait_until(lambda at=center: services(listed.address(at))["Foo"]["stopped"] == 1)
 
 
-def test_prometheus_finds_every_process_and_alerts(tmp_path, monkeypatch):
-    """Runs the files of config/deploy, with a token and shorter times."""
+def deployed(name, center):
+    """Return a file of config/deploy for this center, with shorter times."""
+    text = (ROOT / "config/deploy" / name).read_text()
+    return text.replace("127.0.0.1:8899", center).replace(": 15s", ": 1s").replace(": 30s", ": 1s")
+
+
+def enabled(config, *keys):
+    """Return the file without the comment signs before these keys."""
+    return re.sub(f"# (?= *({'|'.join(map(re.escape, keys))}))", "", config)
+
+
+@pytest.fixture
+def prometheus(tmp_path):
+    """Give a function that starts Prometheus, and returns one that asks it for a label's values."""
     require("" if shutil.which("prometheus") else "prometheus")
-    token, bare = tmp_path / "cluster.token", tmp_path / "prometheus.token"
-    assert main(["keygen", "token", str(token), "--bare", str(bare)]) == 0
-    for role in ("CENTER", "SERVER"):
-        monkeypatch.setenv(f"LIBEVRPC_{role}_TOKEN_FILE", str(token))
     web = f"127.0.0.1:{free_ports(1)[0]}"
+    words = ["prometheus", f"--config.file={tmp_path}/prometheus.yml"]
+    words += [f"--storage.tsdb.path={tmp_path}/series", f"--web.listen-address={web}"]
 
     def query(expression, label):
         with suppress(OSError, ValueError):  # it is starting
             found = report(web, f"/api/v1/query?{urlencode({'query': expression})}")
             return {each["metric"][label] for each in found["data"]["result"]}
 
+    def start(config):
+        (tmp_path / "prometheus.yml").write_text(config)
+        (tmp_path / "libevrpc-alerts.yml").write_text(deployed("libevrpc-alerts.yml", ""))
+        stack.callback(Process(words, tmp_path / "prometheus.log", piped=False).start().kill)
+        return query
+
+    with ExitStack() as stack:
+        yield start
+
+
+def test_prometheus_finds_every_process_and_alerts(tmp_path, monkeypatch, prometheus):
+    token, bare = tmp_path / "cluster.token", tmp_path / "prometheus.token"
+    assert main(["keygen", "token", str(token), "--bare", str(bare)]) == 0
+    for role in ("CENTER", "SERVER"):
+        monkeypatch.setenv(f"LIBEVRPC_{role}_TOKEN_FILE", str(token))
     with CenterCluster(tmp_path) as cluster:
-        for name in ("prometheus.yml", "libevrpc-alerts.yml"):
-            text = (ROOT / "config/deploy" / name).read_text()
-            for old, new in {
-                "127.0.0.1:8899": cluster.address(1),
-                ": 15s": ": 1s",
-                "for: 30s": "for: 1s",
-                "# authorization": "authorization",
-                "#   credentials_file": "  credentials_file",
-                "#   type": "  type",
-            }.items():
-                text = text.replace(old, new)
-            (tmp_path / name).write_text(text)
-        words = ["prometheus", f"--config.file={tmp_path}/prometheus.yml"]
-        words += [f"--storage.tsdb.path={tmp_path}/data", f"--web.listen-address={web}"]
-        cluster.servers.append(Process(words, tmp_path / "prometheus.log", piped=False).start())
+        config = deployed("prometheus.yml", cluster.address(1))
+        query = prometheus(enabled(config, "authorization", "type", "credentials_file"))
         lost = start_server(cluster, "Lost")
         start_server(cluster, "Stays", processes=2)
         centers = {cluster.address(each) for each in cluster.ids}
@@ -143,3 +157,28 @@ def test_prometheus_finds_every_process_and_alerts(tmp_path, monkeypatch):
         lost.kill()
         firing = 'ALERTS{alertname="LibevrpcServiceLost", alertstate="firing"}'
         wait_until(lambda: query(firing, "service") == {"Lost"}, 60.0)
+
+
+def test_prometheus_scrapes_over_tls_with_a_job_for_each_role(tmp_path, rpc_serve, prometheus):
+    """Follows the comments of prometheus.yml for servers that share a name."""
+    issuer = trustme.CA()
+    issuer.cert_pem.write_to_path(tmp_path / "ca.pem")
+
+    def files(name):
+        path = tmp_path / f"{name}.pem"
+        issuer.issue_cert(name).private_key_and_cert_chain_pem.write_to_path(path)
+        return {"tls_cert_file": str(path), "tls_ca_file": str(tmp_path / "ca.pem")}
+
+    shutil.copy(files("prometheus")["tls_cert_file"], tmp_path / "prometheus.key")
+    (tmp_path / "list").write_text("1 127.0.0.1 {} {}".format(*free_ports(2)))
+    with CenterNode(1, tmp_path / "list", data_dir=tmp_path / "data", **files("127.0.0.1")) as node:
+        server = rpc_serve(Foo(), registry=f"center://{node.address}", **files("shop.test")).server
+        config = deployed("prometheus.yml", node.address).replace("http://", "https://")
+        keys = "scheme", "tls_config", "ca_file", "cert_file", "key_file", "relabel_configs", "- {"
+        config = enabled(config, *keys)
+        copy = enabled(config[config.index("  - job_name") :], "server_name")
+        copy = copy.replace("libevrpc", "servers").replace("regex: center", "regex: server")
+        query = prometheus(config + copy)
+        wait_until(lambda: query("up == 1", "instance") == {node.address, server.address}, 60.0)
+        assert query("up == 0", "instance") == set()
+        server.stop()
