@@ -35,7 +35,8 @@ TURN_CLIENTS, TURN_PAUSE_S, SPREAD_S = 32, 0.05, 2.0
 pause is shorter where the last client would wait for longer than this."""
 SPREAD_MAX_S, CALM_S = 32.0, 30.0
 """An election wakes all clients, and on a busy machine that work can cause the next election. So
-SPREAD_S doubles with each further one, up to this limit, until none has come for that long."""
+SPREAD_S doubles with each further loss of the leader, up to this limit, until there has been none
+for that long."""
 _JOIN_S = 5.0
 _IDLE_MAX_S = 3600.0
 
@@ -105,6 +106,7 @@ class WaitingClients:
         self._turn_s, self._pause_s = -math.inf, 0.0
         self._compared = NO_STAMP  # the changes up to this map have been seen
         self._leaderless_s = math.inf  # an election runs, and clients may wait for it until then
+        self._sent_away_s = math.inf  # since then they are sent to other centers
         self._has_leader, self._lost_s = False, -math.inf  # and when the last one was lost
         self._spread_s = SPREAD_S
 
@@ -112,9 +114,12 @@ class WaitingClients:
         """Return the clients that wait."""
         return list(self._waiting)
 
-    def spread_ms(self) -> int:
-        """Return the time over which these clients should move to other centers."""
-        return len(self._waiting) * 1000 // MOVES_PER_S
+    def spread_ms(self, answered: int = 0) -> int:
+        """Return the time over which the clients should move to other centers, if this one fails.
+
+        Clients that are being `answered` count too: they are about to wait again.
+        """
+        return (len(self._waiting) + answered) * 1000 // MOVES_PER_S
 
     def add(self, poll: LongPoll) -> bool:
         """Keep a client, unless its answer is due already; return False if it finds no place."""
@@ -127,7 +132,7 @@ class WaitingClients:
                 self._by_end.setdefault(_step_of(poll), {})[poll] = None
                 if snapshot.is_behind(poll.stamp):
                     self._ahead[poll] = None
-                if not snapshot.has_leader and self._leaderless_s == math.inf:
+                if self._sends_away():
                     self._in_turn[poll] = None  # or all clients would circle among the centers
                 return True
             self.refused += not due
@@ -152,8 +157,7 @@ class WaitingClients:
         with self._lock:
             snapshot, urgent = self._snapshot(), []
             compared, self._compared = self._compared, snapshot.stamp
-            self._adapt_spread(self._has_leader and not snapshot.has_leader, now_s)
-            self._has_leader = snapshot.has_leader
+            self._note_leader(snapshot, now_s)
             changed = [v for k, v in self._by_service.items() if snapshot.has_changed(k, compared)]
             for poll in chain(self._ahead, *changed):
                 if not snapshot.has_changed(poll.service, poll.stamp):
@@ -167,8 +171,6 @@ class WaitingClients:
             self._ahead = {each: None for each in self._ahead if snapshot.is_behind(each.stamp)}
             urgent = self._take(urgent)
             self._pace(len(self._in_turn))
-            leaderless_s = min(self._leaderless_s, now_s + LEADERLESS_S)
-            self._leaderless_s = math.inf if snapshot.has_leader else leaderless_s
         self._answer(urgent)
         self.tick(now_s)
 
@@ -182,15 +184,17 @@ class WaitingClients:
         """Answer the clients whose time is over, and those whose turn it is."""
         with self._lock:
             if now_s >= self._leaderless_s:
-                self._leaderless_s, self._in_turn = math.inf, self._waiting.copy()
+                self._leaderless_s, self._sent_away_s = math.inf, now_s
+                self._in_turn = self._waiting.copy()
                 self._pace(len(self._in_turn))
             ended = (polls for step, polls in self._by_end.items() if step * STEP_S <= now_s)
             due = self._take(list(chain(*ended)))
             if now_s >= self._next_turn_s():
                 due += self._take(list(islice(self._in_turn, TURN_CLIENTS)))
-                pauses = self._in_turn or not self._has_leader
+                pauses = self._in_turn or self._sends_away()
                 self._turn_s = now_s + (self._pause_s or TURN_PAUSE_S) * bool(pauses)
-            if not self._in_turn:
+            # Clients that come later have been sent away elsewhere, and get the usual pauses.
+            if not self._in_turn or now_s >= self._sent_away_s + self._spread_s:
                 self._pause_s = 0.0
         self._answer(due)
 
@@ -203,6 +207,21 @@ class WaitingClients:
     def _next_turn_s(self) -> float:
         """Return when the next clients have their turn; none has during an election."""
         return self._turn_s if self._in_turn and self._leaderless_s == math.inf else math.inf
+
+    def _sends_away(self) -> bool:
+        return self._sent_away_s < math.inf
+
+    def _note_leader(self, snapshot: ServedSnapshot, now_s: float) -> None:
+        """Begin or end the time without a leader; maps that arrive in it do not extend it."""
+        self._adapt_spread(self._has_leader and not snapshot.has_leader, now_s)
+        self._has_leader = snapshot.has_leader
+        if snapshot.has_leader:
+            if self._sends_away():
+                changed = (e for e in self._in_turn if snapshot.has_changed(e.service, e.stamp))
+                self._in_turn = dict.fromkeys(changed)
+            self._leaderless_s = self._sent_away_s = math.inf
+        elif not self._sends_away():
+            self._leaderless_s = min(self._leaderless_s, now_s + LEADERLESS_S)
 
     def _adapt_spread(self, leader_lost: bool, now_s: float) -> None:
         if now_s - self._lost_s >= CALM_S:
@@ -235,7 +254,7 @@ class WaitingClients:
             kind = poll.service, snapshot.has_changed(poll.service, poll.stamp)
             if kind not in responses:
                 responses[kind] = pull_response(snapshot, *kind)
-                responses[kind].spread_ms = self.spread_ms()
+                responses[kind].spread_ms = self.spread_ms(len(polls))
             poll.deferred.reply(responses[kind])
 
 
@@ -261,7 +280,7 @@ class LongPolls:
     ) -> None:
         self.clients = WaitingClients(snapshot, clients_max)
         self.remove, self.spread_ms = self.clients.remove, self.clients.spread_ms
-        self._snapshot, self._clients_max = snapshot, clients_max
+        self._clients_max = clients_max
         self._full = Throttle(FULL_LOG_S)
         self._due_s = math.inf  # of the thread; infinity also while it finds that out
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
@@ -287,7 +306,7 @@ class LongPolls:
     def add(self, poll: LongPoll) -> None:
         """Answer a client once its service has changed, or when its time is over."""
         if self.clients.add(poll):
-            if poll.until_s + STEP_S < self._due_s or not self._snapshot().has_leader:
+            if poll.until_s + STEP_S < self._due_s:
                 self.post(lambda: None)
         elif self._full.due(monotonic_s()):
             log.warning(

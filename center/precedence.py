@@ -13,7 +13,7 @@ from libevrpc.clock import monotonic_s
 
 PAUSE_S, PAUSES_MAX = 0.001, 20
 WORK_MIN_S = 0.002
-"""A thread that has paused goes on for this long, so that a busy node does not starve it."""
+"""After PAUSES_MAX pauses a thread goes on for this long, so that a busy node cannot starve it."""
 
 
 class Precedence:

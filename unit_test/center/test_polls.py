@@ -120,7 +120,7 @@ def test_without_a_leader_clients_are_answered_soon(
     center.settle()
     center.publish(snapshot_of(1, State.LOOKING))
     assert waiting.answer().not_ready
-    assert center.ask(1)[0].answer().not_ready
+    assert center.ask(1, wait_s=LONG_S)[0].answer().not_ready
 
 
 def test_a_short_election_answers_no_client(
@@ -150,7 +150,7 @@ def test_too_many_are_asked_to_back_off_and_the_log_says_so(
     assert center.ask(1)[0].answer().map, "a client without a place still learns of a change"
 
 
-def test_a_failing_reply_does_not_stop_the_others(
+def test_a_failing_job_does_not_end_the_thread(
     center: PolledCenter, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail() -> None:
@@ -254,10 +254,11 @@ def test_a_client_cannot_wait_longer_than_the_limit() -> None:
 class Fleet:
     """Waiting clients of the services A and B, with a clock that the test sets."""
 
-    def __init__(self) -> None:
+    def __init__(self, clients_max: int = long_polls.CLIENTS_MAX) -> None:
+        self.now_s = 0.0
         self.servers = {name: ServerEntry(f"{name.lower()}:1", (name,)) for name in "AB"}
         self.snapshot = ServedSnapshot(ADDRESSES, State.FOLLOWING, 1)
-        self.clients = WaitingClients(lambda: self.snapshot)
+        self.clients = WaitingClients(lambda: self.snapshot, clients_max)
         self.publish()
 
     def publish(self, name: str = "A", step: int = 1, epoch: int = 1, **fields: Any) -> None:
@@ -267,7 +268,7 @@ class Fleet:
         found = ClusterMap("c", epoch, version, tuple(self.servers.values()), tables)
         record = MapRecord(epoch, version, (0, 0), found.encode())
         self.snapshot = self.snapshot.with_map(found, record)
-        self.clients.snapshot_changed(0.0)
+        self.clients.snapshot_changed(self.now_s)
 
     def wait(self, service: str, version: int = 1, count: int = 1) -> Waiting:
         waiting = Waiting()
@@ -311,9 +312,9 @@ def test_a_client_whose_version_this_center_skips_is_answered() -> None:
     assert served.replies.empty()
 
 
-def lose_leader(fleet: Fleet, now_s: float = 0.0) -> None:
+def lose_leader(fleet: Fleet) -> None:
     fleet.snapshot = replace(fleet.snapshot, state=State.LOOKING)
-    fleet.clients.snapshot_changed(now_s)
+    fleet.clients.snapshot_changed(fleet.now_s)
 
 
 def answered_s(fleet: Fleet) -> float:
@@ -323,17 +324,91 @@ def answered_s(fleet: Fleet) -> float:
     return now_s
 
 
-@pytest.mark.parametrize(("elections", "spread_s"), [(1, 2.0), (2, 4.0), (3, 8.0)])
-def test_each_further_election_wakes_the_clients_more_slowly(elections, spread_s) -> None:
+def regain_leader(fleet: Fleet, epoch: int = 1, **fields: Any) -> None:
+    fleet.snapshot = replace(fleet.snapshot, state=State.FOLLOWING)
+    fleet.publish(epoch=epoch, **fields)
+
+
+@pytest.mark.parametrize(
+    ("elections", "apart_s", "spread_s"),
+    [(1, 1.0, 2.0), (2, 1.0, 4.0), (3, 29.0, 8.0), (7, 1.0, 32.0), (3, 31.0, 2.0)],
+)
+def test_each_further_election_wakes_the_clients_more_slowly(elections, apart_s, spread_s) -> None:
+    fleet = Fleet(clients_max=50_000)
+    waiting = fleet.wait("A", count=50_000)
+    for number in range(elections):
+        fleet.now_s += apart_s
+        lose_leader(fleet)
+        assert fleet.clients.next_deadline_s() == fleet.now_s + 1.0, "no turn until then"
+        regain_leader(fleet, 2 + number)
+    assert answered_s(fleet) - fleet.now_s == pytest.approx(spread_s, rel=0.1)
+    assert waiting.replies.qsize() == 50_000
+
+
+def test_the_first_map_of_an_epoch_goes_out_at_once_where_servers_have_changed() -> None:
+    fleet = Fleet()
+    of_a, of_b = fleet.wait("A", count=1000), fleet.wait("B", count=1000)
+    lose_leader(fleet)
+    regain_leader(fleet, 2, address="other:1")
+    assert (of_a.replies.qsize(), of_b.replies.qsize()) == (1000, long_polls.TURN_CLIENTS)
+
+
+def test_a_client_may_begin_to_wait_during_a_short_election() -> None:
+    fleet, node = Fleet(), Mock()
+    service = CenterService(lambda: fleet.snapshot, fleet.clients, node, Mock(), lambda: 0.0)
+    request = PullRequest(service="A", cluster_id="c", epoch=1, version=1, wait_ms=25_000)
+    fleet.snapshot = replace(fleet.snapshot, state=State.LOOKING)
+    for _ in range(2):  # before and after the thread has seen that snapshot
+        assert service.pull(request, Mock()) is None
+        lose_leader(fleet)
+    regain_leader(fleet)
+    assert (len(fleet.clients.polls()), fleet.clients.next_deadline_s()) == (2, 25.0)
+    assert node.give_way.call_count == 2, "thousands of requests must not delay the election"
+
+
+def test_maps_from_other_centers_do_not_keep_clients_at_a_center_without_a_leader() -> None:
     fleet = Fleet()
     waiting = fleet.wait("A", count=10_000)
-    for number in range(elections):
-        lose_leader(fleet)
-        assert fleet.clients.next_deadline_s() == long_polls.LEADERLESS_S, "no turn until then"
-        fleet.snapshot = replace(fleet.snapshot, state=State.FOLLOWING)
-        fleet.publish(epoch=2 + number)
-    assert answered_s(fleet) == pytest.approx(spread_s, rel=0.1)
+    lose_leader(fleet)
+    while fleet.clients.polls():
+        fleet.now_s += 0.25
+        while (due_s := fleet.clients.next_deadline_s()) < fleet.now_s:
+            fleet.clients.tick(due_s)
+        fleet.publish("B", address=f"b:{fleet.snapshot.stamp[1]}")
+    assert 2.75 <= fleet.now_s <= 3.25
+    assert waiting.answer().not_ready
+
+
+def test_a_leader_that_returns_ends_the_sending_away() -> None:
+    fleet = Fleet()
+    of_a, of_b = fleet.wait("A", count=1000), fleet.wait("B", count=1000)
+    lose_leader(fleet)
+    fleet.now_s = long_polls.LEADERLESS_S
+    fleet.publish("B", weight=2.0)
+    regain_leader(fleet)
+    while (due_s := fleet.clients.next_deadline_s()) < LONG_S:
+        fleet.clients.tick(due_s)
+    assert (of_a.replies.qsize(), of_b.replies.qsize()) == (long_polls.TURN_CLIENTS, 1000)
+
+
+def test_clients_that_keep_returning_are_sent_away_slowly() -> None:
+    fleet = Fleet()
+    waiting = fleet.wait("A", count=10_000)
+    lose_leader(fleet)
+    turns_s = []
+    while (due_s := fleet.clients.next_deadline_s()) < 5.0:
+        fleet.clients.tick(due_s)
+        fleet.wait("A", count=long_polls.TURN_CLIENTS)
+        turns_s.append(due_s)
     assert waiting.replies.qsize() == 10_000
+    assert turns_s[-1] - turns_s[-2] == pytest.approx(long_polls.TURN_PAUSE_S)
+
+
+def test_clients_that_are_answered_together_learn_how_many_they_are() -> None:
+    fleet = Fleet()
+    waiting = fleet.wait("A", count=2 * long_polls.MOVES_PER_S)
+    fleet.publish(address="other:1")
+    assert waiting.answer().spread_ms == 2000
 
 
 def test_a_center_without_a_leader_sends_new_clients_away_in_turns() -> None:
