@@ -34,9 +34,11 @@ class Figures:
         self._of_others: dict[str, tuple[float, bytes]] = {}
         self._goodbyes: dict[str, float] = {}
 
-    def keep(self, report: ReportRequest, registration: int = 0) -> None:
-        """Keep a valid report, and clear its names; `registration` is a hash of those."""
-        address = report.address
+    def keep(self, address: str, report: ReportRequest, registration: int = 0) -> None:
+        """Keep a valid report, and clear its names; `registration` is a hash of those.
+
+        Reading `address` from the report would make one more copy of it for each server.
+        """
         if address not in self._own and len(self._own) >= SERVERS_MAX:
             return
         if len(report.service_rates) != 2 * len(report.services):

@@ -167,7 +167,7 @@ class CenterService:
         self._submit(ServerReport(report, in_map and self._figures.has(address, registration)))
         self._node.note_reporter(address, peer)
         self._check_for_newer_map(snapshot, request)
-        self._figures.keep(request, registration)
+        self._figures.keep(address, request, registration)
 
         def on_close() -> None:
             self._figures.remove(address)

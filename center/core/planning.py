@@ -469,6 +469,8 @@ def _weighted(
         and (kept.state, kept.services, kept.tags) == (entry.state, entry.services, entry.tags)
     ):
         return kept
+    if weight == entry.weight:
+        return entry
     return ServerEntry(  # `dataclasses.replace` takes twice as long
         entry.address, entry.services, weight, entry.state, entry.age_s, entry.load, entry.tags
     )

@@ -33,19 +33,23 @@ def view_of(figures: Figures, address: str = "a:1") -> center_pb2.ServerView:
     return server
 
 
+def keep(figures, request):
+    figures.keep(request.address, request)
+
+
 def test_the_status_has_all_figures_of_the_newest_report() -> None:
     figures = Figures(EXPIRY_S)
-    figures.keep(report(memory_bytes=1))
-    figures.keep(report(**GIVEN))
+    keep(figures, report(memory_bytes=1))
+    keep(figures, report(**GIVEN))
     assert view_of(figures).figures == center_pb2.ServerFigures(**GIVEN, load=0.5)
     assert not view_of(figures, "b:1").HasField("figures")
 
 
 def test_what_earlier_servers_do_not_send_is_missing_and_not_zero() -> None:
     figures = Figures(EXPIRY_S)
-    figures.keep(report())
+    keep(figures, report())
     assert not view_of(figures).HasField("figures")
-    figures.keep(report(cpu=0.25, memory_bytes=5))
+    keep(figures, report(cpu=0.25, memory_bytes=5))
     assert view_of(figures).figures == center_pb2.ServerFigures(cpu=0.25, memory_bytes=5, load=0.5)
     assert not view_of(figures).figures.HasField("host_load")
 
@@ -53,13 +57,13 @@ def test_what_earlier_servers_do_not_send_is_missing_and_not_zero() -> None:
 @pytest.mark.parametrize("bad", [{"cpu": math.nan}, {"qps": math.inf}, {"cpu": -math.inf}])
 def test_figures_that_are_no_numbers_are_left_out(bad: dict[str, float]) -> None:
     figures = Figures(EXPIRY_S)
-    figures.keep(report(**{**GIVEN, **bad}))
+    keep(figures, report(**{**GIVEN, **bad}))
     assert not view_of(figures).HasField("figures")
 
 
 def test_a_memory_beyond_all_machines_does_no_harm() -> None:
     figures = Figures(EXPIRY_S)
-    figures.keep(report(memory_bytes=(1 << 64) - 1, in_flight=(1 << 32) - 1))
+    keep(figures, report(memory_bytes=(1 << 64) - 1, in_flight=(1 << 32) - 1))
     assert view_of(figures).figures.memory_bytes == (1 << 64) - 1
     assert view_of(figures).figures.in_flight == (1 << 32) - 1
 
@@ -68,12 +72,12 @@ def test_figures_go_with_the_connection_and_with_time(monkeypatch: pytest.Monkey
     now_s = 100.0
     monkeypatch.setattr(module, "monotonic_s", lambda: now_s)
     figures = Figures(EXPIRY_S)
-    figures.keep(report(**GIVEN))
+    keep(figures, report(**GIVEN))
     now_s += EXPIRY_S - 0.1
     assert view_of(figures).HasField("figures")
     now_s += 0.1
     assert not view_of(figures).HasField("figures"), "it reports to another center by now"
-    figures.keep(report(**GIVEN))
+    keep(figures, report(**GIVEN))
     assert view_of(figures).HasField("figures")
     figures.remove("a:1")
     figures.remove("a:1")
@@ -84,8 +88,8 @@ def test_figures_of_few_servers_are_kept(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(module, "SERVERS_MAX", 2)
     figures = Figures(EXPIRY_S)
     for address in ("a:1", "b:1", "c:1"):
-        figures.keep(report(address, **GIVEN))
-    figures.keep(report(memory_bytes=6))
+        keep(figures, report(address, **GIVEN))
+    keep(figures, report(memory_bytes=6))
     assert view_of(figures).figures.memory_bytes == 6
     assert view_of(figures, "b:1").HasField("figures")
     assert not view_of(figures, "c:1").HasField("figures")
@@ -95,10 +99,10 @@ def test_other_centers_get_the_figures_without_names(monkeypatch: pytest.MonkeyP
     now_s = 100.0
     monkeypatch.setattr(module, "monotonic_s", lambda: now_s)
     old, new, reader = (Figures(EXPIRY_S) for _ in range(3))
-    old.keep(report(qps=1.0))
+    keep(old, report(qps=1.0))
     now_s += 1.0
-    new.keep(report(qps=2.0, services=["x" * 4000], service_rates=[2, 1], cluster_id="y" * 4000))
-    new.keep(report("b:1", services=["x"], service_rates=[1] * 1000))
+    keep(new, report(qps=2.0, services=["x" * 4000], service_rates=[2, 1], cluster_id="y" * 4000))
+    keep(new, report("b:1", services=["x"], service_rates=[1] * 1000))
     assert new.own().ByteSize() < 100
     for answers in ([old.own(), new.own()], [new.own(), old.own()]):
         reader.take(answers)
