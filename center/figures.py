@@ -1,4 +1,4 @@
-"""What servers report for operators, and which servers have deregistered (`Goodbye`)."""
+"""Keep the metrics that servers report for the monitoring pages, and recent deregistrations."""
 
 from __future__ import annotations
 

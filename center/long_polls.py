@@ -106,7 +106,7 @@ class WaitingClients:
         self._turn_s, self._pause_s = -math.inf, 0.0
         self._compared = NO_STAMP  # the changes up to this map have been seen
         self._leaderless_s = math.inf  # an election runs, and clients may wait for it until then
-        self._sent_away_s = math.inf  # since then they are sent to other centers
+        self._sent_away_s = math.inf  # when this center began to send clients to other centers
         self._has_leader = False
         self._lost_s = -math.inf  # when the last leader was lost
         self._spread_s = SPREAD_S

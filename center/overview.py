@@ -40,7 +40,8 @@ ORPHANED_S = 86_400.0
 DEPARTED_MAX = 10_000
 """Most departures that are kept; those of services with other servers are dropped first."""
 RECENT_S = 60.0
-"""How long a server's deregistration (`Goodbye`) is kept for the other centers."""
+"""How long a center remembers that a server has deregistered, so that the other centers can tell
+an orderly stop from a crash."""
 ANSWERS_WAITING_MAX = 32
 
 UP, DRAINING, NOT_READY, SUSPECT = "UP", "DRAINING", "NOT_READY", "SUSPECT"

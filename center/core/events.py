@@ -136,8 +136,9 @@ class Occasion:
     """What a leader knows about a plan besides the servers.
 
     Attributes:
-        renews_loads: return new loads and ages; else only those of servers that change anyway.
-        loads: newer ones than the servers' entries have, by address.
+        renews_loads: the plan renews the load and age of every server; if False, only of the
+            servers that change otherwise.
+        loads: the newest load of each server, by address; its entry may have an older one.
         unreported: servers that only the adopted map has told of; their `weight` is from it.
         superseded: returns True once a change of the servers waits for this plan, which may then
             end with a SupersededError.
@@ -278,7 +279,11 @@ class Planned:
 
 @dataclass(frozen=True, slots=True)
 class ServerReport:
-    """A server reported to this center; `repeated`: as before here, but for its load."""
+    """A server reported to this center.
+
+    Attributes:
+        repeated: the report differs only in its load from the server's last one at this center.
+    """
 
     report: Report
     repeated: bool = False

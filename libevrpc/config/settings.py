@@ -232,7 +232,8 @@ class ServerSettings(Settings):
     )
     admins: tuple[str, ...] = rules.setting(
         (),
-        "the identities that may use the commands drain, resume, weight and share; empty: nobody",
+        "names of the tokens or client certificates that may run libevrpc drain, resume, weight and"
+        " share; if it is empty, the server refuses these commands",
     )
     ready_check_s: float = rules.span(1.0, "how often the function ready_check is called", 0.01)
 

@@ -91,7 +91,7 @@ class ServerArguments(TypedDict, total=False):
     adapt_weight: bool | None
     """centers adjust the weight to the load; false: it stays, and so do the server's keys"""
     admins: str | Sequence[str] | None
-    """the identities that may use the commands drain, resume, weight and share; empty: nobody"""
+    """names of the tokens or client certificates that may run libevrpc drain, resume, weight and share; if it is empty, the server refuses these commands"""
     ready_check_s: float | None
     """how often the function ready_check is called"""
 

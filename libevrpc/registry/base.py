@@ -64,7 +64,7 @@ class Announcement:
         methods: the services' methods as ``pkg.Service/Method``, sorted; for registries with one
             entry per method.
         drained: clients call the server only if they have no other one.
-        ready: False: they do not find it.
+        ready: if False, clients do not find the server.
     """
 
     address: str
