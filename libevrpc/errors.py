@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import IntEnum
+from typing import Self
 
 __all__ = [
     "ConfigError",
@@ -182,6 +183,9 @@ class RpcError(EvrpcError):
         details: string metadata that the server sent beside the error (user_fields).
     """
 
+    grpc_code: StatusCode | None = None
+    """For the library's own errors: the status that gRPC prescribes, where that is not `code`."""
+
     def __init__(
         self,
         code: StatusCode | int,
@@ -207,6 +211,11 @@ class RpcError(EvrpcError):
         if sent.isdecimal() and len(sent) <= 2 and 0 < int(sent) <= StatusCode.UNAUTHENTICATED:
             code = StatusCode(int(sent))
         return cls(code, text, errno=errno, details=details)
+
+    def over_grpc(self, code: StatusCode) -> Self:
+        """Set `grpc_code` by the table in gRPC's doc/statuscodes.md, and return the error."""
+        self.grpc_code = code
+        return self
 
     def __str__(self) -> str:
         return f"{self.code.name} ({self.errno}): {self.text}"

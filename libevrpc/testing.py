@@ -249,7 +249,7 @@ class _LocalCall:
     def identities(self, call: object) -> tuple[str, ...]:
         return (self._identity,) if self._identity else ()
 
-    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+    def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         return False
 
     def finish_deferred(self, result: Any, error: RpcError | None, controller: object) -> bool:

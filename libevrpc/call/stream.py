@@ -34,12 +34,13 @@ class Stream:
     Attributes:
         response: on a client, the reply to the call that has opened it.
         streams: those of the method whose messages it carries; `UNARY` for a raw stream.
+        compress_type: of the messages that are sent from now on; only gRPC compresses them.
         on_end: called once, without a lock, when the stream has ended.
     """
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
         self.response: Any = None
-        self.streams = streams
+        self.streams, self.compress_type = streams, 0
         self.on_end: list[Callable[[RpcError | None], object]] = []
         self._message_bytes_max = message_bytes_max
         self._binding: Binding[Engine] | None = None
@@ -205,8 +206,11 @@ class Stream:
         data = b"".join((data,))  # copies what its owner could change, and refuses text
         if len(data) > self._message_bytes_max:
             text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
-            raise RpcError(StatusCode.INVALID_ARGUMENT, text)
+            error = RpcError(StatusCode.INVALID_ARGUMENT, text)
+            raise error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)
         assert self._binding is not None
+        if self.compress_type:
+            data = self._binding.engine.deflated(self._id, data, self.compress_type)
         self._binding.act(self._binding.engine.send_message, self._id, data)
 
     def _take(self) -> bytes | None:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any
 
-from libevrpc.errors import Errno, RpcError
+from libevrpc.errors import Errno, RpcError, StatusCode
 
 _STEP_BYTES = 256 * 1024
 """Decompressed at a time, so that at most this much is beyond the limit."""
@@ -66,7 +66,7 @@ def decompress(kind: int, data: bytes, inflated_bytes_max: int) -> bytes:
             while piece:
                 size += len(piece)
                 if size > inflated_bytes_max:
-                    raise _bad(f"body inflates to over {inflated_bytes_max} bytes, the limit")
+                    raise _too_long(inflated_bytes_max)
                 pieces.append(piece)
                 piece = inflater.decompress(inflater.unconsumed_tail, _STEP_BYTES)
     except zlib.error as exc:
@@ -93,7 +93,7 @@ def _from_snappy(data: bytes, inflated_bytes_max: int) -> bytes:
     try:
         size = cramjam.snappy.decompress_raw_len(data)  # the stream begins with it
         if size > inflated_bytes_max:
-            raise _bad(f"body inflates to over {inflated_bytes_max} bytes, the limit")
+            raise _too_long(inflated_bytes_max)
         return bytes(cramjam.snappy.decompress_raw(data))
     except cramjam.DecompressionError as exc:
         raise _bad(f"body is not snappy: {exc}") from None
@@ -108,4 +108,9 @@ def _window_bits(kind: int) -> int:
 
 
 def _bad(text: str) -> RpcError:
-    return RpcError.from_errno(Errno.BAD_REQUEST, text)
+    return RpcError.from_errno(Errno.BAD_REQUEST, text).over_grpc(StatusCode.INTERNAL)
+
+
+def _too_long(inflated_bytes_max: int) -> RpcError:
+    error = _bad(f"body inflates to over {inflated_bytes_max} bytes, the limit")
+    return error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)

@@ -23,6 +23,10 @@ if TYPE_CHECKING:
 
 EXPIRED = "deadline reached before the handler finished"
 """Text of the error that the server itself sends for a call whose deadline has passed."""
+ANY_METHOD = "*"
+"""The `method` of a `Callee` that takes the requests for all names that no other one has."""
+NO_DEADLINE_S = 1e9
+"""The time-out of a call without a deadline: 31 years. gRPC sends none from half of this on."""
 IDLE, STOPPING = "idle", "stopping"
 """The reasons for a GOAWAY. After the first, the server takes calls on a new connection."""
 
@@ -150,6 +154,14 @@ class Engine(ABC):
 
     def inflated(self, message: bytes) -> bytes:
         """Return a message of a stream as the program gets it. Needs no lock."""
+        return message
+
+    def deflated(self, stream_id: int, message: bytes, compress_type: int) -> bytes:
+        """Return a message for `send_message`, compressed if the peer can read that. Needs no lock.
+
+        A stream has one compression: that of its request on a client. On a server it is that of
+        `send_headers`, or else that of the first message.
+        """
         return message
 
     def close_stream(self, stream_id: int, error: RpcError | None, must_arrive: bool) -> bool:
@@ -284,9 +296,16 @@ class ServerEngine(Engine):
         """Return False if the client reads no messages on the stream of a request."""
         return True
 
-    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
-        """Send initial metadata now; return False if the reply has to carry them as well."""
+    def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
+        """Send initial metadata now; return False if the reply has to carry them as well.
+
+        From then on, messages can be compressed only by `compress_type`.
+        """
         return False
+
+    def user_agent(self, request: Request) -> str:
+        """Return how the caller's library names itself, if it does. Needs no lock."""
+        return ""
 
     def greet(self, client_timeout_s: float, stopping: bool) -> None:
         """Answer a `Hello`."""
@@ -308,7 +327,13 @@ class ServerEngine(Engine):
 
 @dataclass(slots=True)
 class RequestExtras:
-    """What few requests have beside body and metadata; see `Request`."""
+    """What few requests have beside body and metadata; see `Request`.
+
+    Attributes:
+        reports_headers: initial metadata becomes a `Headers` event, also for a call without a
+            stream, and the reply has only the trailing metadata. Only gRPC has both kinds.
+        user_agent: how the caller names itself, where the protocol has a place for that.
+    """
 
     attachment: bytes = b""
     compress_type: int = 0
@@ -316,6 +341,8 @@ class RequestExtras:
     checksum: bool = False
     oneway: bool = False
     streams: Streams | None = None
+    reports_headers: bool = False
+    user_agent: str = ""
 
 
 class RequestEncoder(Protocol):

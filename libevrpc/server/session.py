@@ -267,10 +267,10 @@ class Session(SessionCore):
         """See `TableOwner`."""
         return ServerStream(self._engines.binding_of(request.engine), request)
 
-    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+    def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `TableOwner`."""
         binding = self._engines.binding_of(request.engine)
-        return binding.act(binding.engine.send_headers, request, fields)
+        return binding.act(binding.engine.send_headers, request, fields, compress_type)
 
     def expect_heartbeats(self) -> None:
         """Close the connection from now on if the peer is silent: it has sent a heartbeat.

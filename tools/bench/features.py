@@ -100,7 +100,7 @@ def serve_libevrpc(cert: str = "", limit: str = "", workers: str = str(WORKERS))
 def grpc_listen(server: Any, name: str, cert: str) -> str:
     import grpc
 
-    methods = {name: grpc.unary_unary_rpc_method_handler(getattr(Bench(), name))}
+    methods: Any = {name: grpc.unary_unary_rpc_method_handler(getattr(Bench(), name))}
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("Bench", methods)])
     if not cert:
         return f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
@@ -233,7 +233,7 @@ def tls() -> None:
         trust = grpc.ssl_channel_credentials(issuer.cert_pem.bytes())
         plain, secure = (enter(child("grpcio", own))[1] for own, _ in files)
         theirs = enter(grpc.insecure_channel(plain)), enter(grpc.secure_channel(secure, trust))
-        pairs = {
+        pairs: dict[str, list[Any]] = {
             "libevrpc": [partial(each.call, "Bench.echo") for each in ours],
             "grpcio": [each.unary_unary("/Bench/echo") for each in theirs],
         }

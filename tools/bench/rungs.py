@@ -194,6 +194,7 @@ def grpcio_server(rung: Rung, stack: ExitStack) -> str:
         port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
         return f"127.0.0.1:{port}"
 
+    server: Any
     if "async" in rung:
         asyncio.set_event_loop(loop := uvloop.new_event_loop())
         server = grpc.aio.server(interceptors=[AsyncPass()] * ("interceptor" in rung))

@@ -21,6 +21,8 @@ packages=(
   libfaketime           # wall clocks that jump: unit_test/faults/test_clock.py
   chromium-driver       # the pages in a browser: unit_test/center/test_cluster_page.py
   fonts-dejavu-core
+  nginx                 # proxies in front of gRPC: unit_test/interop/test_proxies.py
+  haproxy
   prometheus            # scrapes a cluster: unit_test/center/test_services.py
 )
 

@@ -25,7 +25,7 @@ def test_an_engine_has_no_streams_metadata_or_notices_by_default():
     server, client = Lines(), MprpcClient(LIMITS, "little")
     request = Request(server, Head("a", "b"))
     assert server.accepts_messages(request)
-    assert not server.send_headers(request, {"key": "value"})
+    assert not server.send_headers(request, {"key": "value"}, 0)
     assert not any([server.greeted, server.go_away("idle"), server.time_out(), server.held_bytes])
     assert not any([client.has_room(1), client.close_stream(1, None, True), client.partial])
     assert client.expected_bytes() == client.stream_counts() == (0, 0)

@@ -10,11 +10,11 @@ from urllib.parse import quote
 from h2 import events
 from h2.errors import ErrorCodes
 
-from libevrpc.encoding.compress import CompressType
+from libevrpc.encoding.compress import CompressType, compress
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
 from libevrpc.net.pieces import Frame
 from libevrpc.protocols import events as own
-from libevrpc.protocols.engine import STOPPING, ClientEngine, RequestExtras, Sender
+from libevrpc.protocols.engine import NO_DEADLINE_S, STOPPING, ClientEngine, RequestExtras, Sender
 from libevrpc.protocols.events import GoAway, MessageLimits, Reply, Returned, StreamOpened, Writable
 from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING,
@@ -53,7 +53,8 @@ class _Request(GrpcCall):
     """
 
     sender: Sender
-    begun = False
+    begun = reports_headers = False
+    compress_type = 0
 
     def __init__(self, head: Headers, body: bytes | None) -> None:
         super().__init__()
@@ -102,10 +103,16 @@ class GrpcEncoder:
             head += written
         if extras.oneway:
             head.append((ONEWAY_FIELD, "1"))
+        if extras.user_agent:
+            head.append(("user-agent", extras.user_agent))
         sends_many, receives_many = extras.streams or own.UNARY
         body = Compressed(payload) if extras.compress_type else payload
         request = _Request(head, None if sends_many else body)
         request.streams, request.receives_many = extras.streams is not None, receives_many
+        request.reports_headers, request.compress_type = (
+            extras.reports_headers,
+            extras.compress_type,
+        )
         return request
 
 
@@ -160,7 +167,9 @@ class GrpcClient(Http2Engine[_Request], ClientEngine):
             if left_ms <= 0:
                 continue  # `cancel` follows
             timeout = f"{left_ms}m" if left_ms < 10**8 else f"{left_ms // 60_000}M"  # 8 digits
-            head = [*self._head, *request.head, ("grpc-timeout", timeout)]
+            head = [*self._head, *request.head]
+            if left_ms < NO_DEADLINE_S * 500:
+                head.append(("grpc-timeout", timeout))
             if token := self._read_token():
                 head.append(("authorization", f"Bearer {token.decode()}"))
             # The messages of a stream cannot be sent again, so it counts as sent.
@@ -191,6 +200,11 @@ class GrpcClient(Http2Engine[_Request], ClientEngine):
         if (request := self._by_key.get(stream_id)) is not None:
             request.begun = True
             self._queue(request, data)
+
+    def deflated(self, stream_id: int, message: bytes, compress_type: int) -> bytes:
+        """See `Engine`."""
+        kind = getattr(self._by_key.get(stream_id), "compress_type", 0)
+        return Compressed(compress(kind, message)) if kind else message
 
     def end_stream(self, stream_id: int) -> None:
         """See `ClientEngine`."""
@@ -227,8 +241,10 @@ class GrpcClient(Http2Engine[_Request], ClientEngine):
                 error = error or read_status(call.headers)
             if error:
                 self._fail(call, error)
-            elif call.streams and "grpc-status" not in call.headers:
-                self._events.append(own.Headers(call.key, read_metadata(call.headers)))
+            elif (call.streams or call.reports_headers) and "grpc-status" not in call.headers:
+                self._events.append(own.Headers(call.key, fields := read_metadata(call.headers)))
+                for key in fields if call.reports_headers else ():
+                    del call.headers[key]
         elif isinstance(event, events.StreamEnded):
             error = read_status(call.headers)
             if error is None and (call.buffer or (call.message is None and not call.receives_many)):

@@ -14,6 +14,7 @@ from libevrpc.errors import (
     StatusCode,
     errno_of,
 )
+from libevrpc.protocols import metadata
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
 
 Headers = list[tuple[str, str]]
@@ -27,9 +28,11 @@ CONTENT_TYPES = {name: kind for kind, name in MEDIA_TYPES.items()} | {"applicati
 ACCEPT_ENCODING = ("grpc-accept-encoding", "identity,deflate,gzip")
 ERRNO_HEADER = f"{OWN_PREFIX}errno"
 """A status alone does not show whether the method was executed; the number does."""
+STATUS_HEADER = f"{OWN_PREFIX}status"
+"""The status for our own clients, the same over all protocols; see `RpcError.grpc_code`."""
 
 _KEY = re.compile(
-    rf"(?!{OWN_PREFIX}|grpc-(?!.*-bin$)|(te|host|user-agent|content-(type|length)"
+    rf"(?!{OWN_PREFIX}|grpc-(?!.*-bin$|retry-pushback-ms$)|(te|host|user-agent|content-(type|length)"
     r"|(proxy-)?connection|keep-alive|upgrade|transfer-encoding)$)[0-9a-z_.-]+"
 )
 """Not the headers of gRPC itself, nor those that RFC 9113, 8.2.2 forbids."""
@@ -48,14 +51,14 @@ _CODE_OF_HTTP = {
 
 def joined(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
     """Return headers by name: repeated ones joined by commas, base64 with its padding."""
-    found: dict[str, str] = {}
+    found = []
     for name, value in headers:
         padded = value
         if name.endswith("-bin"):  # a proxy may have joined them already
             parts = map(str.strip, value.split(","))
             padded = ",".join(each + "=" * (-len(each) % 4) for each in parts)
-        found[name] = f"{found[name]},{padded}" if name in found else padded
-    return found
+        found.append((name, padded))
+    return metadata.joined(found)
 
 
 def read_metadata(headers: Mapping[str, str]) -> dict[str, str]:
@@ -76,7 +79,10 @@ def write_metadata(fields: Mapping[str, str]) -> Headers:
         if name.endswith("-bin"):
             headers += [(name, each) for each in value.split(",") if _BASE64.fullmatch(each)]
         else:
-            headers.append((name, quote(value.strip(" "), _PRINTABLE, errors="replace")))
+            headers += [
+                (name, quote(each.strip(" "), _PRINTABLE, errors="replace"))
+                for each in metadata.values_of(name, value)
+            ]
     return headers
 
 
@@ -89,7 +95,8 @@ def write_status(error: RpcError) -> Headers:
     ):
         shown = shown[: len(shown) * 3 // 4]
     return [
-        ("grpc-status", str(int(error.code))),
+        ("grpc-status", str(int(error.grpc_code or error.code))),
+        *([(STATUS_HEADER, str(int(error.code)))] if error.grpc_code else ()),
         ("grpc-message", re.sub("^ | $", "%20", text)),
         (ERRNO_HEADER, str(error.errno)),
         *write_metadata(error.details),
@@ -109,4 +116,5 @@ def read_status(headers: Mapping[str, str]) -> RpcError | None:
     errno = STATUS_ERRNO_BASE + code if code is StatusCode.RESOURCE_EXHAUSTED else errno_of(code)
     if re.fullmatch("[1-9][0-9]{0,9}", headers.get(ERRNO_HEADER, "")):
         errno = int(headers[ERRNO_HEADER])
+    code = _CODES.get(headers.get(STATUS_HEADER, "")) or code
     return RpcError(code, unquote(headers.get("grpc-message", "")), errno=errno)

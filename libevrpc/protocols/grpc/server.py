@@ -15,6 +15,7 @@ from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import (
+    ANY_METHOD,
     STOPPING,
     Callee,
     MissingMethod,
@@ -67,6 +68,7 @@ class _Call(GrpcCall):
     passed_on = False  # its request was an event, and is not answered yet
     responded = False  # the headers are sent
     http_status = "200"
+    gzip = False
     content_type = 0
 
 
@@ -160,7 +162,11 @@ class GrpcServer(Http2Engine[_Call], ServerEngine):
             self._pass_on(request)
             return None
         # Proxies match their deny rules against the path, so another spelling would pass them.
-        if entry.shape is None and path != (exact := f"/{entry.service}/{entry.method}"):
+        if (
+            entry.shape is None
+            and entry.method != ANY_METHOD
+            and path != (exact := f"/{entry.service}/{entry.method}")
+        ):
             text = f"over gRPC, the path of this method is exactly {exact}"
             return RpcError.from_errno(Errno.NO_METHOD, text)
         if any(entry.streams):
@@ -268,7 +274,9 @@ class GrpcServer(Http2Engine[_Call], ServerEngine):
         body, call = entry.encode(result, request.head.content_type), request.state
         if extras is None:
             return body
-        accepted = not call.responded and "gzip" in call.headers.get("grpc-accept-encoding", "")
+        accepted = call.gzip or (
+            not call.responded and "gzip" in call.headers.get("grpc-accept-encoding", "")
+        )
         if accepted and extras.compress_type:
             body = Compressed(compress(CompressType.GZIP, body))
         return Response(len(body), (body, write_metadata(extras.response_fields)))
@@ -285,10 +293,25 @@ class GrpcServer(Http2Engine[_Call], ServerEngine):
             self._send_response(call, body)
         self._finish(call, [_OK, *trailers])
 
-    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+    def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine`."""
-        self._begin_response(request.state, write_metadata(fields))
+        call = request.state
+        if not call.responded:
+            call.gzip = compress_type and "gzip" in call.headers.get("grpc-accept-encoding", "")
+        encoding = [("grpc-encoding", "gzip")] if call.gzip else []
+        self._begin_response(call, encoding + write_metadata(fields))
         return True
+
+    def user_agent(self, request: Request) -> str:
+        """See `ServerEngine`."""
+        return str(request.state.headers.get("user-agent", ""))
+
+    def deflated(self, stream_id: int, message: bytes, compress_type: int) -> bytes:
+        """See `Engine`."""
+        call = self._by_key.get(stream_id)
+        if call and not call.responded:
+            call.gzip = "gzip" in call.headers.get("grpc-accept-encoding", "")
+        return Compressed(compress(CompressType.GZIP, message)) if call and call.gzip else message
 
     def send_message(self, stream_id: int, data: bytes) -> None:
         """See `Engine`."""

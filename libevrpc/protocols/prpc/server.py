@@ -201,7 +201,7 @@ class PrpcServer(PrpcEngine, ServerEngine):
         """See `ServerEngine`."""
         return bool(request.state.peer.writable)
 
-    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+    def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine`. Clients of earlier versions get the metadata with the reply."""
         stream: _Stream | None = request.state
         if stream is not None and stream.connected and not stream.ended and any(stream.streams):

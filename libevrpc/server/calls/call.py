@@ -78,7 +78,7 @@ class CallOwner(Protocol):
     def identities(self, call: Any) -> tuple[str, ...]:
         """Return the names of a call's caller."""
 
-    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+    def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine.send_headers`."""
 
 
@@ -434,4 +434,5 @@ def _sendable(error: RpcError, fields: Mapping[Any, Any]) -> RpcError:
         for key, value in fields.items()
         if isinstance(key, str) and isinstance(value, str)
     }
-    return RpcError(code, str(error.text), errno=errno, details=details)
+    sendable = RpcError(code, str(error.text), errno=errno, details=details)
+    return sendable if error.grpc_code is None else sendable.over_grpc(error.grpc_code)

@@ -15,7 +15,8 @@ from libevrpc.call.stream import Stream
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.events import Request
-from libevrpc.server.calls.grpcio_context import GrpcioContext, Pairs
+from libevrpc.protocols.metadata import Pairs
+from libevrpc.server.calls.grpcio_context import GrpcioContext
 from libevrpc.server.calls.stream import ServerStream
 
 log = get_logger(__name__)

@@ -2,34 +2,17 @@
 
 from __future__ import annotations
 
-from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Generator, Iterable, Mapping
+from collections.abc import Awaitable, Generator
 from time import monotonic
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 
 from libevrpc.errors import RpcError, StatusCode
-
-Pairs = Iterable[tuple[str, str | bytes]] | Mapping[str, str | bytes]
-
-
-class Metadatum(NamedTuple):
-    """One entry of metadata; the value is bytes if the key ends with -bin."""
-
-    key: str
-    value: str | bytes
+from libevrpc.protocols.metadata import Metadatum, Pairs, fields_of, pairs_of
 
 
 class _Done:
     def __await__(self) -> Generator[None, None, None]:
         yield from ()
-
-
-def _fields(pairs: Pairs) -> dict[str, str]:
-    fields: dict[str, str] = {}
-    for key, value in pairs.items() if isinstance(pairs, Mapping) else pairs:
-        text = b64encode(value).decode() if isinstance(value, bytes) else value
-        fields[key] = f"{fields[key]},{text}" if key in fields else text
-    return fields
 
 
 class GrpcioContext:
@@ -41,12 +24,13 @@ class GrpcioContext:
     _failure: RpcError | None = None
     aborted = code_is_set = False
     response_fields: dict[str, str]
+    compress_type: int
 
     def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
         """Raise the `RpcError` that fails the call, even if the handler catches it."""
         self._details, self.aborted, self.code_is_set = details, True, True
         self._fail(error := RpcError(code, details))  # first: the metadata may be invalid
-        error.details = _fields(trailing_metadata)
+        error.details = fields_of(trailing_metadata)
         raise error
 
     def _fail(self, error: RpcError) -> None:
@@ -75,22 +59,16 @@ class GrpcioContext:
 
     def invocation_metadata(self) -> tuple[Metadatum, ...]:
         """Return the metadata of the request."""
-        found: list[Metadatum] = []
-        for key, value in (self._call.request.user_fields or {}).items():
-            if key.endswith("-bin"):
-                found += [Metadatum(key, b64decode(each)) for each in value.split(",")]
-            else:
-                found.append(Metadatum(key, value))
-        return tuple(found)
+        return pairs_of(self._call.request.user_fields or {})
 
     def set_trailing_metadata(self, metadata: Pairs) -> None:
         """Add to `response_fields`."""
-        self.response_fields.update(_fields(metadata))
+        self.response_fields.update(fields_of(metadata))
 
     def send_initial_metadata(self, metadata: Pairs) -> Awaitable[None]:
         """Send metadata before the responses of a stream; else with the reply. May be awaited."""
-        fields = _fields(metadata)
-        if not self._call.owner.send_headers(self._call.request, fields):
+        fields = fields_of(metadata)
+        if not self._call.owner.send_headers(self._call.request, fields, self.compress_type):
             self.response_fields.update(fields)
         return _Done()
 

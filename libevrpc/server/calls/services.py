@@ -21,7 +21,7 @@ from libevrpc.encoding.protobufs import (
     parse_text,
     parser_of,
 )
-from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
+from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode, UsageError, with_article
 from libevrpc.protocols.engine import ObjectShape
 from libevrpc.server.calls.handlers import (
     protobuf_handler,
@@ -101,7 +101,8 @@ def _protobuf_decoder(method: MethodDescriptor, json: JsonRules) -> Callable[[by
             return parse_text(request_class, payload, content_type, json)
         except DecodeError as exc:
             text = f"request is not {with_article(name)}: {exc}"
-            raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
+            error = RpcError.from_errno(Errno.BAD_REQUEST, text)
+            raise error.over_grpc(StatusCode.INTERNAL) from None
 
     return decode
 

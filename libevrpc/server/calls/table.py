@@ -51,7 +51,7 @@ class TableOwner(Protocol):
     def open_stream(self, request: Request) -> ServerStream:
         """Return the stream that a request offers."""
 
-    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+    def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine.send_headers`. Thread-safe."""
 
     def expect_heartbeats(self) -> None:
@@ -391,7 +391,9 @@ class CallTable(TableCore):
         if isinstance(outcome, RpcError) or len(outcome) <= limit:
             return outcome
         text = f"reply of {len(outcome)} bytes, limit {limit} (body_bytes_max)"
-        return RpcError.from_errno(Errno.BAD_RESPONSE, text)
+        return RpcError.from_errno(Errno.BAD_RESPONSE, text).over_grpc(
+            StatusCode.RESOURCE_EXHAUSTED
+        )
 
     def replace_answer(self, call: ServerCall, answer: Outcome) -> None:
         """Send an error in place of an answer for which the connection has no room.
@@ -423,9 +425,9 @@ class CallTable(TableCore):
         """See `CallOwner`."""
         return self.credentials.identities(call.token_name)
 
-    def send_headers(self, request: Request, fields: Mapping[str, str]) -> bool:
+    def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `CallOwner`."""
-        return self.owner.send_headers(request, fields)
+        return self.owner.send_headers(request, fields, compress_type)
 
     # -- interruptions ------------------------------------------------------------------
 
