@@ -1,0 +1,3 @@
+"""Part of `libevrpc.grpc`."""
+
+__all__: list[str] = []
