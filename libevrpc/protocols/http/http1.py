@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Any, Final
-from urllib.parse import unquote
 
 import h11
 
@@ -22,6 +21,7 @@ from libevrpc.protocols.http.messages import (
     HttpLimits,
     HttpReply,
     HttpRequest,
+    path_and_query,
 )
 
 METHOD_CHARS_MAX: Final = 20
@@ -37,10 +37,6 @@ CHUNK_BYTES_MIN: Final = 32
 _METHODS = frozenset(
     (b"GET", b"HEAD", b"POST", b"PUT", b"PATCH", b"DELETE", b"OPTIONS", b"CONNECT", b"TRACE")
 )
-_MESSAGE_HEADERS = frozenset({"content-length", "transfer-encoding", "host"})
-"""Headers that only this file writes: they decide where a message ends."""
-_BARE = (HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED)
-"""Statuses that have no body."""
 _NOT_DONE = (h11.IDLE, h11.SEND_BODY, h11.MUST_CLOSE, h11.ERROR)
 """States of a client whose connection ends with the answer: it asked for that, or is not read
 further."""
@@ -208,22 +204,15 @@ class HttpConnection:
         """
         peer = self._peer
         self.whole = True
-        headers = [
-            (name, value)
-            for name, value in ((_token(name), _value(value)) for name, value in reply.headers)
-            if name
-        ]
-        bare = reply.status in _BARE
-        if not bare:
-            headers.append((b"Content-Length", str(len(reply.body)).encode()))
+        headers = reply.sent_headers()
         if close or peer.their_state in _NOT_DONE:
             headers.append((b"Connection", b"close"))  # see `_NOT_DONE`
         response = h11.Response(
             status_code=reply.status, headers=headers, reason=_reason(reply.status)
         )
         out = bytes(peer.send(response) or b"")
-        if reply.body and not bare and not (self.head and self.head.method == "HEAD"):
-            out += peer.send(h11.Data(data=reply.body)) or b""
+        if body := reply.sent_body(self.head.method if self.head else ""):
+            out += peer.send(h11.Data(data=body)) or b""
         out += peer.send(h11.EndOfMessage()) or b""
         self.closing = peer.our_state is not h11.DONE or peer.their_state is not h11.DONE
         return out
@@ -265,8 +254,7 @@ def _target(text: str, method: bytes) -> tuple[str, str]:
         _, scheme, rest = text.partition("://")
         if scheme:  # as sent to a proxy
             text = "/" + rest.partition("/")[2]
-    path, _, query = text.partition("?")
-    return unquote(path, errors="replace"), query
+    return path_and_query(text)
 
 
 def _plain(exc: h11.RemoteProtocolError) -> str:
@@ -279,19 +267,6 @@ def _reason(status: int) -> bytes:
         return HTTPStatus(status).phrase.encode("ascii")
     except ValueError:
         return b""
-
-
-def _token(name: str) -> bytes:
-    """Return a header's name; empty if it is invalid, or a header that only this file writes."""
-    fit = name.isascii() and name.replace("-", "").replace("_", "").isalnum()
-    ours = name.lower() in _MESSAGE_HEADERS or name.lower() == "connection"
-    return name.encode("ascii") if fit and not ours else b""
-
-
-def _value(value: str) -> bytes:
-    """Return a header's value in one line."""
-    plain = "".join(letter if letter.isprintable() else " " for letter in value)
-    return plain.strip().encode(errors="replace")
 
 
 class HttpAnswerReader:

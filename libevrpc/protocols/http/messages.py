@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
+from urllib.parse import unquote
+
+_ENGINE_HEADERS: Final = frozenset({"connection", "content-length", "host", "transfer-encoding"})
+"""Headers that a page cannot set: they decide where a message ends."""
+_BARE: Final = (204, 304)
+"""Statuses that have no body (RFC 9110, 6.4.1)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +47,12 @@ class HttpHead:
     headers: dict[str, str]
     body_follows: bool
     waits: bool
+
+
+def path_and_query(target: str) -> tuple[str, str]:
+    """Return the parts of `/path?query` as `HttpHead` has them."""
+    path, _, query = target.partition("?")
+    return unquote(path, errors="replace"), query
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +96,19 @@ class HttpReply:
         if not (200 <= self.status <= 599 and isinstance(body, bytes) and texts):
             raise ValueError(f"no HTTP reply: status {self.status!r}, headers {self.headers!r}")
 
+    def sent_headers(self) -> list[tuple[bytes, bytes]]:
+        """Return the headers that HTTP allows, each value in one line, and Content-Length."""
+        headers = [
+            (name.encode(), _one_line(value)) for name, value in self.headers if _is_allowed(name)
+        ]
+        if self.status not in _BARE:
+            headers.append((b"Content-Length", b"%d" % len(self.body)))
+        return headers
+
+    def sent_body(self, method: str) -> bytes:
+        """Return the body that answers a request with this method."""
+        return b"" if method == "HEAD" or self.status in _BARE else self.body
+
     @staticmethod
     def text(status: int, text: str, *headers: tuple[str, str]) -> HttpReply:
         """Return a reply of plain text."""
@@ -100,6 +125,16 @@ class HttpReply:
         body = re.sub(r"[\x7f-\x9f]", lambda found: f"\\u{ord(found[0]):04x}", body)
         kind = ("Content-Type", "application/json")
         return HttpReply(status, body.encode(errors="replace"), (kind, *headers))
+
+
+def _is_allowed(name: str) -> bool:
+    is_valid = name.isascii() and name.replace("-", "").replace("_", "").isalnum()
+    return is_valid and name.lower() not in _ENGINE_HEADERS
+
+
+def _one_line(value: str) -> bytes:
+    plain = "".join(letter if letter.isprintable() else " " for letter in value)
+    return plain.strip().encode(errors="replace")
 
 
 @dataclass(frozen=True, slots=True)
