@@ -6,10 +6,11 @@ Only what is stable from protobuf 5.29 to 7: descriptors and `message_factory`.
 from __future__ import annotations
 
 import re
+from codecs import BOM_UTF8
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import IntEnum
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
 
 from google.protobuf import message_factory
@@ -47,6 +48,7 @@ class JsonRules:
 
 
 _USUAL_RULES = JsonRules()
+_JSON_TYPES = (ContentType.JSON, ContentType.PROTO_JSON)
 _WELL_KNOWN_FILES = frozenset(
     f"google/protobuf/{name}.proto"
     for name in ("any", "duration", "field_mask", "struct", "timestamp", "wrappers")
@@ -118,18 +120,10 @@ def parse_text(
         RpcError: 1003, the body is not one, or lacks a required field, or the content type is
             unknown.
     """
-    import json
-
-    from google.protobuf import json_format, text_format
-
-    from libevrpc.encoding.values import check_json
-
+    json_format, text_format = _formats()
     try:
-        if content_type in (ContentType.JSON, ContentType.PROTO_JSON):
-            check_json(body)
-            text = body.decode("utf-8-sig")
-            message = json_format.Parse(text, cls(), ignore_unknown_fields=not rules.refuse_unknown)
-            check_parsed(json.loads(text), cls.DESCRIPTOR)
+        if content_type in _JSON_TYPES:
+            message = _parse_json(cls, body, rules)
         elif content_type == ContentType.PROTO_TEXT:
             message = text_format.Parse(body, cls())
         else:
@@ -142,6 +136,56 @@ def parse_text(
         raise RpcError.from_errno(
             Errno.BAD_REQUEST, f"body is not {with_article(name)}: {exc}"
         ) from None
+
+
+def _parse_json(cls: type[Message], body: bytes, rules: JsonRules) -> Message:
+    """Do what `json_format.Parse` does, but keep the decoded JSON for `check_parsed`."""
+    json_format, message = _formats()[0], cls()
+    value = _json_reader()(body)
+    try:
+        json_format.ParseDict(value, message, not rules.refuse_unknown)
+    except json_format.ParseError:
+        raise
+    except Exception as exc:  # it does not check all types; `Parse` catches the same
+        raise ValueError(f"Failed to parse JSON: {type(exc).__name__}: {exc}.") from exc
+    check_parsed(value, cls.DESCRIPTOR)
+    return message
+
+
+@cache
+def _formats() -> tuple[Any, Any]:
+    """Return protobuf's `json_format` and `text_format`, which most programs never need."""
+    from google.protobuf import json_format, text_format
+
+    return json_format, text_format
+
+
+@cache
+def _json_reader() -> Callable[[bytes], Any]:
+    """Return the function that decodes a body's JSON; it raises ValueError or RecursionError."""
+    from json import JSONDecoder
+
+    from libevrpc.encoding.values import check_json
+
+    decode = JSONDecoder(object_pairs_hook=_without_duplicates).decode
+
+    def read(body: bytes) -> Any:
+        check_json(body)
+        try:
+            return decode(body.removeprefix(BOM_UTF8).decode())
+        except ValueError as exc:
+            raise ValueError(f"Failed to load JSON: {exc}.") from None
+
+    return read
+
+
+def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = {}
+    for name, value in pairs:
+        if name in found:
+            raise ValueError(f"duplicate key {name}")
+        found[name] = value
+    return found
 
 
 def check_parsed(value: Any, descriptor: Any) -> None:
@@ -186,18 +230,18 @@ def format_text(message: Any, content_type: int, rules: JsonRules = _USUAL_RULES
             value that JSON cannot carry: an instant out of range, an `Any` of an unknown type, an
             infinite number.
     """
-    from google.protobuf import json_format, text_format
-
+    json_format, text_format = _formats()
     try:
         if not message.IsInitialized():
             raise ValueError(_missing(message))
-        if content_type in (ContentType.JSON, ContentType.PROTO_JSON):
+        if content_type in _JSON_TYPES:
             proto_names = content_type == ContentType.JSON and not rules.camel_case
-            return json_format.MessageToJson(
+            text: str = json_format.MessageToJson(
                 message, indent=None, preserving_proto_field_name=proto_names
-            ).encode()
+            )
+            return text.encode()
         if content_type == ContentType.PROTO_TEXT:
-            return text_format.MessageToString(message).encode()
+            return str.encode(text_format.MessageToString(message))
     except (json_format.Error, ValueError, TypeError, RecursionError) as exc:
         name = message.DESCRIPTOR.full_name
         text = f"{name} cannot be sent as text: {exc}"

@@ -55,6 +55,7 @@ def test_bodies_are_those_of_other_peers() -> None:
         (JSON, b'"hi"'),
         (JSON, b'["hi"]'),
         (JSON, b'{"correlationId": "x"}'),
+        (JSON, b'{"correlationId": 1, "correlationId": 2}'),
         (JSON, b'{"correlationId": 9223372036854775808}'),
         (JSON, b'{"correlationId":' + b"9" * 5000 + b"}"),
         (JSON, b"[" * 100_000),
@@ -69,6 +70,11 @@ def test_body_that_cannot_be_read_is_refused_by_name(kind: int, body: bytes) -> 
     with pytest.raises(RpcError, match="body is not an evrpc.CancelRequest: ") as caught:
         parse_text(CancelRequest, body, kind)
     assert caught.value.errno == Errno.BAD_REQUEST
+
+
+def test_json_may_begin_with_a_byte_order_mark() -> None:
+    body = '{"correlationId": 7}'.encode("utf-8-sig")
+    assert parse_text(CancelRequest, body, JSON) == CancelRequest(correlation_id=7)
 
 
 def test_depth_of_a_body_is_bounded() -> None:

@@ -1,20 +1,24 @@
-"""Reads and writes HTTP/1.1 by h11; no other file uses it.
+"""Reads and writes HTTP/1.1 (RFC 9112). The parser is httptools (llhttp); no other file uses it.
 
 A server uses `HttpConnection`, which reads one request at a time: what follows is read after the
 answer. A client that sends one request uses `HttpAnswerReader`.
+
+httptools limits no length, and does not say where a message ends, though another protocol may
+follow. So `_Reader` cuts the stream, and gives it one head or one part of a chunk at a time.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
+import re
 from http import HTTPStatus
-from typing import Any, Final
+from typing import Final
 
-import h11
+from httptools import HttpParserError, HttpResponseParser
 
 from libevrpc.errors import ProtocolError
 from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe
 from libevrpc.protocols.http.messages import (
+    BARE_STATUSES,
     HttpAnswer,
     HttpFault,
     HttpHead,
@@ -34,12 +38,20 @@ CHUNKS_FREE: Final = 1024
 """A body with more chunks than this must have `CHUNK_BYTES_MIN` in each, on average."""
 CHUNK_BYTES_MIN: Final = 32
 """Least mean length of many chunks. Shorter ones let a few MiB take seconds."""
+CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+"""Tells a client that `waits` to send its body."""
 _METHODS = frozenset(
     (b"GET", b"HEAD", b"POST", b"PUT", b"PATCH", b"DELETE", b"OPTIONS", b"CONNECT", b"TRACE")
 )
-_NOT_DONE = (h11.IDLE, h11.SEND_BODY, h11.MUST_CLOSE, h11.ERROR)
-"""States of a client whose connection ends with the answer: it asked for that, or is not read
-further."""
+_LENGTH_DIGITS_MAX = 20
+_HEAD_END = re.compile(rb"\n\r?\n")
+# The first lines are not left to llhttp: it refuses methods that it does not know, and the path
+# behind TinyRPC's CONNECT, and it accepts RTSP.
+_REQUEST_LINE = re.compile(r"([-!#$%&'*+.^_`|~0-9A-Za-z]+) ([!-~]+) HTTP/([0-9]\.[0-9])")
+_STATUS_LINE = re.compile(r"HTTP/1\.[0-9] ([1-9][0-9][0-9])(?: .*)?")
+_NEUTRAL_LINE = b"HTTP/1.1 200 OK\r\n"
+"""What llhttp gets in their place. In a request, httptools would stop at an `Upgrade` header."""
+_STATUS_LINES = {each.value: f"HTTP/1.1 {each.value} {each.phrase}".encode() for each in HTTPStatus}
 
 
 def probe_http(head: bytes) -> Probe:
@@ -61,6 +73,180 @@ def probe_http(head: bytes) -> Probe:
     return Probe.YES if word and target.startswith((b"/", b"*", b"h")) else Probe.NO
 
 
+# -- requests and answers alike -------------------------------------------------------------
+
+
+class _UnreadableError(Exception):
+    """A message cannot be read further; a server answers it with `status`."""
+
+    def __init__(self, status: int, text: str) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+class _Headers:
+    """Collects what httptools reports of a head, as `HttpHead.headers` has it."""
+
+    __slots__ = ("found",)
+
+    def __init__(self) -> None:
+        self.found: dict[str, str] = {}
+
+    def on_header(self, raw_name: bytes, raw_value: bytes) -> None:
+        name, found = raw_name.decode().lower(), self.found
+        try:
+            value = raw_value.decode().rstrip(" \t")
+        except UnicodeDecodeError:
+            value = raw_value.decode("latin-1").rstrip(" \t")
+        found[name] = f"{found[name]}, {value}" if name in found else value
+
+
+class _Chunks:
+    """Collects what httptools reports of a chunked body.
+
+    Attributes:
+        count: of the lines with a size.
+        ended: the empty line behind the trailers has arrived.
+    """
+
+    __slots__ = ("count", "ended")
+
+    def __init__(self) -> None:
+        self.count, self.ended = 0, False
+
+    def on_chunk_header(self) -> None:
+        self.count += 1
+
+    def on_message_complete(self) -> None:
+        self.ended = True
+
+
+def _parse(parser: HttpResponseParser, data: bytes) -> None:
+    try:
+        parser.feed_data(data)
+    except HttpParserError as exc:  # its texts quote nothing of the message, which may be secret
+        raise _UnreadableError(400, str(exc)) from None
+
+
+class _Reader:
+    """Reads one message: `read_head`, then `expect_body`, then `read_body`.
+
+    Each of them raises `_UnreadableError`.
+
+    Attributes:
+        unread: what has arrived and is not read yet; the owner appends to it.
+    """
+
+    __slots__ = ("_body", "_body_bytes", "_chunked", "_kept", "_left", "_limits", "unread")
+
+    def __init__(self, limits: HttpLimits) -> None:
+        self._limits = limits
+        self.unread = b""
+        self._kept = bytearray()  # an incomplete head, or the lines since the last chunk's data
+        self._body: list[bytes] = []
+        self._body_bytes = 0
+        self._left = 0  # of the body, or of the present chunk
+        self._chunked: tuple[HttpResponseParser, _Chunks] | None = None
+
+    def read_head(self) -> tuple[str, dict[str, str]] | None:
+        """Return the first line and the headers; None: more bytes are needed."""
+        data: bytes | bytearray = self.unread
+        kept, limit, searched = self._kept, self._limits.head_bytes_max, 0
+        if kept:
+            searched = max(0, len(kept) - 2)
+            kept += data
+            data = kept
+        end = _HEAD_END.search(data, searched, limit + 2)  # the empty line does not count
+        if end is None and len(data) < limit + 2:
+            self._kept, self.unread = kept or bytearray(data), b""
+            return None
+        if end is None or data.count(b"\n", 0, end.start()) > HEADERS_MAX:
+            text = f"limits are {limit} bytes and {HEADERS_MAX} lines"
+            raise _UnreadableError(431, f"first line and headers are too long: {text}")
+        head, self.unread = bytes(data[: end.end()]), bytes(data[end.end() :])
+        kept.clear()
+        # Go's TinyRPC ends its lines with LF alone. RFC 9112 allows that in a head, not in chunks.
+        first, _, lines = head.replace(b"\r\n", b"\n").partition(b"\n")
+        headers = _Headers()
+        _parse(HttpResponseParser(headers), _NEUTRAL_LINE + lines.replace(b"\n", b"\r\n"))
+        return first.decode("latin-1"), headers.found
+
+    def expect_body(self, headers: dict[str, str], unannounced_bytes: int = 0) -> None:
+        """Find how the body ends. llhttp has refused two lengths, and a length beside chunks."""
+        if (coding := headers.get("transfer-encoding")) is not None:
+            if coding.lower() != "chunked":
+                raise _UnreadableError(501, "only Transfer-Encoding: chunked is supported")
+            chunks = _Chunks()
+            self._chunked = HttpResponseParser(chunks), chunks
+            _parse(self._chunked[0], _NEUTRAL_LINE + b"Transfer-Encoding: chunked\r\n\r\n")
+        elif (length := headers.get("content-length")) is None:
+            self._left = unannounced_bytes
+        elif len(length) > _LENGTH_DIGITS_MAX:  # llhttp allows any number of leading zeros
+            raise _UnreadableError(400, "Content-Length has too many digits")
+        else:
+            self._expect(int(length))
+
+    def _expect(self, size: int) -> None:
+        self._left = size
+        self._body_bytes += size
+        if self._body_bytes > (limit := self._limits.body_bytes_max):
+            raise _UnreadableError(413, f"body of {self._body_bytes} bytes or more, limit {limit}")
+
+    def read_body(self) -> bytes | None:
+        """Return the whole body; None: more bytes are needed."""
+        if self._chunked is not None:
+            ended = self._read_chunks(*self._chunked)
+        else:
+            self.unread = self.unread[len(self._read_data(0)) :]
+            ended = not self._left
+        return self.take_body() if ended else None
+
+    def take_body(self) -> bytes:
+        """Return the body so far, and forget it."""
+        body, self._body = b"".join(self._body), []
+        return body
+
+    def _read_data(self, start: int) -> bytes:
+        piece = self.unread[start : start + self._left]
+        self._body.append(piece)
+        self._left -= len(piece)
+        return piece
+
+    def _read_chunks(self, parser: HttpResponseParser, chunks: _Chunks) -> bool:
+        """Return True at the end of the body; nothing behind it reaches the parser."""
+        data, lines, position = self.unread, self._kept, 0
+        while position < len(data) and not chunks.ended:
+            if self._left:
+                piece = self._read_data(position)
+            else:
+                piece = data[position : data.find(b"\n", position) + 1 or len(data)]
+                lines += piece
+                if len(lines) > self._limits.head_bytes_max:
+                    raise _UnreadableError(431, "a chunk's line or the trailers are too long")
+            position, count = position + len(piece), chunks.count
+            _parse(parser, piece)
+            if chunks.count > count:  # llhttp has checked the size, but does not report it
+                self._begin_chunk(int(lines.partition(b";")[0], 16), chunks.count)
+                lines.clear()
+        self.unread = data[position:]
+        return chunks.ended
+
+    def _begin_chunk(self, size: int, count: int) -> None:
+        self._expect(size)
+        if size and count > CHUNKS_FREE and self._body_bytes < count * CHUNK_BYTES_MIN:
+            raise _UnreadableError(400, f"{count} chunks of less than {CHUNK_BYTES_MIN} bytes")
+
+
+def _lists(headers: dict[str, str], name: str, item: str) -> bool:
+    """Return whether a header that is a list has this item."""
+    return name in headers and any(
+        each.strip(" \t") == item for each in headers[name].lower().split(",")
+    )
+
+
+# -- a server's end -------------------------------------------------------------------------
+
+
 class HttpConnection:
     """The server's end of HTTP on one connection. One thread.
 
@@ -69,6 +255,7 @@ class HttpConnection:
     connection must end if `closing` is True; else `rest` returns what came behind the request.
 
     Attributes:
+        begun: True from the first byte of a request, or of empty lines before it.
         closing: the connection must end.
         head: of the request that is read or answered; None until it has arrived.
         whole: True from a whole, wrong or refused request until `rest` is called.
@@ -76,12 +263,11 @@ class HttpConnection:
 
     __slots__ = (
         "_blank_bytes",
-        "_body",
-        "_body_bytes",
-        "_chunks",
         "_fresh",
+        "_goes_on",
         "_limits",
-        "_peer",
+        "_reader",
+        "begun",
         "closing",
         "head",
         "whole",
@@ -93,27 +279,17 @@ class HttpConnection:
         self._begin()
 
     def _begin(self) -> None:
-        """Expect a new request, with an h11 connection of its own: that limits what h11 keeps."""
-        self._peer = h11.Connection(
-            h11.SERVER, max_incomplete_event_size=self._limits.head_bytes_max
-        )
+        self._reader = _Reader(self._limits)
         self.head: HttpHead | None = None
-        self._body: list[bytes] = []
-        self._body_bytes = 0
-        self._chunks = 0
-        self.whole = False
+        self.begun = self.whole = False
+        self._goes_on = False  # the request is read to its end, and allows another one
         self._fresh = True
         self._blank_bytes = 0
 
     @property
-    def begun(self) -> bool:
-        """True from the first byte of a request, or of empty lines before it."""
-        return not self._fresh or self._blank_bytes > 0
-
-    @property
     def behind(self) -> bytes:
         """What has arrived behind a whole request."""
-        return bytes(self._peer.trailing_data[0])
+        return self._reader.unread
 
     def receive(self, data: bytes) -> None:
         """Take what arrived (never empty, not after a whole request)."""
@@ -122,78 +298,36 @@ class HttpConnection:
             before = len(data)
             data = data.lstrip(b"\r\n")  # empty lines before a request mean nothing
             self._blank_bytes += before - len(data)
-        if data:
-            self._fresh = False
-            self._peer.receive_data(data)
+            self.begun, self._fresh = True, not data
+        self._reader.unread += data
 
     def next(self) -> HttpHead | HttpRequest | HttpFault | None:
         """Return a head, then its whole request, or a fault; None if more bytes are needed."""
-        if self._blank_bytes > BLANK_BYTES_MAX and not self.whole:
-            return self._fault(400, f"more than {BLANK_BYTES_MAX} bytes of empty lines")
-        while not self.whole:
-            try:
-                event = self._peer.next_event()
-            except h11.RemoteProtocolError as exc:
-                return self._fault(exc.error_status_hint, _plain(exc))
-            if isinstance(event, h11.Request):
-                return self._begun(event)
-            if isinstance(event, h11.Data):
-                if fault := self._more(event):
-                    return fault
-            elif isinstance(event, h11.EndOfMessage):
-                assert self.head is not None
-                self.whole = True
-                return HttpRequest(self.head, b"".join(self._body))
-            else:
-                return None
-        return None
-
-    def _begun(self, event: h11.Request) -> HttpHead | HttpFault:
-        version = event.http_version.decode()
-        if not version.startswith("1."):
-            return self._fault(505, f"HTTP/{version} is not supported; use HTTP/1.1")
-        size = sum(len(name) + len(value) + 4 for name, value in event.headers)
-        size += len(event.method) + len(event.target) + 12
-        if size > self._limits.head_bytes_max or len(event.headers) > HEADERS_MAX:
-            text = f"limits are {self._limits.head_bytes_max} bytes and {HEADERS_MAX} lines"
-            return self._fault(431, f"request line and headers are too long: {text}")
-        headers = _headers(event.headers)
-        if ambiguous := _ambiguous(headers, version):
-            return self._fault(400, ambiguous)
-        path, query = _target(event.target.decode("ascii"), event.method)
-        length = int(headers.get("content-length", "0"))
-        if length > self._limits.body_bytes_max:
-            return replace(self._too_long(length), path=path)
-        waits = self._peer.they_are_waiting_for_100_continue
-        follows = "content-length" in headers or "transfer-encoding" in headers
-        self.head = HttpHead(
-            event.method.decode("ascii"), path, query, version, headers, follows, waits
-        )
-        return self.head
-
-    def _more(self, event: h11.Data) -> HttpFault | None:
-        self._body.append(bytes(event.data))
-        self._body_bytes += len(event.data)
-        self._chunks += event.chunk_start
-        if self._body_bytes > self._limits.body_bytes_max:
-            return self._too_long(self._body_bytes)
-        if self._chunks > CHUNKS_FREE and self._body_bytes < self._chunks * CHUNK_BYTES_MIN:
-            return self._fault(400, f"{self._chunks} chunks of less than {CHUNK_BYTES_MIN} bytes")
-        return None
-
-    def _too_long(self, length: int) -> HttpFault:
-        limit = self._limits.body_bytes_max
-        return self._fault(413, f"body of {length} bytes or more, limit {limit}")
-
-    def _fault(self, status: int, text: str) -> HttpFault:
+        if self.whole:
+            return None
+        head = self.head
+        try:
+            if head is None:
+                return self._read_head()
+            body = self._reader.read_body()
+        except _UnreadableError as exc:
+            self.whole = True
+            self._reader = _Reader(self._limits)  # frees the body
+            return HttpFault(exc.status, str(exc), self.head.path if self.head else "")
+        if body is None:
+            return None
         self.whole = True
-        self._body.clear()
-        return HttpFault(status, text, self.head.path if self.head else "")
+        self._goes_on = head.version != "1.0" and not _lists(head.headers, "connection", "close")
+        return HttpRequest(head, body)
 
-    def continue_response(self) -> bytes:
-        """Return the `100 Continue` that a client waits for before it sends its body."""
-        response = h11.InformationalResponse(status_code=100, headers=[], reason=b"Continue")
-        return bytes(self._peer.send(response) or b"")
+    def _read_head(self) -> HttpHead | None:
+        if self._blank_bytes > BLANK_BYTES_MAX:
+            raise _UnreadableError(400, f"more than {BLANK_BYTES_MAX} bytes of empty lines")
+        if (found := self._reader.read_head()) is None:
+            return None
+        self.head = _head_of(*found)
+        self._reader.expect_body(self.head.headers)
+        return self.head
 
     def respond(self, reply: HttpReply, *, close: bool = False) -> bytes:
         """Return the bytes of the one answer.
@@ -202,71 +336,47 @@ class HttpConnection:
             reply: status, headers and body; headers that HTTP forbids are left out.
             close: end the connection though it could go on.
         """
-        peer = self._peer
         self.whole = True
-        headers = reply.sent_headers()
-        if close or peer.their_state in _NOT_DONE:
-            headers.append((b"Connection", b"close"))  # see `_NOT_DONE`
-        response = h11.Response(
-            status_code=reply.status, headers=headers, reason=_reason(reply.status)
-        )
-        out = bytes(peer.send(response) or b"")
-        if body := reply.sent_body(self.head.method if self.head else ""):
-            out += peer.send(h11.Data(data=body)) or b""
-        out += peer.send(h11.EndOfMessage()) or b""
-        self.closing = peer.our_state is not h11.DONE or peer.their_state is not h11.DONE
-        return out
+        self.closing = close or not self._goes_on
+        lines = [_STATUS_LINES.get(reply.status) or b"HTTP/1.1 %d " % reply.status]
+        lines += map(b": ".join, reply.sent_headers())
+        if self.closing:
+            lines.append(b"Connection: close")
+        lines += b"", reply.sent_body(self.head.method if self.head else "")
+        return b"\r\n".join(lines)
 
     def rest(self) -> bytes:
         """Return what came behind the answered request, and expect the next one."""
-        data = self.behind
+        data = self._reader.unread
         self._begin()
         return data
 
 
-def _headers(found: Any) -> dict[str, str]:
-    headers: dict[str, str] = {}
-    for raw_name, raw_value in found:
-        name, value = raw_name.decode("ascii"), _decoded(raw_value)
-        headers[name] = f"{headers[name]}, {value}" if name in headers else value
-    return headers
+def _head_of(line: str, headers: dict[str, str]) -> HttpHead:
+    """Return the head of a request.
+
+    Raises:
+        _UnreadableError: it is not HTTP/1, or a proxy might read it otherwise.
+    """
+    if (parts := _REQUEST_LINE.fullmatch(line)) is None:
+        raise _UnreadableError(400, "illegal request line")
+    method, target, version = parts.groups()
+    if version[0] != "1":
+        raise _UnreadableError(505, f"HTTP/{version} is not supported; use HTTP/1.1")
+    is_chunked, is_old = "transfer-encoding" in headers, version == "1.0"
+    if is_chunked and is_old:
+        raise _UnreadableError(400, "Transfer-Encoding needs HTTP/1.1")
+    if ", " in headers["host"] if "host" in headers else not is_old:
+        raise _UnreadableError(400, "send one Host header")
+    if target[0] != "/" and method != "CONNECT" and "://" in target:  # as sent to a proxy
+        target = "/" + target.partition("://")[2].partition("/")[2]
+    path, query = path_and_query(target)
+    follows = is_chunked or "content-length" in headers
+    waits = not is_old and _lists(headers, "expect", "100-continue")
+    return HttpHead(method, path, query, version, headers, follows, waits)
 
 
-def _decoded(value: bytes) -> str:
-    try:
-        return value.decode()
-    except UnicodeDecodeError:
-        return value.decode("latin-1")
-
-
-def _ambiguous(headers: dict[str, str], version: str) -> str:
-    """Return why a proxy might see the end of this message elsewhere; empty: it cannot."""
-    if "transfer-encoding" not in headers:
-        return ""
-    if "content-length" in headers:
-        return "both Content-Length and Transfer-Encoding: send one of them"
-    return "Transfer-Encoding needs HTTP/1.1" if version == "1.0" else ""
-
-
-def _target(text: str, method: bytes) -> tuple[str, str]:
-    """Return path and query of a request target in any of its forms."""
-    if method != b"CONNECT" and not text.startswith("/"):
-        _, scheme, rest = text.partition("://")
-        if scheme:  # as sent to a proxy
-            text = "/" + rest.partition("/")[2]
-    return path_and_query(text)
-
-
-def _plain(exc: h11.RemoteProtocolError) -> str:
-    """Return h11's error text without the bytes that it quotes: they may be long, or secret."""
-    return str(exc).partition(": ")[0] if "b'" in str(exc) or 'b"' in str(exc) else str(exc)
-
-
-def _reason(status: int) -> bytes:
-    try:
-        return HTTPStatus(status).phrase.encode("ascii")
-    except ValueError:
-        return b""
+# -- a client's end -------------------------------------------------------------------------
 
 
 class HttpAnswerReader:
@@ -277,16 +387,13 @@ class HttpAnswerReader:
         limits: longest parts of the answer.
     """
 
-    __slots__ = ("_answer", "_body", "_body_bytes", "_limits", "_peer")
+    __slots__ = ("_head", "_limits", "_method", "_reader", "_to_end")
 
     def __init__(self, method: str, limits: HttpLimits) -> None:
-        self._limits = limits
-        self._peer = h11.Connection(h11.CLIENT, max_incomplete_event_size=limits.head_bytes_max)
-        self._peer.send(h11.Request(method=method, target="/", headers=[("Host", "-")]))
-        self._peer.send(h11.EndOfMessage())
-        self._answer: h11.Response | None = None
-        self._body: list[bytes] = []
-        self._body_bytes = 0
+        self._method, self._limits = method, limits
+        self._reader = _Reader(limits)
+        self._head: tuple[int, dict[str, str]] | None = None
+        self._to_end = False  # the body ends with the connection
 
     def receive(self, data: bytes) -> HttpAnswer | None:
         """Read what arrived, b"" at the end of the stream; returns the answer once it is whole.
@@ -294,28 +401,30 @@ class HttpAnswerReader:
         Raises:
             ProtocolError: it is no HTTP answer, cut short, or over a limit.
         """
-        peer = self._peer
+        reader, limit = self._reader, self._limits.body_bytes_max
+        if not data and not self._to_end:
+            raise ProtocolError("the server closed the connection before its answer was whole")
+        reader.unread += data
         try:
-            peer.receive_data(data)
-            while (event := peer.next_event()) is not h11.NEED_DATA:
-                if isinstance(event, h11.Response):
-                    self._answer = event
-                elif isinstance(event, h11.Data):
-                    self._take(bytes(event.data))
-                elif isinstance(event, h11.EndOfMessage):
-                    assert self._answer is not None
-                    headers = _headers(self._answer.headers)
-                    return HttpAnswer(self._answer.status_code, headers, b"".join(self._body))
-        except h11.RemoteProtocolError as exc:
-            if not data:
-                raise ProtocolError(
-                    "the server closed the connection before its answer was whole"
-                ) from None
-            raise ProtocolError(f"this is no HTTP answer: {_plain(exc)}") from None
-        return None
+            while self._head is None:
+                if (found := reader.read_head()) is None:
+                    return None
+                self._on_head(*found)
+            body = reader.read_body() if data else reader.take_body()
+            if body is not None and len(body) > limit:
+                raise _UnreadableError(413, f"body of over {limit} bytes, the limit")
+        except _UnreadableError as exc:
+            problem = "the answer is too long" if exc.status == 413 else "this is no HTTP answer"
+            raise ProtocolError(f"{problem}: {exc}") from None
+        return None if body is None else HttpAnswer(*self._head, body)
 
-    def _take(self, piece: bytes) -> None:
-        self._body.append(piece)
-        self._body_bytes += len(piece)
-        if self._body_bytes > self._limits.body_bytes_max:
-            raise ProtocolError(f"answer of over {self._limits.body_bytes_max} bytes, the limit")
+    def _on_head(self, line: str, headers: dict[str, str]) -> None:
+        """Find how the body ends, by RFC 9112, 6.3; an interim answer is skipped."""
+        if (parts := _STATUS_LINE.fullmatch(line)) is None:
+            raise _UnreadableError(400, "illegal status line")
+        if (status := int(parts[1])) < 200:
+            return
+        self._head = status, headers
+        if self._method != "HEAD" and status not in BARE_STATUSES:
+            self._to_end = "content-length" not in headers and "transfer-encoding" not in headers
+            self._reader.expect_body(headers, self._limits.body_bytes_max + 1)

@@ -9,7 +9,7 @@ from urllib.parse import unquote
 
 _ENGINE_HEADERS: Final = frozenset({"connection", "content-length", "host", "transfer-encoding"})
 """Headers that a page cannot set: they decide where a message ends."""
-_BARE: Final = (204, 304)
+BARE_STATUSES: Final = (204, 304)
 """Statuses that have no body (RFC 9110, 6.4.1)."""
 
 
@@ -101,13 +101,13 @@ class HttpReply:
         headers = [
             (name.encode(), _one_line(value)) for name, value in self.headers if _is_allowed(name)
         ]
-        if self.status not in _BARE:
+        if self.status not in BARE_STATUSES:
             headers.append((b"Content-Length", b"%d" % len(self.body)))
         return headers
 
     def sent_body(self, method: str) -> bytes:
         """Return the body that answers a request with this method."""
-        return b"" if method == "HEAD" or self.status in _BARE else self.body
+        return b"" if method == "HEAD" or self.status in BARE_STATUSES else self.body
 
     @staticmethod
     def text(status: int, text: str, *headers: tuple[str, str]) -> HttpReply:
@@ -133,8 +133,9 @@ def _is_allowed(name: str) -> bool:
 
 
 def _one_line(value: str) -> bytes:
-    plain = "".join(letter if letter.isprintable() else " " for letter in value)
-    return plain.strip().encode(errors="replace")
+    if not value.isprintable():
+        value = "".join(letter if letter.isprintable() else " " for letter in value)
+    return value.strip().encode()
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,7 @@ from libevrpc.protocols.http.call_mapping import (
     bearer_of,
     is_from_brpc,
 )
-from libevrpc.protocols.http.http1 import HttpConnection, probe_http
+from libevrpc.protocols.http.http1 import CONTINUE, HttpConnection, probe_http
 from libevrpc.protocols.http.messages import HttpFault, HttpHead, HttpLimits, HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import MonitorPage, Upgrade
 from libevrpc.protocols.http.routes import (
@@ -133,7 +133,7 @@ class HttpServer(ServerEngine):
         if refused is not None and (head.waits or is_long or "transfer-encoding" in head.headers):
             self._refuse(refused, head.path if head.method == "POST" else None)
         elif head.waits:
-            self._output.append(self._connection.continue_response())
+            self._output.append(CONTINUE)
             self._events.append(Handshake())
 
     def _on_request(self, request: HttpRequest) -> None:

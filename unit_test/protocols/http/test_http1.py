@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import h11
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -35,6 +34,7 @@ CHUNKED = (
     b"POST /p%20q HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
     b"2\r\nhe\r\n3;x=y\r\nllo\r\n0\r\nTrailer: z\r\n\r\n"
 )
+CHUNKED_HEAD = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
 OK = HttpReply.text(200, "ok")
 
 
@@ -166,6 +166,24 @@ def test_connect_hands_over_what_came_behind_it() -> None:
         (b"GET /" + b"a" * 4096 + b" HTTP/1.1\r\nHost: a\r\n\r\n", 431),
         (b"GET / HTTP/1.1\r\nX-A: " + b"a" * 8192, 431),
         (b"GET / HTTP/1.1\r\nHost: a\r\n" + b"A: 1\r\n" * HEADERS_MAX + b"\r\n", 431),
+        (CHUNKED_HEAD + b"1;" + b"a" * 4096, 431),
+        (CHUNKED_HEAD + b"0\r\n" + b"A: 1\r\n" * 700, 431),
+        (CHUNKED_HEAD + b"1\na\r\n0\r\n\r\n", 400),
+        (CHUNKED_HEAD + b"1\r\na\n0\r\n\r\n", 400),
+        (CHUNKED_HEAD + b"1;a\nb\r\n0\r\n\r\n", 400),
+        (CHUNKED_HEAD + b"0x1\r\na\r\n0\r\n\r\n", 400),
+        (CHUNKED_HEAD + b"1_0\r\n", 400),
+        (CHUNKED_HEAD + b"f" * 17 + b"\r\n", 400),
+        (CHUNKED_HEAD.replace(b"chunked", b"chunked\r\nContent-Length: 1"), 400),
+        (CHUNKED_HEAD.replace(b"chunked", b"chunked\r\nTransfer-Encoding: chunked"), 501),
+        (CHUNKED_HEAD.replace(b"chunked", b"chunked, identity"), 501),
+        (CHUNKED_HEAD.replace(b"Encoding:", b"Encoding :"), 400),
+        (CHUNKED_HEAD.replace(b"a\r\n", b"a\r"), 400),
+        (POST.replace(b"Length: 5", b"Length: 5\r\nContent-Length: 4"), 400),
+        (POST.replace(b"Length: 5", b"Length: +5"), 400),
+        (POST.replace(b"Length: 5", b"Length:"), 400),
+        (POST.replace(b"Length: 5", b"Length: " + b"0" * 20 + b"5"), 400),
+        (b"GET / RTSP/1.0\r\n\r\n", 400),
         (b"GET / HTTP/2.0\r\nHost: a\r\n\r\n", 505),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", 505),
         (b"GET / HTTP/0.9\r\n\r\n", 505),
@@ -192,15 +210,35 @@ def test_a_body_at_the_limit_is_taken(head: bytes) -> None:
     assert last_of(b"POST / HTTP/1.1\r\nHost: a\r\n" + head + b"\r\n\r\n" + sent).body == body
 
 
+def test_a_head_at_the_limit_is_taken_and_one_byte_more_is_not() -> None:
+    lines = b"GET / HTTP/1.1\r\nHost: %s\r\n"
+    host = b"a" * (LIMITS.head_bytes_max - len(lines % b""))
+    for cut in (1, LIMITS.head_bytes_max, LIMITS.head_bytes_max + 1):
+        fit, over = lines % host + b"\r\n", lines % (host + b"a") + b"\r\n"
+        assert all_of(HttpConnection(LIMITS), fit[:cut], fit[cut:])[-1].body == b""
+        assert all_of(HttpConnection(LIMITS), over[:cut], over[cut:])[-1].status == 431
+
+
+def test_a_page_may_have_a_method_that_no_standard_knows() -> None:
+    assert last_of(b"FROB / HTTP/1.1\r\nHost: a\r\n\r\n").head.method == "FROB"
+
+
+@pytest.mark.parametrize("data", [POST, CHUNKED])
+def test_an_offer_to_upgrade_leaves_the_body_a_body(data: bytes) -> None:
+    connection = HttpConnection(LIMITS)
+    offer = data.replace(b"Host: a", b"Host: a\r\nConnection: Upgrade\r\nUpgrade: h2c")
+    assert all_of(connection, offer + b"PRPC")[-1].body == b"hello"
+    assert connection.rest() == b"PRPC"
+
+
 def test_many_tiny_chunks_are_refused_and_a_few_are_not() -> None:
-    start = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
-    free = last_of(start + b"1\r\na\r\n" * CHUNKS_FREE + b"0\r\n\r\n")
+    free = last_of(CHUNKED_HEAD + b"1\r\na\r\n" * CHUNKS_FREE + b"0\r\n\r\n")
     assert len(free.body) == CHUNKS_FREE
-    fault = last_of(start + b"1\r\na\r\n" * (CHUNKS_FREE + 1))
+    fault = last_of(CHUNKED_HEAD + b"1\r\na\r\n" * (CHUNKS_FREE + 1))
     assert (fault.status, str(CHUNK_BYTES_MIN) in fault.text) == (400, True)
     limits = HttpLimits(body_bytes_max=1 << 20)
     chunk = b"20\r\n" + bytes(CHUNK_BYTES_MIN) + b"\r\n"
-    long = last_of(start + chunk * (CHUNKS_FREE + 1) + b"0\r\n\r\n", limits)
+    long = last_of(CHUNKED_HEAD + chunk * (CHUNKS_FREE + 1) + b"0\r\n\r\n", limits)
     assert len(long.body) == CHUNK_BYTES_MIN * (CHUNKS_FREE + 1)
 
 
@@ -208,7 +246,6 @@ def test_a_waiting_client_gets_100_continue() -> None:
     connection = HttpConnection(LIMITS)
     head = POST.replace(b"Host: a", b"Host: a\r\nExpect: 100-continue").partition(b"hello")[0]
     assert [item.waits for item in all_of(connection, head)] == [True]
-    assert connection.continue_response() == b"HTTP/1.1 100 Continue\r\n\r\n"
     assert all_of(connection, b"hello")[-1].body == b"hello"
 
 
@@ -366,15 +403,19 @@ def answer_of(*pieces: bytes, method: str = "GET") -> HttpAnswer | None:
 
 
 ANSWER = b"HTTP/1.1 200 OK\r\nX-Tinyrpc-Servers: a,b\r\nContent-Length: 2\r\n\r\nok"
+IN_CHUNKS = ANSWER.replace(
+    b"Content-Length: 2\r\n\r\nok", b"Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
+)
 
 
-def test_an_answer_is_the_same_at_every_cut() -> None:
-    whole = answer_of(ANSWER)
+@pytest.mark.parametrize("data", [ANSWER, IN_CHUNKS])
+def test_an_answer_is_the_same_at_every_cut(data: bytes) -> None:
+    whole = answer_of(data)
     assert whole is not None
     assert (whole.status, whole.body) == (200, b"ok")
     assert whole.headers["x-tinyrpc-servers"] == "a,b"
-    for cut in range(1, len(ANSWER)):
-        assert answer_of(ANSWER[:cut], ANSWER[cut:]) == whole
+    for cut in range(1, len(data)):
+        assert answer_of(data[:cut], data[cut:]) == whole
 
 
 def test_an_answer_may_end_with_its_connection() -> None:
@@ -396,6 +437,7 @@ def test_an_answer_may_end_with_its_connection() -> None:
         (b"garbage\r\n\r\n",),
         (b"SSH-2.0-OpenSSH\r\n", b""),
         (ANSWER[:-1], b""),
+        (IN_CHUNKS[:-2], b""),
         (ANSWER[:20], b""),
         (b"HTTP/1.1 200 OK\r\nX: " + b"a" * 8192,),
         (b"HTTP/1.1 200 OK\r\n\r\n" + bytes(10_001),),
@@ -405,12 +447,3 @@ def test_an_answer_may_end_with_its_connection() -> None:
 def test_bytes_that_are_no_answer_are_an_error(pieces: tuple[bytes, ...]) -> None:
     with pytest.raises(ProtocolError, match="answer"):
         answer_of(*pieces)
-
-
-def test_each_request_has_its_own_h11_connection() -> None:
-    """What rest() relies on: h11 keeps what came behind a message apart."""
-    peer = h11.Connection(h11.SERVER)
-    peer.receive_data(POST + b"PRPC")
-    while not isinstance(peer.next_event(), h11.EndOfMessage):
-        pass
-    assert peer.trailing_data == (b"PRPC", False)

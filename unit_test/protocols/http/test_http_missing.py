@@ -1,4 +1,4 @@
-"""Without h11, all but HTTP works, and errors name the missing package."""
+"""Without httptools, all but HTTP works, and errors name the missing package."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ pytestmark = pytest.mark.live
 
 PROGRAM = """
 import contextlib, logging, socket, sys
-sys.modules["h11"] = None  # as if it were not installed
+sys.modules["h11"] = sys.modules["httptools"] = None  # as if it were not installed
 from libevrpc import HttpRegistry, RpcClient, RpcServer
 logging.basicConfig(level="INFO", stream=sys.stdout, format="%(message)s")
 class Foo:
@@ -42,12 +42,12 @@ def test_all_else_works_and_errors_name_the_missing_package() -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=30, check=True
     )
-    assert "protocol http is left out: h11 is not installed" in done.stdout
+    assert "protocol http is left out: httptools is not installed" in done.stdout
     assert "\n3\n" in done.stdout
-    assert "mprpc does; HTTP needs h11: pip install 'libevrpc[http]'\n" in done.stdout
+    assert ": pip install 'libevrpc[http]'\n" in done.stdout
     lines = [line for line in done.stdout.splitlines() if "Error " in line]
     assert len(lines) == 3
-    assert lines[0].startswith("ConfigError wires = http: h11 is missing")
+    assert lines[0].startswith("ConfigError wires = http: httptools is missing")
     assert lines[1].startswith("UsageError the registry needs HTTP on its server")
-    assert "http:// needs h11, which is not installed" in lines[2]
+    assert "http:// needs httptools, which is not installed" in lines[2]
     assert all("libevrpc[http]" in line for line in lines)
