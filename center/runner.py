@@ -453,7 +453,7 @@ class Runner:
 
     def _make_server(self) -> RpcServer:
         settings = self._settings
-        has_http = find_spec("h11") is not None  # of the extra `http`
+        has_http = find_spec("httptools") is not None  # of the extra `http`
         server = RpcServer(
             format_address(settings.client_bind or self._me.host, self._me.client_port),
             threads=settings.threads,

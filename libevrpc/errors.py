@@ -213,7 +213,7 @@ class RpcError(EvrpcError):
         return cls(code, text, errno=errno, details=details)
 
     def over_grpc(self, code: StatusCode) -> Self:
-        """Set `grpc_code` by the table in gRPC's doc/statuscodes.md, and return the error."""
+        """Set `grpc_code` by the table in gRPC's "statuscodes", and return the error."""
         self.grpc_code = code
         return self
 

@@ -55,7 +55,7 @@ static PyObject *on_bytes(Session *self, PyObject *data) {
 static PyObject *respond(Session *self, PyObject *const *arguments, Py_ssize_t count) {
   if (!takes(count, 2, 2)) return NULL;
   PyObject *request = arguments[0], *outcome = arguments[1];
-  if (!IS(request, plain) || !PyBytes_CheckExact(outcome) ||
+  if (!IS(request, plain) || GET(GET(request, engine), frames) == Py_None || !PyBytes_CheckExact(outcome) ||
       PyBytes_GET_SIZE(outcome) >= integer(CONSTANT("net.pieces", LONG_BYTES)))
     return CALL(respond_by_engine, SELF, request, outcome);
   PyObject *frame = CALL(reply_frame, GET(GET(request, engine), frames), request, outcome);

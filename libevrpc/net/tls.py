@@ -11,7 +11,7 @@ import logging
 import socket
 import ssl
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from time import monotonic
 from typing import Any
 
@@ -272,8 +272,8 @@ class ServerTls:
         """True if every client must have a certificate."""
         return self.required and self.context().verify_mode == ssl.CERT_REQUIRED
 
-    def accept(self, sock: socket.socket, peer: str) -> AcceptedSocket:
-        """Return the socket to use instead of an accepted one."""
+    def accept(self, sock: socket.socket, peer: str) -> AcceptedSocket | None:
+        """Return the socket to use instead of an accepted one; None: its port has no TLS."""
         return AcceptedSocket(sock, self, peer)
 
     def warn(self, peer: str, cause: str) -> None:
@@ -338,12 +338,20 @@ def _contexts(
     return Reloading("certificate", (), lambda: given)
 
 
+def alpn_names(wires: Collection[str]) -> list[str]:
+    """Return what a server with these protocols offers by ALPN, the preferred name first.
+
+    Proxies such as Traefik offer both versions of HTTP, and can pass gRPC on only over h2. The name
+    baidu_std is brpc's for PRPC.
+    """
+    return ["h2"] * ("grpc" in wires or "all" in wires) + ["http/1.1", "baidu_std"]
+
+
 def _load(settings: ClientSettings | ServerSettings, protocol: Any) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)  # TLS 1.2 or later
     context.options |= ssl.OP_NO_RENEGOTIATION
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        # Browsers offer the first two, gRPC offers h2, and baidu_std is brpc's name for PRPC.
-        context.set_alpn_protocols(["http/1.1", "h2", "baidu_std"])
+        context.set_alpn_protocols(alpn_names(getattr(settings, "wires", ())))
     elif getattr(settings, "wire", "") == "grpc":
         context.set_alpn_protocols(["h2"])
     cert, key, issuers = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file

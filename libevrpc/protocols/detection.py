@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from importlib.util import find_spec
-from typing import Final
+from typing import Any, Final
 
 from libevrpc.errors import ProtocolError
 from libevrpc.protocols.engine import Callee, MissingMethod, ServerEngine
@@ -72,6 +72,7 @@ class ProtocolAdapter:
             its own.
         open: makes the engine of one connection.
         resets: its peers take the end of the connection for an answer; see `Features`.
+        routes: the `HttpRoutes` of HTTP's adapter, which HTTP/2 shares.
     """
 
     name: str
@@ -79,6 +80,7 @@ class ProtocolAdapter:
     probe: Callable[[bytes], Probe]
     open: Callable[[], ServerEngine]
     resets: bool = False
+    routes: Any = None
 
 
 def detect(adapters: Sequence[ProtocolAdapter], data: bytes, first: bool) -> ProtocolAdapter | None:
@@ -106,9 +108,11 @@ def detect(adapters: Sequence[ProtocolAdapter], data: bytes, first: bool) -> Pro
     expected = f"as none of PRPC, {', '.join(names)} does" if names else "not b'PRPC'"
     text = f"message begins with {start!r}, {expected}"
     if "http" not in names and start in _HTTP_STARTS:
-        missing = find_spec("h11") is None
-        needed = "h11: pip install 'libevrpc[http]'" if missing else "http in the setting wires"
+        missing = find_spec("httptools") is None
+        needed = (
+            "httptools: pip install 'libevrpc[http]'" if missing else "http in the setting wires"
+        )
         text += f"; HTTP needs {needed}"
     if "grpc" not in names and start == b"PRI ":
-        text += "; gRPC needs pip install 'libevrpc[grpc]', and grpc in the setting wires"
+        text += "; gRPC and HTTP/2 need grpc in the setting wires"
     raise ProtocolError(text)

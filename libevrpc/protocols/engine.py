@@ -139,7 +139,7 @@ class Engine(ABC):
         return 0, 0
 
     def stream_counts(self) -> tuple[int, int]:
-        """Return how many streams outlive their calls: open ones, and unconfirmed closed ones."""
+        """Return how many streams may have no call: open ones, and unconfirmed closed ones."""
         return 0, 0
 
     def has_room(self, stream_id: int) -> bool:
@@ -252,9 +252,14 @@ class ServerEngine(Engine):
     """Reads the requests of one connection and writes their answers.
 
     `decode` and `encode` are no steps: they run beside the handler, on several threads at once.
+
+    Attributes:
+        carrier: the engine that reads and writes for this one, if that is another.
     """
 
     __slots__ = ()
+
+    carrier: Any = None
 
     @property
     def held_bytes(self) -> int:
@@ -313,6 +318,15 @@ class ServerEngine(Engine):
     def go_away(self, reason: str) -> bool:
         """Ask the peer to close the connection; return False if that is not possible now."""
         return False
+
+    def announce_close(self) -> None:
+        """Tell the peer which requests were taken: the server closes the connection next."""
+
+    def expire_requests(self, now_s: float, limit_s: float) -> None:
+        """Refuse each request that has been arriving for `limit_s`, since a call of this step.
+
+        For protocols whose requests arrive side by side; a `partial` one ends its connection.
+        """
 
     def on_closed(self) -> None:
         """Drop the references that make a cycle: the connection has ended."""

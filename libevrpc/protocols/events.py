@@ -55,8 +55,9 @@ class Request:
         timeout_ms: how long the caller waits; 0 or less: unknown.
         payload: the message, still compressed.
         user_fields: string metadata; None when there is none.
-        plain: it has none of the attributes below but `attachment` and `log_id`, and
-            `Engine.frames` makes its reply.
+        plain: it is not compressed, one-way or a stream, its token concerns no later request, and
+            its payload and result need only the codec of the method. Where the engine has
+            `frames`, these make its reply.
         attachment: raw bytes beside the message.
         log_id: for logs; 0 when absent.
         compress_type: of the payload.
@@ -261,9 +262,14 @@ class Dropped:
 
 @dataclass(frozen=True, slots=True)
 class Broken:
-    """The bytes cannot be decoded any further: close the connection. Always the last event."""
+    """The bytes cannot be decoded any further: close the connection. Always the last event.
+
+    Attributes:
+        notified: the engine has sent the reason, which the peer should be able to read.
+    """
 
     error: ProtocolError
+    notified: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,10 +5,9 @@ from __future__ import annotations
 import logging
 import socket
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from importlib.util import find_spec
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
 from libevrpc.config.inifile import nearest
 from libevrpc.errors import ConfigError
@@ -16,6 +15,9 @@ from libevrpc.net.transport import reset_at_end
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import ServerEngine
 from libevrpc.protocols.prpc.server import prpc_adapter
+
+if TYPE_CHECKING:
+    from libevrpc.protocols.http.routes import HttpRoutes
 
 log = logging.getLogger(__name__)
 
@@ -41,25 +43,24 @@ class AdapterEntry:
 # A protocol is imported once a server uses it.
 
 
-def _grpc(context: AdapterContext) -> ProtocolAdapter:
-    if find_spec("h2") is None:
-        raise ModuleNotFoundError(name="h2")
-
+def _grpc(context: AdapterContext, routes: HttpRoutes | None = None) -> ProtocolAdapter:
     def probe(head: bytes) -> Probe:
         return Probe.YES if head.startswith(b"PRI ") else Probe.NO  # RFC 9113, 3.4
 
     def open_engine() -> ServerEngine:
         from libevrpc.protocols.grpc.server import GrpcServer
 
-        return GrpcServer(context)
+        return GrpcServer(context, routes)
 
     return ProtocolAdapter("grpc", True, probe, open_engine)
 
 
 def _http(context: AdapterContext) -> ProtocolAdapter:
+    from libevrpc.protocols.http.routes import HttpRoutes
     from libevrpc.protocols.http.server import http_adapter
 
-    return http_adapter(context)
+    routes = HttpRoutes(context)
+    return replace(http_adapter(context, routes), routes=routes)
 
 
 def _mprpc(name: Literal["mprpc", "mprpc-be"], context: AdapterContext) -> ProtocolAdapter:
@@ -75,7 +76,7 @@ def _tinyrpc(name: Literal["tinyrpc", "geerpc"], context: AdapterContext) -> Pro
 
 
 ADAPTERS: dict[str, AdapterEntry] = {
-    "grpc": AdapterEntry(_grpc, needs="grpc"),  # its preface looks like a request of HTTP/1
+    "grpc": AdapterEntry(_grpc),  # its preface looks like a request of HTTP/1
     "http": AdapterEntry(_http, needs="http"),
     "geerpc": AdapterEntry(partial(_tinyrpc, "geerpc"), opt_in=True),  # it begins like TinyRPC
     "tinyrpc": AdapterEntry(partial(_tinyrpc, "tinyrpc")),
@@ -110,7 +111,9 @@ def open_adapters(names: Iterable[str], context: AdapterContext) -> tuple[Protoc
                 needed = f"pip install 'libevrpc[{entry.needs}]'"
                 raise ConfigError(f"wires = {name}: {exc.name} is missing: {needed}") from exc
             log.info("protocol %s is left out: %s is not installed", name, exc.name)
-    return tuple(found)
+    routes = next((each.routes for each in found if each.routes), None)
+    # With both protocols, HTTP/2 serves the pages and calls of HTTP too.
+    return tuple(_grpc(context, routes) if each.name == "grpc" else each for each in found)
 
 
 def prepare_listener(sock: socket.socket, adapters: Iterable[ProtocolAdapter]) -> None:

@@ -66,7 +66,7 @@ class Engines:
     def binding_of(self, engine: ServerEngine) -> Binding[ServerEngine]:
         """Return the binding of an engine. Thread-safe."""
         for binding in self.bindings:
-            if binding.engine is engine:
+            if binding.engine is engine or binding.engine is engine.carrier:
                 return binding
         raise AssertionError("the engine is of another connection")
 

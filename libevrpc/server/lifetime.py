@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import random
+import socket
 from collections.abc import Callable
 from math import inf
 
@@ -22,6 +23,9 @@ log = logging.getLogger(__name__)
 STOP_NOTICE_S = 0.5
 """How long a peer may take to close its connection after the notice that the server stops."""
 _NEVER_S = -inf
+_NOTICE_BYTES_MAX = 512
+"""So much may be the notice of a stop alone. A peer that has vanished never acknowledges it, and
+must not delay the stop."""
 _NEXT_BYTES_S = 0.1
 """How long the rest of a message, or the first message after a connect, is waited for before the
 connection counts as idle."""
@@ -68,9 +72,12 @@ class Lifetime:
     def check_timers(self) -> None:
         """Close the connection if one of its time limits is over; else check again later."""
         timers, transport, now_s = self.timers, self._transport, self._transport.loop.now_s
+        settings = self._calls.settings
         self._calls.free_memory()
         if transport.paused:
             timers.skip_pause(now_s)
+        elif (binding := self._engines.current) and settings.half_request_timeout_s:
+            binding.act(binding.engine.expire_requests, now_s, settings.half_request_timeout_s)
         # A peer is only asked to replace an old connection. Closing it could cut off a request, and
         # brpc's clients then fail all calls until their health check (Socket::OnFailed).
         if now_s >= timers.old_at_s:
@@ -82,11 +89,12 @@ class Lifetime:
         busy = self._unanswered(closed_streams=False) or (
             self._unanswered(closed_streams=True) and transport.is_delivering()
         )
-        if now_s - timers.last_read_s < self._calls.settings.call_timeout_max_s:
+        if now_s - timers.last_read_s < (settings.call_timeout_max_s or inf):
             busy = busy or self._engines.unsent_bytes  # the peer may take its time to open a window
         due_s, reason = timers.due(busy, transport.stalled_since_s)
         if timers.may_close(now_s) and due_s <= now_s:
             if not self._send_timeout_notice(reason):
+                self._announce_close()
                 self.close(reason)
                 return
             due_s = now_s + TIMEOUT_NOTICE_S
@@ -124,13 +132,24 @@ class Lifetime:
         """
         excepted = except_call is not None and except_call in self._calls.in_flight.copy().values()
         unsent = self._transport.unsent_bytes or self._engines.unsent_bytes
-        if self._unanswered(closed_streams=True) > excepted or unsent:
+        if self._unanswered(closed_streams=True) > excepted or unsent or self._replies_travel():
             return False
         timers, now_s = self.timers, self._transport.loop.now_s
         begun = timers.message_received and now_s - self.handshake_s >= _NEXT_BYTES_S
         if begun and not self._engines.partial:
             return True
         return now_s - timers.last_read_s >= _NEXT_BYTES_S
+
+    def _replies_travel(self) -> bool:
+        """Return True while the kernel still has replies for a slow link.
+
+        Any byte that the peer sends to a closed socket, such as a WINDOW_UPDATE of HTTP/2, resets
+        the connection, and they are lost. A Unix socket keeps them.
+        """
+        transport = self._transport
+        if transport.sock.family == socket.AF_UNIX or not transport.is_delivering():
+            return False
+        return transport.bytes_out - transport.acknowledged_bytes() > _NOTICE_BYTES_MAX
 
     def _unanswered(self, closed_streams: bool) -> int:
         """Count the calls, pages and streams that the connection still has to serve."""
@@ -168,7 +187,12 @@ class Lifetime:
         sent_s, now_s = self._goaway_sent_s, self._transport.loop.now_s
         waits = sent_s is not None and now_s - sent_s < STOP_NOTICE_S
         if not waits and self.is_idle() and not self._engines.partial:
+            self._announce_close()
             self._transport.finish("its protocol closes here")
+
+    def _announce_close(self) -> None:
+        for binding in self._engines.bindings:
+            binding.act(binding.engine.announce_close)
 
     def abort(self) -> None:
         """Answer all calls with an error and close the connection: the server stops.
@@ -183,6 +207,7 @@ class Lifetime:
             return _Stop(call, answers_started=unknown_peer)
 
         self._calls.interrupt(reason_for)
+        self._announce_close()
         self.close(STOPPING)
 
     def close(self, reason: str, *, reset: bool = False) -> None:

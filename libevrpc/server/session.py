@@ -101,10 +101,10 @@ class SessionCore:
 
     def respond(self, request: Request, outcome: Outcome, /) -> bool:
         """See `TableOwner`."""
-        if request.plain and type(outcome) is bytes and len(outcome) < LONG_BYTES:
-            transport = self.transport
-            frame = request.engine.frames.reply_frame(request, outcome)
-            return transport.send(frame) or transport.closed
+        frames, transport = request.engine.frames, self.transport
+        short = type(outcome) is bytes and len(outcome) < LONG_BYTES
+        if request.plain and short and frames is not None:
+            return transport.send(frames.reply_frame(request, outcome)) or transport.closed
         return self.respond_by_engine(request, outcome)
 
 
@@ -198,10 +198,10 @@ class Session(SessionCore):
                 case Dropped(reason):
                     self._drops = self._drops or Throttle()
                     self._log_drops(self._drops.due(now_s), reason)
-                case Broken(error):
+                case Broken(error, notified):
                     refusal = RpcError.from_errno(Errno.BAD_REQUEST, str(error))
                     calls.refuse(Request(binding.engine, Head("", "")), refusal, answered=True)
-                    self._break(error)
+                    self._break(error, notified)
                 case Close(reset=True):
                     self.close("the protocol has no other way to report an error")
                 case Close():
@@ -222,7 +222,7 @@ class Session(SessionCore):
             timers.partial_since_s = self.poller.now_s
         ready = binding is not None and not partial and timers.message_received
         self.frames = binding.engine.frames if binding and ready and credentials.settled else None
-        if binding is not None and partial:
+        if binding is not None and self.frames is None:
             transport.expect(*binding.engine.expected_bytes())
         if (
             full := binding is not None and binding.engine.held_bytes > HELD_BYTES_MAX
@@ -237,10 +237,10 @@ class Session(SessionCore):
 
         page.start(binding.poster(answer))
 
-    def _break(self, error: ProtocolError) -> None:
+    def _break(self, error: ProtocolError, notified: bool = False) -> None:
         log.warning("closing peer=%s: %s", self.transport.peer, error)
         self.transport.uncork()
-        self.transport.close(str(error))
+        (self.transport.finish if notified else self.transport.close)(str(error))
 
     def _log_drops(self, count: int, reason: str) -> None:
         if count:
@@ -269,8 +269,10 @@ class Session(SessionCore):
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `TableOwner`."""
-        binding = self._engines.binding_of(request.engine)
-        return binding.act(binding.engine.send_headers, request, fields, compress_type)
+        engine: ServerEngine = request.engine
+        return self._engines.binding_of(engine).act(
+            engine.send_headers, request, fields, compress_type
+        )
 
     def expect_heartbeats(self) -> None:
         """Close the connection from now on if the peer is silent: it has sent a heartbeat.

@@ -65,7 +65,8 @@ class OfflineConnection:
 
     def respond(self, request: Request, outcome: Outcome) -> list[Event | bytes]:
         """Answer a request."""
-        return self.act(request.engine, lambda: request.engine.respond(request, outcome))
+        engine = request.engine
+        return self.act(engine.carrier or engine, lambda: engine.respond(request, outcome))
 
     def act(self, engine: ServerEngine, step: Callable[[], object]) -> list[Event | bytes]:
         """Run a step of an engine."""

@@ -129,6 +129,8 @@ def _grpc() -> list[bytes]:
         calls(echo, BODY, reset=True),
         calls(echo, zlib.compress(BODY), ("grpc-encoding", "deflate")),
         calls("/Foo/add", b"[1,2]", ("content-type", "application/grpc+json")),
+        calls("/Foo/add", b"[1,2]", ("content-type", "application/json"), ("content-length", "10")),
+        calls("/health", b"", ("content-type", "text/plain"), (":method", "GET")),
         calls("/grpc.health.v1.Health/Watch", b"\x0a\x03Foo"),
         calls(
             "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", b'"\x10echo.EchoService'

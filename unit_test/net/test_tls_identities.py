@@ -5,13 +5,13 @@ import ssl
 
 import pytest
 import trustme
-from h2.connection import H2Connection
 from launch.process import free_ports
 
 from center.embed import CenterNode
 from center.runner import ask_for_list
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer
 from libevrpc.cli.main import main
+from libevrpc.protocols.http2.hpack import HeaderDecoder
 from libevrpc.registry import dns
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -66,13 +66,13 @@ def test_dns_name_is_checked_and_sent(rpc_serve, pem, wire):
 
 
 def test_dns_name_is_the_authority(rpc_serve, pem, monkeypatch):
-    sent, send = {}, H2Connection.send_headers
+    sent, decode = {}, HeaderDecoder.decode
 
-    def spy(self, stream, headers, *more, **named):
-        sent.update(headers)
-        send(self, stream, headers, *more, **named)
+    def spy(self, block):
+        sent.update(fields := decode(self, block))
+        return fields
 
-    monkeypatch.setattr(H2Connection, "send_headers", spy)
+    monkeypatch.setattr(HeaderDecoder, "decode", spy)
     ask(target := by_name(rpc_serve(Who())), wire="grpc")
     assert f"dns://{sent[':authority']}" == target
 

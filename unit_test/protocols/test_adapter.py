@@ -146,7 +146,7 @@ def test_an_unknown_message_ends_the_stream_with_an_error() -> None:
     assert "begins TLS" in feed(switch(), [b"\x16\x03\x01\x02"])[0][2]
     [event] = feed(connection_of(SMALL), [b"what is this"])
     assert event[2] == "message begins with b'what', not b'PRPC'"
-    assert "libevrpc[grpc]" in feed(switch(), [b"PRI * HTTP/2.0"])[0][2]
+    assert "grpc in the setting wires" in feed(switch(), [b"PRI * HTTP/2.0"])[0][2]
 
 
 def test_undecided_bytes_are_kept_up_to_a_limit() -> None:

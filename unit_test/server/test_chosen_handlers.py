@@ -18,7 +18,7 @@ from libevrpc import (
     service_base,
     tinyrpc,
 )
-from libevrpc.protocols.grpc.http2 import PREFIX
+from libevrpc.protocols.grpc.messages import PREFIX
 from unit_test.support.http2 import Peer
 from unit_test.support.rpc import ECHO, Foo, body, echo_pb2, request
 

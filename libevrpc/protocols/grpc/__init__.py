@@ -1,4 +1,4 @@
-"""gRPC over HTTP/2, by "PROTOCOL-HTTP2" and RFC 9113. Needs h2.
+"""gRPC over HTTP/2, by "PROTOCOL-HTTP2".
 
-Names in quotes are documents in doc/ of the repository grpc/grpc.
+Names in quotes are documents in the folder doc of the repository grpc/grpc.
 """

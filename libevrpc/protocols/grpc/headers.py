@@ -14,10 +14,9 @@ from libevrpc.errors import (
     StatusCode,
     errno_of,
 )
-from libevrpc.protocols import metadata
+from libevrpc.protocols.http2.hpack import Field
+from libevrpc.protocols.metadata import joined, values_of
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
-
-Headers = list[tuple[str, str]]
 
 MEDIA_TYPES: Mapping[int, str] = {
     ContentType.PROTOBUF: "application/grpc",
@@ -36,6 +35,10 @@ _KEY = re.compile(
     r"|(proxy-)?connection|keep-alive|upgrade|transfer-encoding)$)[0-9a-z_.-]+"
 )
 """Not the headers of gRPC itself, nor those that RFC 9113, 8.2.2 forbids."""
+_USUAL = frozenset(
+    (":method", ":scheme", ":path", ":authority", ":status", "te", "content-type", "user-agent")
+) | {"grpc-timeout", "grpc-accept-encoding", "grpc-status"}
+"""Headers of most calls, which are known without `_KEY` not to be metadata."""
 _BASE64 = re.compile(r"([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}(==)?|[A-Za-z0-9+/]{3}=?)?")
 _PRINTABLE = bytes(range(0x20, 0x7F)).decode()
 _CODES = {str(int(code)): code for code in StatusCode}
@@ -49,24 +52,22 @@ _CODE_OF_HTTP = {
 """For the answers of proxies ("http-grpc-status-mapping")."""
 
 
-def joined(headers: Iterable[tuple[str, str]]) -> dict[str, str]:
-    """Return headers by name: repeated ones joined by commas, base64 with its padding."""
-    found = []
-    for name, value in headers:
-        padded = value
-        if name.endswith("-bin"):  # a proxy may have joined them already
-            parts = map(str.strip, value.split(","))
-            padded = ",".join(each + "=" * (-len(each) % 4) for each in parts)
-        found.append((name, padded))
-    return metadata.joined(found)
+def read_metadata(fields: Iterable[Field]) -> dict[str, str]:
+    """Return the headers that are the application's; base64 with its padding, and only if valid."""
+    found: list[Field] = []
+    for name, value in fields:
+        if name in _USUAL or not _KEY.fullmatch(name):
+            continue
+        if name.endswith("-bin"):  # a proxy may have joined several
+            parts = filter(_BASE64.fullmatch, map(str.strip, value.split(",")))
+            found += [(name, each + "=" * (-len(each) % 4)) for each in parts]
+        else:
+            found.append((name, value.strip(" \t")))
+    fields_by_key = dict(found)
+    return fields_by_key if len(fields_by_key) == len(found) else joined(found)
 
 
-def read_metadata(headers: Mapping[str, str]) -> dict[str, str]:
-    """Return the headers that are the application's."""
-    return {name: value for name, value in headers.items() if _KEY.fullmatch(name)}
-
-
-def write_metadata(fields: Mapping[str, str]) -> Headers:
+def write_metadata(fields: Mapping[str, str]) -> list[Field]:
     """Return metadata as headers, without the entries that gRPC cannot carry."""
     headers = []
     for key, value in fields.items():
@@ -74,19 +75,23 @@ def write_metadata(fields: Mapping[str, str]) -> Headers:
         given: object = value  # handlers may be written without type hints
         if not isinstance(given, str):
             raise TypeError(f"metadata {key!r} must be text, for -bin base64")
-        if not _KEY.fullmatch(name):
-            continue
-        if name.endswith("-bin"):
-            headers += [(name, each) for each in value.split(",") if _BASE64.fullmatch(each)]
-        else:
-            headers += [
-                (name, quote(each.strip(" "), _PRINTABLE, errors="replace"))
-                for each in metadata.values_of(name, value)
-            ]
+        for each in values_of(name, value) if _KEY.fullmatch(name) else ():
+            if not name.endswith("-bin"):
+                plain = each.isascii() and each.isprintable()
+                text = each if plain else quote(each, _PRINTABLE, errors="replace")
+                headers.append((name, text.strip(" ")))
+            elif _BASE64.fullmatch(each):
+                headers.append((name, each))
     return headers
 
 
-def write_status(error: RpcError) -> Headers:
+def _default_errno(code: StatusCode) -> int:
+    """Return the number of a status that comes without one."""
+    # The usual number of RESOURCE_EXHAUSTED would let the call be repeated.
+    return STATUS_ERRNO_BASE + code if code is StatusCode.RESOURCE_EXHAUSTED else errno_of(code)
+
+
+def write_status(error: RpcError) -> list[Field]:
     """Return the trailers of a failed call."""
     shown = error.text[:ERROR_TEXT_BYTES_MAX]  # grpcio takes 8 KiB of trailers
     while (
@@ -94,13 +99,14 @@ def write_status(error: RpcError) -> Headers:
         > ERROR_TEXT_BYTES_MAX
     ):
         shown = shown[: len(shown) * 3 // 4]
-    return [
-        ("grpc-status", str(int(error.grpc_code or error.code))),
-        *([(STATUS_HEADER, str(int(error.code)))] if error.grpc_code else ()),
-        ("grpc-message", re.sub("^ | $", "%20", text)),
-        (ERRNO_HEADER, str(error.errno)),
-        *write_metadata(error.details),
-    ]
+    code = error.grpc_code or error.code
+    trailers = [("grpc-status", str(int(code))), ("grpc-message", re.sub("^ | $", "%20", text))]
+    # grpcio shows our own trailers as metadata, so they are sent only where they add something.
+    if code is not error.code:
+        trailers.append((STATUS_HEADER, str(int(error.code))))
+    if error.errno != _default_errno(code):
+        trailers.append((ERRNO_HEADER, str(error.errno)))
+    return trailers + write_metadata(error.details)
 
 
 def read_status(headers: Mapping[str, str]) -> RpcError | None:
@@ -112,8 +118,7 @@ def read_status(headers: Mapping[str, str]) -> RpcError | None:
     code = _CODES.get(headers["grpc-status"], StatusCode.UNKNOWN)
     if code is StatusCode.OK:
         return None
-    # The default number of RESOURCE_EXHAUSTED would let the call be repeated.
-    errno = STATUS_ERRNO_BASE + code if code is StatusCode.RESOURCE_EXHAUSTED else errno_of(code)
+    errno = _default_errno(code)
     if re.fullmatch("[1-9][0-9]{0,9}", headers.get(ERRNO_HEADER, "")):
         errno = int(headers[ERRNO_HEADER])
     code = _CODES.get(headers.get(STATUS_HEADER, "")) or code

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from io import BytesIO
+from time import monotonic
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
-from google.protobuf.message import DecodeError
-from h2 import events
-from h2.errors import ErrorCodes
-
-from libevrpc.encoding.compress import CompressType, compress, decompress
+from libevrpc.encoding.compress import CompressType, compress
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.net.pieces import LONG_BYTES
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import (
     ANY_METHOD,
@@ -26,9 +24,9 @@ from libevrpc.protocols.engine import (
 )
 from libevrpc.protocols.events import (
     Cancelled,
+    Event,
     Handshake,
     Head,
-    Later,
     Rejected,
     Request,
     StreamClosed,
@@ -39,231 +37,308 @@ from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING,
     CONTENT_TYPES,
     MEDIA_TYPES,
-    Headers,
     read_metadata,
     write_metadata,
     write_status,
 )
-from libevrpc.protocols.grpc.http2 import (
-    STREAM_ID_MAX,
-    WINDOW_BYTES,
+from libevrpc.protocols.grpc.messages import (
+    ENCODINGS,
     Compressed,
     GrpcCall,
-    Http2Engine,
+    GrpcEngine,
     exhausted,
+    marked,
 )
 from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, timeout_ms_of
+from libevrpc.protocols.http2.fields import Section, malformation
+from libevrpc.protocols.http2.frames import NUMBER_MAX, PING, ErrorCode, frame
+from libevrpc.protocols.http2.hpack import Field, encode_fields
+from libevrpc.protocols.http2.sending import WINDOW_BYTES
+from libevrpc.protocols.metadata import joined
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
 
-WATCH_EVERY_S = 0.5
-"""How often the health of watched services is compared with what was sent."""
-QUERIES_AT_ONCE_MAX = 1024
-"""Most reflection queries in one read. One frame can hold 50,000, which would block the loop."""
-_OK = ("grpc-status", "0")
-_GOAWAY = 7
+if TYPE_CHECKING:
+    from libevrpc.protocols.http.http2_pages import Exchange, Http2Pages
+    from libevrpc.protocols.http.routes import HttpRoutes
+
+_OK = encode_fields([("grpc-status", "0")])
+_GOAWAY_PING = b"goaway\0\0"
+_NO_TOKEN = MissingMethod(Errno.UNAUTHENTICATED, "the token is not one of this server's")
+
+
+def _head(content_type: int, status: str = "200") -> bytes:
+    media_type = MEDIA_TYPES[content_type]
+    return encode_fields([(":status", status), ("content-type", media_type), ACCEPT_ENCODING])
+
+
+_HEADS = {kind: _head(kind) for kind in MEDIA_TYPES}
 
 
 class _Call(GrpcCall):
-    builtin = ""  # its path, if the engine itself answers
-    passed_on = False  # its request was an event, and is not answered yet
-    responded = False  # the headers are sent
-    http_status = "200"
-    gzip = False
-    content_type = 0
+    """One stream of a client.
 
-
-class GrpcServer(Http2Engine[_Call], ServerEngine):
-    """See `ServerEngine`.
-
-    It answers the health and reflection services itself. As ordinary methods they would pass the
-    program's interceptors and access rules, which a probe of Kubernetes cannot satisfy.
+    Attributes:
+        head: the first header block of the response.
+        responded: that block is sent.
+        passed_on: its request was an event, and is not answered yet.
+        builtin: its path, if it is for health or reflection and the engine itself answers.
+        exchange: set if it is no call of gRPC, but a page or a call of plain HTTP.
+        reset_code: for a stream whose request is still open when the response ends (RFC 9113, 8.1).
+        arriving_s: when a check first found its request incomplete.
     """
 
-    def __init__(self, context: AdapterContext) -> None:
-        super().__init__(context.limits, context.calls_max)
-        self._context = context
-        self._arriving: dict[_Call, Request] = {}  # wait for their one message
-        self._watches: dict[_Call, tuple[bytes, bytes]] = {}  # request and last response
-        self._checks_health = self._goaway_sent = False
-        self._queries = 0
+    headers: dict[str, str]
+    head = _HEADS[0]
+    responded = passed_on = False
+    builtin = ""
+    exchange: Exchange | None = None
+    reset_code = ErrorCode.NO_ERROR
+    arriving_s: float | None = None
+
+
+class GrpcServer(GrpcEngine[_Call], ServerEngine):
+    """See `ServerEngine`; also the carrier of `Builtins` and `Http2Pages`.
+
+    Args:
+        routes: of HTTP, if the server has that protocol.
+    """
+
+    def __init__(
+        self,
+        context: AdapterContext,
+        routes: HttpRoutes | None = None,
+        clock: Callable[[], float] = monotonic,
+    ) -> None:
+        super().__init__(context.limits, context.calls_max, clock)
+        self._context, self._routes = context, routes
+        self._arriving: dict[_Call, Request | None] = {}  # wait for their one message
+        self._withdrawn: dict[int, RpcError | None] = {}  # calls that have ended in this read
+        self._builtins: builtin.Builtins | None = builtin.Builtins(context, self)
+        self._pages: Http2Pages | None = None
+        self._goaway_id: int | None = None  # of the last GOAWAY
         self._events.append(Handshake())
+
+    def on_closed(self) -> None:
+        """See `ServerEngine`."""
+        if self._builtins:
+            self._builtins.forget(None)
+        self._builtins = self._pages = None
+        self._arriving.clear()
 
     # -- requests -----------------------------------------------------------------------
 
-    @property
-    def partial(self) -> bool:
-        """See `Engine`."""
-        return bool(self._arriving)
-
     def receive(self, data: bytes) -> None:
-        """See `Engine`. Requests that their caller has reset within the same read are left out."""
-        self._queries = 0
+        """See `Engine`. A request that is reset or fails within its own read becomes no call."""
         super().receive(data)
-        self._events = [e for e in self._events if type(e) is not Request or e.state.passed_on]
+        if self._withdrawn:
+            events, self._events = self._events, []
+            for event in events:
+                if type(event) is not Request or event.correlation_id not in self._withdrawn:
+                    self._events.append(event)
+                elif (error := self._withdrawn[event.correlation_id]) is not None:
+                    self._events.append(Rejected(event, error, answered=True))
+            self._withdrawn.clear()
 
-    def _on_event(self, event: Any, call: _Call | None) -> None:
-        if isinstance(event, events.RequestReceived):
-            call = self._calls[event.stream_id] = self._by_key[event.stream_id] = _Call()
-            call.id = call.key = event.stream_id
-            if len(self._calls) > self._context.calls_max:
-                self._take_headers(call, event.headers)
-                text = f"{self._context.calls_max} calls are in flight on this connection already"
-                self._reject(call, RpcError.from_errno(Errno.LIMIT, text))
-                self._drop(call, ErrorCodes.REFUSED_STREAM)
-            elif error := self._take_headers(call, event.headers) or self._on_request(call):
-                self._fail(call, error)
-        elif isinstance(event, events.StreamReset) and call is not None:
-            self._stop_receiving(call, RpcError(StatusCode.CANCELLED, "cancelled by the caller"))
-            self._drop(call)
-        elif isinstance(event, events.StreamEnded) and call is not None:
-            self._on_end(call)
-        elif isinstance(event, events.DataReceived) and call is not None and call.ending:
-            super()._on_event(event, None)
+    def _on_new_stream(self, stream_id: int, fields: list[Field], ends: bool) -> _Call | None:
+        call = self._streams[stream_id] = _Call()
+        call.id = call.key = stream_id
+        call.received_all, call.headers = ends, dict(fields)
+        if len(call.headers) < len(fields):
+            call.headers = joined(fields)
+        headers, calls_max = call.headers, self._context.calls_max
+        section = Section.CONNECT if headers.get(":method") == "CONNECT" else Section.REQUEST
+        if self._goaway_id is not None and stream_id > self._goaway_id:
+            self._resets.count(self._frames_sent)
+            self._reset(call, ErrorCode.REFUSED_STREAM)
+        elif len(self._streams) > calls_max:
+            self._resets.count(self._frames_sent)
+            text = f"{calls_max} calls are in flight on this connection already"
+            self._reject(call, RpcError.from_errno(Errno.LIMIT, text))
+            self._reset(call, ErrorCode.REFUSED_STREAM)
+        elif text := malformation(section, fields, self._decoder.decoded_bytes):
+            # RFC 9113, 8.1.1. A response may come before the reset; it tells a caller the reason.
+            call.head, call.reset_code = _head(0, "400"), ErrorCode.PROTOCOL_ERROR
+            self._fail(call, RpcError(StatusCode.INTERNAL, f"malformed request: {text}"))
         else:
-            super()._on_event(event, call)
+            if "content-length" in headers:
+                self._expect_length(call, headers["content-length"])
+            if error := self._on_request(call, fields):
+                self._fail(call, error)
+        return call
 
-    def _new_request(self, call: _Call) -> Request:
-        service, _, method = unquote(call.headers.get(":path", ""))[1:].rpartition("/")
-        request = Request(self, Head(service, method, call.content_type), call.key)
-        request.token, request.state = bearer_of(call.headers) or None, call
+    def _new_request(self, call: _Call, content_type: int = 0) -> Request:
+        path = call.headers.get(":path", "")
+        service, _, method = (unquote(path) if "%" in path else path)[1:].rpartition("/")
+        request = Request(self, Head(service, method, content_type), call.key)
+        request.state = call
+        if "authorization" in call.headers:
+            request.token = bearer_of(call.headers) or None
         return request
 
-    def _on_request(self, call: _Call) -> RpcError | None:
-        headers, context = call.headers, self._context
-        kind = CONTENT_TYPES.get(headers.get("content-type", "").partition(";")[0].lower())
-        encoding, timeout_ms = compression_of(headers.get("grpc-encoding")), timeout_ms_of(headers)
-        if kind is None or headers.get(":method") != "POST":
-            call.http_status = "415" if kind is None else "405"
-            return RpcError(StatusCode.INTERNAL, "HTTP/2 is for gRPC here; use HTTP/1.1")
-        if encoding is None:
-            return RpcError(StatusCode.UNIMPLEMENTED, "grpc-encoding must be gzip or deflate")
-        if timeout_ms is None:
+    def _on_request(self, call: _Call, fields: list[Field]) -> RpcError | None:
+        headers = call.headers
+        media_type = headers.get("content-type", "")
+        if (kind := CONTENT_TYPES.get(media_type)) is None:
+            media_type = media_type.partition(";")[0].strip().lower()
+            kind = CONTENT_TYPES.get(media_type)
+        if self._routes is not None and not media_type.startswith("application/grpc"):
+            self._on_http_request(call, fields, self._routes)
+            return None
+        if kind is None or headers[":method"] != "POST":
+            call.head = _head(0, "415" if kind is None else "405")
+            return RpcError(StatusCode.INTERNAL, "gRPC takes a POST of application/grpc")
+        call.head = _HEADS[kind]
+        if error := self._headers_error():
+            return error
+        if "grpc-encoding" in headers:
+            if (encoding := compression_of(headers["grpc-encoding"])) is None:
+                return RpcError(StatusCode.UNIMPLEMENTED, "grpc-encoding must be gzip or deflate")
+            call.encoding = encoding
+        if (timeout_ms := timeout_ms_of(headers)) is None:
             return RpcError(StatusCode.INTERNAL, "grpc-timeout must be like 1500m")
-        call.content_type, call.encoding = kind, encoding
-        request, path = self._new_request(call), headers.get(":path", "")
+        request = self._new_request(call, kind)
+        request.timeout_ms, request.oneway = timeout_ms, ONEWAY_FIELD in headers
+        request.user_fields = read_metadata(fields)
+        return self._route(call, request)
+
+    def _route(self, call: _Call, request: Request) -> RpcError | None:
+        context, path = self._context, call.headers[":path"]
         entry = context.find_method(*request.head.name)
         allowed = context.token_fits(request.token or b"")
+        missing = isinstance(entry, MissingMethod)
         # Kubernetes' probes cannot send a token.
-        if isinstance(entry, MissingMethod) and path in (
-            builtin.PATHS if allowed else [builtin.CHECK]
-        ):
+        if missing and path in (builtin.PATHS if allowed else [builtin.CHECK]):
             call.builtin, call.message_bytes_max = path, builtin.REQUEST_BYTES_MAX
             call.receives_many = path not in (builtin.CHECK, builtin.WATCH)
+            if not call.receives_many:
+                self._arriving[call] = None
             self._events.append(Handshake(request.token))
             return None
-        request.user_fields = read_metadata(headers)
-        if not context.token_fits(b""):  # handlers may log or pass on their metadata
-            request.user_fields.pop("authorization", None)
-        request.timeout_ms, request.oneway = timeout_ms, ONEWAY_FIELD in headers
+        if request.user_fields and not context.token_fits(b""):
+            request.user_fields.pop("authorization", None)  # handlers may log or pass on metadata
         call.message_bytes_max = self.limits.body_bytes_max
         if isinstance(entry, MissingMethod) or not allowed:
-            # A request to refuse is passed on at once, and its messages take no memory.
-            call.streams = call.receives_many = True
-            self._pass_on(request)
+            # The server answers it at once. It names a missing token before any other reason.
+            call.discards = True
+            reason = entry if isinstance(entry, MissingMethod) else _NO_TOKEN
+            self._events.append(Rejected(request, RpcError.from_errno(reason.errno, reason.text)))
             return None
         # Proxies match their deny rules against the path, so another spelling would pass them.
-        if (
-            entry.shape is None
-            and entry.method != ANY_METHOD
-            and path != (exact := f"/{entry.service}/{entry.method}")
-        ):
+        names = request.head.name if entry.method == ANY_METHOD else (entry.service, entry.method)
+        if entry.shape is None and path != (exact := "/%s/%s" % names):  # noqa: UP031 - a tuple
             text = f"over gRPC, the path of this method is exactly {exact}"
             return RpcError.from_errno(Errno.NO_METHOD, text)
-        if any(entry.streams):
+        if True in entry.streams:
             request.streams, request.stream_id = entry.streams, call.key
             call.streams, call.receives_many = True, entry.streams[0]
         if call.receives_many:
-            self._pass_on(request)
+            self._pass_on(call, request)
         else:
             self._arriving[call] = request
         return None
 
-    def _pass_on(self, request: Request) -> None:
-        request.state.passed_on = True
+    def _pass_on(self, call: _Call, request: Request) -> None:
+        call.passed_on = True
         self._events.append(request)
 
+    def _on_headers(self, call: _Call, fields: list[Field]) -> None:
+        text = malformation(Section.TRAILERS, fields, self._decoder.decoded_bytes)
+        if text or not call.received_all:
+            self._fault(call, ErrorCode.PROTOCOL_ERROR, text or "trailers do not end the request")
+
+    def _on_message(self, call: _Call, message: bytes) -> None:
+        if call.exchange is not None:  # see `_on_http_request`
+            raise exhausted(f"body of over {self.limits.body_bytes_max} bytes, the limit")
+        if call.builtin and call.receives_many and self._builtins:
+            self._builtins.answer(call.key, call.builtin, bearer_of(call.headers), message)
+        else:
+            super()._on_message(call, message)
+
     def _on_end(self, call: _Call) -> None:
-        if call.buffer:
+        if call.discards:
+            return
+        request, message = self._arriving.pop(call, None), call.message
+        if call.exchange is not None and call.buffer is not None and self._pages:
+            body = call.buffer.getvalue()
+            self._discard(call)
+            call.passed_on = self._pages.complete(call.exchange, body)
+        elif call.buffer is not None or call.prefix:
             self._fail(call, RpcError(StatusCode.INTERNAL, "the last message is cut short"))
         elif call.receives_many and call.streams:
             self._events.append(StreamEnd(call.key))
         elif call.receives_many:
-            self._finish(call, [_OK])
-        elif call.message is None:
+            self._finish(call, _OK)
+        elif message is None:
             self._fail(call, RpcError(StatusCode.UNIMPLEMENTED, "the request has no message"))
-        elif call.builtin:
-            self._answer_builtin(call, call.message)
-        elif request := self._arriving.pop(call, None):
-            request.payload = call.message
-            request.compress_type = call.encoding if isinstance(call.message, Compressed) else 0
-            self._pass_on(request)
+        elif request is not None:
+            request.payload = message
+            if type(message) is Compressed:
+                request.compress_type = message.encoding
+            elif len(message) <= LONG_BYTES and not (call.streams or request.oneway):
+                request.plain = True
+            self._pass_on(call, request)
+        elif self._builtins:
+            self._builtins.answer(call.key, call.builtin, bearer_of(call.headers), message)
+
+    def stream_counts(self) -> tuple[int, int]:
+        """See `Engine`. These are the requests that are still arriving."""
+        return len(self._arriving), 0
+
+    def expire_requests(self, now_s: float, limit_s: float) -> None:
+        """See `ServerEngine`. The time in which a request waits for our window does not count."""
+        for call in list(self._arriving):
+            if call.arriving_s is None or call in self._waiting_for_room:
+                call.arriving_s = now_s
+            elif now_s - call.arriving_s >= limit_s:
+                text = "the request took too long to arrive (half_request_timeout_s)"
+                self._fail(call, RpcError.from_errno(Errno.TIMED_OUT, text))
+
+    # -- the end of a call --------------------------------------------------------------
 
     def _reject(self, call: _Call, error: RpcError) -> None:
         self._events.append(Rejected(self._new_request(call), error, answered=True))
 
     def _fail(self, call: _Call, error: RpcError) -> None:
-        if call.passed_on:  # if that was within this read, the request must not become a call
-            for index, event in enumerate(self._events):
-                if type(event) is Request and event.state is call:
-                    self._events[index] = Rejected(event, error, answered=True)
-        elif not (call.ending or call.builtin):
-            self._reject(call, error)
-        self._finish(call, write_status(error), error)
-
-    # -- health and reflection ----------------------------------------------------------
-
-    def _on_message(self, call: _Call, message: bytes) -> None:
-        if call.builtin and call.receives_many:
-            self._queries += 1
-            if max(self._queries, len(call.outbox)) > QUERIES_AT_ONCE_MAX:
-                raise exhausted(f"more than {QUERIES_AT_ONCE_MAX} queries at once")
-            self._answer_builtin(call, message)
-        else:
-            super()._on_message(call, message)
-
-    def _answer_builtin(self, call: _Call, message: bytes, last: bytes | None = None) -> None:
-        token = bearer_of(call.headers) or b""
-        try:
-            if call.builtin != builtin.CHECK and not self._context.token_fits(token):
-                raise RpcError(StatusCode.UNAUTHENTICATED, "the token has been removed")
-            if isinstance(message, Compressed):
-                message = decompress(call.encoding, message, builtin.REQUEST_BYTES_MAX)
-            response = builtin.respond(self._context, call.builtin, message)
-            shared_bytes = self._context.unsent_bytes_max - self.unsent_bytes
-            room_bytes = max(shared_bytes, WINDOW_BYTES - call.unsent_bytes)
-            if self.unsent_bytes and len(response) > room_bytes:
-                raise exhausted("too many responses wait (unsent_bytes_max)")
-        except (RpcError, DecodeError) as exc:
-            broken = RpcError(StatusCode.INTERNAL, "the request cannot be decoded")
-            self._fail(call, exc if isinstance(exc, RpcError) else broken)
+        if call.exchange is not None and self._pages:
+            self._pages.fail(call.exchange, error)
             return
-        if call.builtin == builtin.WATCH:
-            self._watches[call] = message, response
-            if not self._checks_health:
-                self._checks_health = True
-                self._events.append(Later(WATCH_EVERY_S, self._check_health))
-        if response != last:
-            self._send_response(call, response)
-        if call.builtin == builtin.CHECK:
-            self._finish(call, [_OK])
+        if call.passed_on:
+            self._withdrawn[call.key] = error
+        elif not call.builtin:
+            self._reject(call, error)
+        self._finish(call, encode_fields(write_status(error)), error)
 
-    def _check_health(self) -> None:
-        self._checks_health = False
-        for call, watch in list(self._watches.items()):
-            self._answer_builtin(call, *watch)
+    def _on_fault(self, call: _Call, code: ErrorCode, text: str) -> None:
+        if call in self._arriving and not (call.builtin or call.exchange):
+            self._reject(call, RpcError(StatusCode.INTERNAL, f"HTTP/2: {text}"))
+        self._reset(call, code)
+        self._on_reset(call, code)
 
-    def go_away(self, reason: str) -> bool:
-        """End the health watches, and send a GOAWAY that lets all streams on their way run."""
-        if not self._goaway_sent:
-            self._goaway_sent = True
-            self._check_health()
-            for call in list(self._watches):
-                self._fail(call, RpcError(StatusCode.UNAVAILABLE, "the connection is closing"))
-            body = struct.pack(">II", STREAM_ID_MAX, 0)
-            body += STOPPING.encode() if self._context.stopping() else b""
-            # Written here, since h2 sends nothing after a GOAWAY of its own.
-            self._output.append(struct.pack(">xHB5x", len(body), _GOAWAY) + body)
-        return True
+    def _on_reset(self, call: _Call, code: int) -> None:
+        if call.passed_on:
+            self._withdrawn.setdefault(call.key, None)
+        if call.ending is None:
+            self._stop_receiving(call, RpcError(StatusCode.CANCELLED, "cancelled by the caller"))
+
+    def _finish(self, call: _Call, trailers: bytes, error: RpcError | None = None) -> None:
+        self._stop_receiving(call, error)
+        self._end_stream(call, trailers if call.responded else call.head + trailers)
+
+    def _stop_receiving(self, call: _Call, error: RpcError | None) -> None:
+        self._arriving.pop(call, None)
+        self._discard(call)
+        if call.streams:
+            # After an early reply, the requests that are dropped must not look like their end.
+            error = error or RpcError(StatusCode.CANCELLED, "the call has ended")
+            self._events.append(StreamClosed(call.key, error, drop=True))
+        elif call.passed_on:
+            self._events.append(Cancelled(call.key))
+        elif call.builtin and self._builtins:
+            self._builtins.forget(call.key)
+        call.passed_on = False
+
+    def _on_sent_all(self, call: _Call) -> None:
+        self._reset(call, call.reset_code)
 
     # -- replies ------------------------------------------------------------------------
 
@@ -271,84 +346,142 @@ class GrpcServer(Http2Engine[_Call], ServerEngine):
         self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
     ) -> bytes | Response:
         """See `ServerEngine`."""
-        body, call = entry.encode(result, request.head.content_type), request.state
+        body = entry.encode(result, request.head.content_type)
         if extras is None:
             return body
-        accepted = call.gzip or (
-            not call.responded and "gzip" in call.headers.get("grpc-accept-encoding", "")
-        )
-        if accepted and extras.compress_type:
-            body = Compressed(compress(CompressType.GZIP, body))
-        return Response(len(body), (body, write_metadata(extras.response_fields)))
+        if extras.compress_type and not entry.streams[1]:
+            encoding = self._encoding_for(request.state, extras.compress_type)
+            body = marked(compress(encoding, body), encoding)
+        trailers = _OK + encode_fields(write_metadata(extras.response_fields))
+        return Response(len(body), (body, trailers))
 
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`."""
         call: _Call = request.state
         call.passed_on = False
-        if isinstance(outcome, RpcError):
-            self._finish(call, write_status(outcome), outcome)
+        if not call.id or call.ending is not None:
             return
-        body, trailers = outcome.data if isinstance(outcome, Response) else (outcome, [])
-        if request.streams is None or not request.streams[1]:
-            self._send_response(call, body)
-        self._finish(call, [_OK, *trailers])
+        if isinstance(outcome, RpcError):
+            self._finish(call, encode_fields(write_status(outcome)), outcome)
+            return
+        body, trailers = outcome.data if isinstance(outcome, Response) else (outcome, _OK)
+        if request.streams is not None and request.streams[1]:
+            self._finish(call, trailers)
+            return
+        if call.streams:
+            self._stop_receiving(call, None)
+        self._send_response(call, body, trailers)
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine`."""
-        call = request.state
-        if not call.responded:
-            call.gzip = compress_type and "gzip" in call.headers.get("grpc-accept-encoding", "")
-        encoding = [("grpc-encoding", "gzip")] if call.gzip else []
-        self._begin_response(call, encoding + write_metadata(fields))
+        call, block = request.state, encode_fields(write_metadata(fields))
+        if call.id and call.ending is None and not call.responded:
+            self._begin_response(call, self._encoding_for(call, compress_type), block)
         return True
 
     def user_agent(self, request: Request) -> str:
         """See `ServerEngine`."""
         return str(request.state.headers.get("user-agent", ""))
 
-    def deflated(self, stream_id: int, message: bytes, compress_type: int) -> bytes:
-        """See `Engine`."""
-        call = self._by_key.get(stream_id)
-        if call and not call.responded:
-            call.gzip = "gzip" in call.headers.get("grpc-accept-encoding", "")
-        return Compressed(compress(CompressType.GZIP, message)) if call and call.gzip else message
-
     def send_message(self, stream_id: int, data: bytes) -> None:
         """See `Engine`."""
-        if (call := self._by_key.get(stream_id)) is not None:
-            self._send_response(call, data)
+        if (call := self._streams.get(stream_id)) is not None and call.ending is None:
+            self._send_response(call, data, None)
 
-    def _begin_response(self, call: _Call, more: Headers) -> None:
-        if not (call.responded or call.ending) and self._is_open(call):
-            call.responded = True
-            self._h2.send_headers(call.id, _head(call) + more)
+    def _encoding_for(self, call: _Call, compress_type: int) -> int:
+        if call.responded or not compress_type:
+            return call.sent_encoding
+        accepted = call.headers.get("grpc-accept-encoding", "")
+        if compress_type == CompressType.ZLIB and "deflate" in accepted:
+            return CompressType.ZLIB
+        return CompressType.GZIP if "gzip" in accepted else 0
 
-    def _send_response(self, call: _Call, message: bytes) -> None:
-        if self._is_open(call) and not call.ending:
-            compressed = isinstance(message, Compressed)
-            self._begin_response(call, [("grpc-encoding", "gzip")] if compressed else [])
-            self._queue(call, message)
+    def _begin_response(self, call: _Call, encoding: int, block: bytes) -> None:
+        if encoding:
+            call.sent_encoding = encoding
+            block = encode_fields([("grpc-encoding", ENCODINGS[encoding])]) + block
+        call.responded = True
+        self._send_headers(call, call.head + block)
 
-    def _finish(self, call: _Call, trailers: Headers, error: RpcError | None = None) -> None:
-        if not call.ending:
-            self._stop_receiving(call, error)
-            call.ending = trailers if call.responded else _head(call) + trailers
-            self._pump(call)
+    def _send_response(self, call: _Call, message: bytes, trailers: bytes | None) -> None:
+        encoding = message.encoding if type(message) is Compressed else 0
+        if not call.responded:
+            self._begin_response(call, encoding, b"")
+        elif encoding and encoding != call.sent_encoding:  # another thread has sent the headers
+            message = self.inflated(message)
+        self._send_message(call, message, trailers)
 
-    def _stop_receiving(self, call: _Call, error: RpcError | None) -> None:
-        self._arriving.pop(call, None)
-        self._watches.pop(call, None)
-        self._leave_long(call)
-        call.buffer.clear()
-        if call.streams:
-            # After an early reply, the requests that are dropped must not look like their end.
-            error = error or RpcError(StatusCode.CANCELLED, "the call has ended")
-            self._events.append(StreamClosed(call.key, error, drop=True))
-        elif call.passed_on:
-            self._events.append(Cancelled(call.key))
-        call.passed_on = False
+    # -- the end of the connection ------------------------------------------------------
 
+    @property
+    def _last_accepted_id(self) -> int:
+        return min(self._last_id, NUMBER_MAX if self._goaway_id is None else self._goaway_id)
 
-def _head(call: _Call) -> Headers:
-    media_type = MEDIA_TYPES[call.content_type]
-    return [(":status", call.http_status), ("content-type", media_type), ACCEPT_ENCODING]
+    def go_away(self, reason: str) -> bool:
+        """End the health watches, and send the first of two GOAWAY frames (RFC 9113, 6.8).
+
+        It lets all streams run that are on their way. The peer has sent the last of them when it
+        answers the PING, and the second frame names that one.
+        """
+        if self._goaway_id is None and not self._broken:
+            if self._builtins:
+                self._builtins.end_watches()
+            self._send_notice(NUMBER_MAX)
+            self._parts.append(frame(PING, 0, 0, _GOAWAY_PING))
+        return True
+
+    def _on_pong(self, payload: bytes) -> None:
+        if payload == _GOAWAY_PING and self._goaway_id is not None:
+            self.announce_close()
+
+    def announce_close(self) -> None:
+        """See `ServerEngine`."""
+        if self._goaway_id in (None, NUMBER_MAX) and not self._broken:
+            self._send_notice(self._last_id)
+
+    def _send_notice(self, last_id: int) -> None:
+        self._goaway_id = last_id
+        self._send_goaway(last_id, ErrorCode.NO_ERROR, STOPPING if self._context.stopping() else "")
+
+    # -- for `Builtins` and `Http2Pages` ------------------------------------------------
+
+    def report(self, event: Event) -> None:
+        """Add an event."""
+        self._events.append(event)
+
+    def has_room_for(self, stream_id: int, size: int) -> bool:
+        """Return whether a response of this size may wait; see `Binding.has_room_for`."""
+        own_bytes = self._streams[stream_id].unsent_bytes if stream_id in self._streams else 0
+        room_bytes = self._context.unsent_bytes_max - self.unsent_bytes
+        return not self.unsent_bytes or size <= max(room_bytes, WINDOW_BYTES - own_bytes)
+
+    def end_call(self, stream_id: int, error: RpcError | None) -> None:
+        """Send the status of a call to health or reflection."""
+        trailers = _OK if error is None else encode_fields(write_status(error))
+        if (call := self._streams.get(stream_id)) is not None:  # else the connection is broken
+            self._finish(call, trailers, error)
+
+    def send_reply(self, stream_id: int, fields: list[Field], body: bytes) -> None:
+        """Send the whole answer to a request of plain HTTP, unless its stream has ended."""
+        if (call := self._streams.get(stream_id)) is not None and call.ending is None:
+            call.passed_on = False
+            self._stop_receiving(call, None)
+            if body:
+                self._send_headers(call, encode_fields(fields))
+                self._send_data(call, b"", body, b"")
+            else:
+                self._end_stream(call, encode_fields(fields))
+
+    def _on_http_request(self, call: _Call, fields: list[Field], routes: HttpRoutes) -> None:
+        if self._pages is None:
+            from libevrpc.protocols.http.http2_pages import Http2Pages
+
+            self._pages = Http2Pages(self._context, routes, self)
+        length, limit = call.body_bytes_left, self.limits.body_bytes_max
+        exchange = self._pages.begin(call.key, fields, self._headers_error(), length)
+        if exchange is not None:
+            if exchange.head.waits and not call.received_all:
+                self._send_headers(call, encode_fields([(":status", "100")]))
+            # The body is read as a message that is whole only if it is too long.
+            call.exchange, call.buffer, call.missing_bytes = exchange, BytesIO(), limit + 1
+            call.size, self._arriving[call] = limit if length is None else length, None

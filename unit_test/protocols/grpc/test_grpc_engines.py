@@ -25,8 +25,9 @@ from libevrpc.protocols.events import (
 from libevrpc.protocols.grpc import builtin, headers
 from libevrpc.protocols.grpc import client as client_module
 from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
-from libevrpc.protocols.grpc.http2 import PREFIX, WINDOW_BYTES
+from libevrpc.protocols.grpc.messages import PREFIX
 from libevrpc.protocols.grpc.server import GrpcServer
+from libevrpc.protocols.http2.sending import SHORT_BYTES, WINDOW_BYTES
 from unit_test.support.contexts import context_of
 from unit_test.support.http2 import EMPTY, Peer
 
@@ -47,7 +48,7 @@ class Ends:
         self.engine.receive(self.peer.data_to_send())
         self.seen = []
         while frames := self.engine.data_to_send():
-            self.seen += self.peer.receive_data(b"".join(frames))
+            self.seen += self.peer.receive_data(b"".join(map(bytes, frames)))
         return [each for each in self.engine.take_events() if not isinstance(each, Handshake)]
 
     def status(self):
@@ -114,9 +115,7 @@ def test_a_broken_connection_sends_no_ping():
 def test_a_client_replaces_its_connection_before_the_ids_run_out(monkeypatch):
     ends = client_ends()
     start(ends.engine, 2)
-    monkeypatch.setattr(client_module, "STREAM_ID_MAX", 4)
-    ends.peer.ping(bytes(8))
-    assert ends.exchange() == [GoAway(stale=True)]
+    monkeypatch.setattr(client_module, "NUMBER_MAX", 4)
     start(ends.engine, 3)
     assert ends.exchange() == [GoAway(stale=True), Returned(3)]
 
@@ -192,8 +191,8 @@ def test_a_broken_connection_sends_no_waiting_message():
     ends = server_ends(BOTH)
     ends.peer.call(EMPTY, end=False)
     ends.exchange()
-    ends.engine.send_message(1, b"waits")
-    ends.engine.receive(bytes(9))  # h2 sends a GOAWAY for this
+    ends.engine.send_message(1, bytes(SHORT_BYTES))
+    ends.engine.receive(bytes(9))
     ends.exchange()
     assert not [each for each in ends.seen if isinstance(each, events.DataReceived)]
 

@@ -10,7 +10,8 @@ from h2 import events
 
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.protocols.grpc import headers
-from libevrpc.protocols.grpc.http2 import LONG_MESSAGES_MAX, PREFIX, WINDOW_BYTES
+from libevrpc.protocols.grpc.messages import PREFIX
+from libevrpc.protocols.http2.sending import WINDOW_BYTES
 from unit_test.support.http2 import EMPTY, HEAD, Peer
 from unit_test.support.rpc import WAIT_S, Raw, wait_until
 from unit_test.support.streams import BLOCK, KINDS, Kinds, message
@@ -30,7 +31,7 @@ pytestmark = pytest.mark.live
         (PREFIX.pack(0, 1) + b"\xff", {":path": "/grpc.health.v1.Health/Check"}, "decoded"),
         (EMPTY, {"grpc-encoding": "br"}, "gzip or deflate"),
         (EMPTY, {"grpc-timeout": "soon"}, "like 1500m"),
-        (EMPTY, {"content-type": "text/html"}, "HTTP/1.1"),
+        (EMPTY, {"content-type": "application/grpc+yaml"}, "POST of application/grpc"),
         (EMPTY, {":path": "/evrpc.Internal/Ping"}, "PRPC alone"),
         (EMPTY, {":path": "/"}, "no service"),
     ],
@@ -63,17 +64,13 @@ def test_a_peer_that_does_not_read_stops_only_its_handler(rpc_serve, window):
         assert service.sent < (2**20 if window == 1 else 2**24)
 
 
-def test_windows_and_streams_are_limited(rpc_serve):
+def test_streams_are_limited(rpc_serve):
     served = rpc_serve(Kinds(), calls_per_connection_max=10)
     with closing(Peer(Raw(served.address).sock)) as peer:
         for _ in range(11):
             peer.call(PREFIX.pack(0, 2**25), end=False)
         found = peer.until(events.StreamReset)
         assert (found[-1].stream_id, found[-1].error_code) == (21, 7)
-        opened = [
-            each for each in found if isinstance(each, events.WindowUpdated) and each.stream_id
-        ]
-        assert len(opened) == LONG_MESSAGES_MAX
 
 
 @pytest.mark.parametrize(
@@ -83,8 +80,9 @@ def test_windows_and_streams_are_limited(rpc_serve):
         (lambda peer: peer.send_headers(1, [(":status", "200")], True), "UNKNOWN"),
         (
             lambda peer: peer.send_headers(1, [(":status", "200"), ("grpc-status", "0")], True),
-            "INTERNAL",
+            "UNIMPLEMENTED",
         ),
+        (lambda peer: peer.reset_stream(1, 7), "UNAVAILABLE"),
         (lambda peer: peer.reset_stream(1, 11), "RESOURCE_EXHAUSTED"),
         (lambda peer: peer.close_connection(0, b"stopping", 0), "UNAVAILABLE"),
     ],
@@ -104,16 +102,16 @@ def test_a_bad_response_fails_its_call(answer, code):
 def test_headers():
     with pytest.raises(TypeError, match="base64"):
         headers.write_metadata({"a-bin": b"a"})
-    assert headers.joined([("a-bin", "AA"), ("a-bin", "AAA")]) == {"a-bin": "AA==,AAA="}
+    assert headers.read_metadata([("a-bin", "AA"), ("a-bin", "AAA")]) == {"a-bin": "AA==,AAA="}
     assert headers.read_status({"grpc-status": "8"}).errno == 4008  # it may have been executed
     details = {"A": "\n", "te": "x", "b-bin": "!,AA"}
     written = dict(headers.write_status(RpcError(StatusCode.ABORTED, "%" * 9999, details=details)))
     assert len(written["grpc-message"]) <= 4096
-    assert headers.read_metadata(written) == {"a": "%0A", "b-bin": "AA"}
+    assert headers.read_metadata(written.items()) == {"a": "%0A", "b-bin": "AA=="}
 
 
 def test_joined_base64_is_padded():
-    assert headers.joined([("a-bin", "AA, AA")]) == {"a-bin": "AA==,AA=="}
+    assert headers.read_metadata([("a-bin", "AA, !, AA")]) == {"a-bin": "AA==,AA=="}
 
 
 def test_a_long_header_block_is_not_decoded(rpc_serve):

@@ -11,7 +11,7 @@ pytestmark = pytest.mark.live
 
 PROGRAM = """
 import contextlib, logging, socket, sys
-sys.modules["h11"] = sys.modules["httptools"] = None  # as if it were not installed
+sys.modules["httptools"] = None  # as if it were not installed
 from libevrpc import HttpRegistry, RpcClient, RpcServer
 logging.basicConfig(level="INFO", stream=sys.stdout, format="%(message)s")
 class Foo:
@@ -44,7 +44,7 @@ def test_all_else_works_and_errors_name_the_missing_package() -> None:
     )
     assert "protocol http is left out: httptools is not installed" in done.stdout
     assert "\n3\n" in done.stdout
-    assert ": pip install 'libevrpc[http]'\n" in done.stdout
+    assert "HTTP needs httptools: pip install 'libevrpc[http]'\n" in done.stdout
     lines = [line for line in done.stdout.splitlines() if "Error " in line]
     assert len(lines) == 3
     assert lines[0].startswith("ConfigError wires = http: httptools is missing")

@@ -1,0 +1,231 @@
+"""What both ends of gRPC do with messages: cut them out of a stream, and give room for more."""
+
+from __future__ import annotations
+
+import struct
+from abc import abstractmethod
+from collections import OrderedDict
+from collections.abc import Callable
+from io import BytesIO
+from typing import TypeVar
+
+from libevrpc.encoding.compress import CompressType, compress, decompress
+from libevrpc.errors import STATUS_ERRNO_BASE, RpcError, StatusCode
+from libevrpc.protocols.engine import Features, Oneway
+from libevrpc.protocols.events import Message, MessageLimits, Writable
+from libevrpc.protocols.http2.connection import CONNECTION_WINDOW_BYTES, Http2Engine
+from libevrpc.protocols.http2.sending import WINDOW_BYTES, Http2Stream
+
+PREFIX = struct.Struct(">BI")
+"""Before each message: whether it is compressed, and its length."""
+LONG_MESSAGES_MAX = 4
+"""The long messages that arrive on a connection at a time may have `body_bytes_max` so many times
+together; further ones wait for their window."""
+ENCODINGS = {0: "identity", CompressType.GZIP: "gzip", CompressType.ZLIB: "deflate"}
+FEATURES = Features(
+    metadata=True,
+    compression=True,
+    streams=True,
+    pings=True,
+    oneway=Oneway.AWAITED_REPLY,
+    call_buffer_bytes=WINDOW_BYTES,  # each call has its own buffer, apart from slow streams
+)
+_GRANT_BYTES = WINDOW_BYTES // 4
+"""A stream's window is opened again once so much of it is used."""
+
+
+def exhausted(text: str) -> RpcError:
+    """Return RESOURCE_EXHAUSTED with a number after which no client repeats the call."""
+    code = StatusCode.RESOURCE_EXHAUSTED
+    return RpcError(code, text, errno=STATUS_ERRNO_BASE + code)
+
+
+class Compressed(bytes):
+    """A message in the `grpc-encoding` of its direction."""
+
+    encoding = 0
+
+
+def marked(message: bytes, encoding: int) -> bytes:
+    """Return a message that is compressed by `encoding` as such."""
+    if encoding:
+        message = Compressed(message)
+        message.encoding = encoding
+    return message
+
+
+class GrpcCall(Http2Stream):
+    """One HTTP/2 stream.
+
+    Attributes:
+        key: its id in events and steps.
+        streams: the program has a stream for its messages.
+        receives_many: each message is an event; otherwise there is one, `message`.
+        encoding, sent_encoding: how messages may be compressed that are received, and sent.
+        unread: messages that the program has not taken.
+        discards: further messages are of no use.
+        prefix: the first bytes of a prefix that is not whole.
+        buffer, size, missing_bytes, is_compressed: of a message that is not whole.
+        reserved_bytes: of the connection's room for long messages.
+    """
+
+    key = encoding = sent_encoding = unread = message_bytes_max = 0
+    size = missing_bytes = reserved_bytes = 0
+    streams = receives_many = discards = is_compressed = False
+    prefix = b""
+    buffer: BytesIO | None = None
+    message: bytes | None = None
+
+
+CallT = TypeVar("CallT", bound=GrpcCall)
+
+
+class GrpcEngine(Http2Engine[CallT]):
+    """One connection of gRPC; see `Http2Engine`."""
+
+    features = FEATURES
+
+    def __init__(self, limits: MessageLimits, streams_max: int, clock: Callable[[], float]) -> None:
+        super().__init__(limits, streams_max, clock)
+        self._by_key: dict[int, CallT] = {} if self._is_client else self._streams
+        self._room_bytes = LONG_MESSAGES_MAX * limits.body_bytes_max
+        self._waiting_for_room: OrderedDict[CallT, None] = OrderedDict()
+
+    # -- receiving ----------------------------------------------------------------------
+
+    def consumed(self, stream_id: int, size: int) -> None:
+        """See `Engine`."""
+        if (call := self._by_key.get(stream_id)) is not None:
+            call.unread -= 1
+            self._grant(call)
+
+    def inflated(self, message: bytes) -> bytes:
+        """See `Engine`."""
+        if not isinstance(message, Compressed):
+            return message
+        return decompress(message.encoding, message, self.limits.inflated_bytes_max)
+
+    def _headers_error(self) -> RpcError | None:
+        """Return the error of a call whose last header block was too long."""
+        size, limit = self._decoder.decoded_bytes, self.limits.header_bytes_max
+        return exhausted(f"metadata of {size} bytes, limit {limit}") if size > limit else None
+
+    def _on_data(self, call: CallT, data: bytes, start: int, end: int) -> None:
+        try:
+            while start < end and not call.discards:
+                if call.buffer is None:
+                    start = self._begin_message(call, data, start, end)
+                else:
+                    start = self._continue_message(call, call.buffer, data, start, end)
+        except RpcError as error:
+            self._fail(call, error.with_traceback(None))
+        if call.owed_bytes >= _GRANT_BYTES:
+            self._grant(call)
+
+    def _begin_message(self, call: CallT, data: bytes, start: int, end: int) -> int:
+        size: int
+        if call.prefix or end - start < 5:
+            taken = min(5 - len(call.prefix), end - start)
+            call.prefix += data[start : start + taken]
+            if len(call.prefix) < 5:
+                return end
+            (flag, size), call.prefix, start = PREFIX.unpack(call.prefix), b"", start + taken
+        else:
+            (flag, size), start = PREFIX.unpack_from(data, start), start + 5
+        if flag and (flag > 1 or not call.encoding):
+            raise RpcError(StatusCode.INTERNAL, f"message flag {flag} fits no grpc-encoding")
+        if size > call.message_bytes_max:
+            raise exhausted(f"message of {size} bytes, limit {call.message_bytes_max}")
+        if start + size > end:
+            call.buffer, call.size, call.missing_bytes = BytesIO(), size, size
+            call.is_compressed = bool(flag)
+            return start
+        message = data[start : start + size]
+        self._on_message(call, marked(message, call.encoding) if flag else message)
+        return start + size
+
+    def _continue_message(
+        self, call: CallT, buffer: BytesIO, data: bytes, start: int, end: int
+    ) -> int:
+        taken = buffer.write(memoryview(data)[start : min(end, start + call.missing_bytes)])
+        call.missing_bytes -= taken
+        if not call.missing_bytes:
+            self._drop_buffer(call)
+            # CPython hands the buffer's own memory over, so the message is copied once in all.
+            self._on_message(call, marked(buffer.getvalue(), call.is_compressed * call.encoding))
+        return start + taken
+
+    def _on_message(self, call: CallT, message: bytes) -> None:
+        if call.receives_many and call.streams:
+            call.unread += 1
+            self._events.append(Message(call.key, message))
+        elif call.message is None:
+            call.message = message
+        else:  # "statuscodes": "cardinality violation"
+            raise RpcError(StatusCode.UNIMPLEMENTED, "a second message where the method has one")
+
+    def _grant(self, call: CallT) -> None:
+        """Open the window of a call if the program has taken its messages."""
+        if call.owed_bytes < _GRANT_BYTES or call.unread or call.received_all or not call.id:
+            return
+        granted = call.owed_bytes
+        if call.size > WINDOW_BYTES // 2:
+            if not (call.reserved_bytes or self._reserve(call)):
+                return
+            granted += min(call.missing_bytes, CONNECTION_WINDOW_BYTES)
+        self._open_window(call.id, granted)
+        call.owed_bytes -= granted
+
+    def _reserve(self, call: CallT) -> bool:
+        """Take room for the long message of a call, or queue the call for it."""
+        waiting = self._waiting_for_room
+        if call.size > self._room_bytes or next(iter(waiting), call) is not call:
+            waiting[call] = None
+            return False
+        waiting.pop(call, None)
+        call.reserved_bytes = call.size
+        self._room_bytes -= call.size
+        return True
+
+    def _drop_buffer(self, call: CallT) -> None:
+        waiting = self._waiting_for_room
+        waiting.pop(call, None)
+        self._room_bytes += call.reserved_bytes
+        call.buffer, call.size, call.reserved_bytes = None, 0, 0
+        while waiting and self._reserve(first := next(iter(waiting))):
+            self._grant(first)
+
+    def _discard(self, call: CallT) -> None:
+        """Take no more messages of a call."""
+        call.discards, call.message = True, None
+        if call.buffer is not None:
+            self._drop_buffer(call)
+
+    @abstractmethod
+    def _fail(self, call: CallT, error: RpcError) -> None:
+        """End a call with an error."""
+
+    # -- sending ------------------------------------------------------------------------
+
+    def has_room(self, stream_id: int) -> bool:
+        """See `Engine`."""
+        call = self._by_key.get(stream_id)
+        return call is not None and bool(call.id) and call.unsent_bytes < WINDOW_BYTES
+
+    def deflated(self, stream_id: int, message: bytes, compress_type: int) -> bytes:
+        """See `Engine`."""
+        call = self._by_key.get(stream_id)
+        encoding = 0 if call is None else self._encoding_for(call, compress_type)
+        return marked(compress(encoding, message), encoding)
+
+    def _encoding_for(self, call: CallT, compress_type: int) -> int:
+        """Return how to compress a message for which the program has asked for `compress_type`."""
+        return call.sent_encoding
+
+    def _send_message(self, call: CallT, message: bytes, ending: bytes | None = None) -> None:
+        prefix = PREFIX.pack(type(message) is Compressed, len(message))
+        self._send_data(call, prefix, message, ending)
+
+    def _on_room(self, call: CallT) -> None:
+        if call.streams:
+            self._events.append(Writable(call.key))

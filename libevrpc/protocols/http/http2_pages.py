@@ -1,0 +1,173 @@
+"""Pages and calls of plain HTTP on the streams of an HTTP/2 connection, beside those of gRPC."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol
+
+from libevrpc.errors import Errno, RpcError
+from libevrpc.protocols.detection import AdapterContext
+from libevrpc.protocols.engine import Callee, Features, Outcome, ReplyExtras, Response, ServerEngine
+from libevrpc.protocols.events import Event, Handshake, Request
+from libevrpc.protocols.http.messages import HttpHead, HttpReply, HttpRequest, path_and_query
+from libevrpc.protocols.http.pages import MonitorPage, Upgrade
+from libevrpc.protocols.http.routes import (
+    HttpCall,
+    HttpRoutes,
+    Target,
+    page_token_of,
+    refusal,
+    reply_of_outcome,
+    reply_of_page,
+    request_of,
+)
+from libevrpc.protocols.http2.fields import CONNECTION_HEADERS
+from libevrpc.protocols.http2.hpack import Field
+from libevrpc.protocols.http2.sending import WINDOW_BYTES
+
+
+class Carrier(Protocol):
+    """The engine of the connection; see `GrpcServer`."""
+
+    def report(self, event: Event) -> None:
+        """Add an event."""
+
+    def has_room_for(self, stream_id: int, size: int) -> bool:
+        """Return whether a response of this size may wait for its window."""
+
+    def send_reply(self, stream_id: int, fields: list[Field], body: bytes) -> None:
+        """Send the whole answer to a request, unless its stream has ended."""
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """A request whose body is still to come."""
+
+    stream_id: int
+    head: HttpHead
+    target: Target
+
+
+class Http2Pages(ServerEngine):
+    """The engine of those requests. Its carrier reads and writes, and its steps run as that one's.
+
+    Its features are those of HTTP/1, so that a call behaves alike over both versions.
+    """
+
+    __slots__ = ("_routes", "carrier")
+
+    features = Features(
+        metadata=True, compression=True, ordered=True, call_buffer_bytes=WINDOW_BYTES
+    )
+
+    def __init__(self, context: AdapterContext, routes: HttpRoutes, carrier: Carrier) -> None:
+        super().__init__(context.limits)
+        self._routes, self.carrier = routes, carrier
+
+    def receive(self, data: bytes) -> None:
+        """See `Engine`."""
+        raise AssertionError("the carrier reads")
+
+    def begin(
+        self, stream_id: int, fields: list[Field], overlong: RpcError | None, length: int | None
+    ) -> Exchange | None:
+        """Take the head of a request; return None if it is answered without its body.
+
+        Args:
+            stream_id: of the request.
+            fields: its header block, which is not malformed.
+            overlong: the error of a block that is too long.
+            length: of the body, if it is announced.
+        """
+        head, limit = _head_of(fields), self.limits.body_bytes_max
+        target = self._routes.find(head)
+        if overlong is not None:
+            target = refusal(Errno.BAD_REQUEST, overlong.text, status=431)
+        elif (length or 0) > limit:
+            target = refusal(
+                Errno.BAD_REQUEST, f"body of {length} bytes, limit {limit}", status=413
+            )
+        exchange = Exchange(stream_id, head, target)
+        if (refused := self._routes.early_refusal(head, target)) is None:
+            return exchange
+        self._refuse(exchange, refused)
+        return None
+
+    def complete(self, exchange: Exchange, body: bytes) -> bool:
+        """Serve a whole request; return True if it has become a call."""
+        target, http = exchange.target, HttpRequest(exchange.head, body)
+        # `begin` has answered the first kind, and a CONNECT of HTTP/2 has no path for the second.
+        assert not isinstance(target, HttpReply | Upgrade)
+        if isinstance(target, HttpCall):
+            self.carrier.report(request_of(self, http, target, exchange.stream_id))
+        elif isinstance(target, MonitorPage):
+            answer = partial(self._answer_page, exchange, page_token_of(exchange.head))
+            self.carrier.report(self._routes.page_request(target, http, answer))
+        else:
+            self._answer_page(exchange, None, reply_of_page(target, http))
+        return isinstance(target, HttpCall)
+
+    def fail(self, exchange: Exchange, error: RpcError) -> None:
+        """Refuse a request whose body is too slow or too long."""
+        errno, status = (
+            (error.errno, 408) if error.errno == Errno.TIMED_OUT else (Errno.BAD_REQUEST, 413)
+        )
+        self._refuse(exchange, refusal(errno, error.text, status=status))
+
+    def _refuse(self, exchange: Exchange, reply: HttpReply) -> None:
+        head = exchange.head
+        self.carrier.report(Handshake())
+        if head.method == "POST" and (rejected := self._routes.rejected(self, reply, head.path)):
+            self.carrier.report(rejected)
+        self._send(exchange.stream_id, head, reply)
+
+    def _answer_page(self, exchange: Exchange, token: bytes | None, reply: HttpReply) -> None:
+        self.carrier.report(Handshake(token))
+        if not self.carrier.has_room_for(exchange.stream_id, len(reply.body)):
+            reply = refusal(Errno.OVERCROWDED, "too many responses wait (unsent_bytes_max)")
+        self._send(exchange.stream_id, exchange.head, reply)
+
+    def _send(self, stream_id: int, head: HttpHead, reply: HttpReply) -> None:
+        fields = [(":status", str(reply.status))]
+        for raw_name, value in reply.sent_headers():
+            if (name := raw_name.decode().lower()) not in CONNECTION_HEADERS and name != "te":
+                fields.append((name, value.decode("latin-1")))
+        self.carrier.send_reply(stream_id, fields, reply.sent_body(head.method))
+
+    def decode(self, entry: Callee, request: Request) -> Any:
+        """See `ServerEngine`."""
+        return self._routes.decode(entry, request)
+
+    def encode(
+        self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
+    ) -> Response:
+        """See `ServerEngine`."""
+        return self._routes.encode(entry, request, result, extras)
+
+    def respond(self, request: Request, outcome: Outcome) -> None:
+        """See `ServerEngine`."""
+        self._send(request.correlation_id, request.state[1].head, reply_of_outcome(outcome))
+
+
+def _head_of(fields: list[Field]) -> HttpHead:
+    """Return the head that the request would have over HTTP/1.1 (RFC 9113, 8.2.3 and 8.3.1)."""
+    values: dict[str, list[str]] = {}
+    for name, value in fields:
+        values.setdefault(name, []).append(_decoded(value.strip(" \t")))
+    headers = {
+        name: ("; " if name == "cookie" else ", ").join(each) for name, each in values.items()
+    }
+    if ":authority" in headers:
+        headers["host"] = headers.pop(":authority")
+    headers.pop(":scheme", None)
+    method, (path, query) = headers.pop(":method"), path_and_query(headers.pop(":path", ""))
+    waits = headers.get("expect", "").lower() == "100-continue"
+    return HttpHead(method, path, query, "2", headers, "content-length" in headers, waits)
+
+
+def _decoded(value: str) -> str:
+    try:
+        return value.encode("latin-1").decode()
+    except UnicodeDecodeError:
+        return value

@@ -1,0 +1,418 @@
+"""The receiving half of a connection: checks frames, and passes on what concerns a stream.
+
+A fault that concerns one stream ends that stream; only the others end the connection. Numbers in
+comments are sections of RFC 9113.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable
+from typing import Final
+
+from libevrpc.errors import ProtocolError
+from libevrpc.protocols.events import Broken, MessageLimits
+from libevrpc.protocols.http2 import frames
+from libevrpc.protocols.http2.floods import FRAMES_PER_SECOND_MAX, FloodLimit
+from libevrpc.protocols.http2.frames import (
+    ACK,
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HAS_PRIORITY,
+    HEADER,
+    HEADER_BYTES,
+    HEADERS,
+    NUMBER_MAX,
+    PADDED,
+    PREFACE,
+    SETTING,
+    ErrorCode,
+    Http2Error,
+    frame,
+)
+from libevrpc.protocols.http2.hpack import EMPTY_TABLE, TABLE_BYTES, Field, HeaderDecoder
+from libevrpc.protocols.http2.sending import WINDOW_BYTES, Http2Sender, StreamT
+
+FRAME_BYTES_MAX: Final = 2**20
+CONNECTION_WINDOW_BYTES: Final = 64 * 2**20
+"""This window is refilled as bytes arrive, so that a slow stream does not stop the others."""
+HEADER_OVERRUN: Final = 4
+"""Headers over `header_bytes_max` fail their call; over so many times that, their connection."""
+CONTINUATIONS_MAX: Final = 128
+"""Of one header block, beside one for each 16 KiB that it may have."""
+SETTINGS_MAX: Final = 32
+"""In one frame."""
+_SIZES: Final = {frames.RST_STREAM: 4, frames.PING: 8, frames.WINDOW_UPDATE: 4}
+
+
+class Http2Engine(Http2Sender[StreamT]):
+    """One connection, at either end; see `Engine`.
+
+    Args:
+        streams_max: how many streams the peer may have open; 0 makes this end the client.
+        clock: returns monotonic seconds.
+    """
+
+    def __init__(self, limits: MessageLimits, streams_max: int, clock: Callable[[], float]) -> None:
+        super().__init__(limits)
+        self._is_client, self._clock = not streams_max, clock
+        self._last_id = 0  # of the newest stream; a server opens none
+        self._peer_streams_max = 1  # until its settings are known
+        self._preface = b"" if self._is_client else PREFACE  # what has yet to come of it
+        self._begun = self._has_settings = self._table_emptied = self._broken = False
+        self._rest, self._needed_bytes = bytearray(), 0  # a frame that is not whole
+        self._data_left, self._data_flags, self._data_id = 0, 0, 0  # the same for DATA
+        self._block = bytearray()  # a header block that CONTINUATION goes on with
+        self._block_id = self._block_flags = self._continuations_left = 0
+        self._block_bytes_max = HEADER_OVERRUN * limits.header_bytes_max
+        self._decoder = HeaderDecoder(self._block_bytes_max)
+        self._owed_bytes = 0
+        # A client may give up all its calls at once. A server resets only those that we open.
+        burst, reset_price = 2048 + 2 * streams_max, 0.5 if self._is_client else 4
+        self._resets = FloodLimit("resets", burst, reset_price, clock)
+        self._updates = FloodLimit("WINDOW_UPDATE frames", burst, 1 / 8, clock)
+        self._pings = FloodLimit("PING frames", FRAMES_PER_SECOND_MAX, 0.5, clock)
+        self._settings = FloodLimit("SETTINGS frames", FRAMES_PER_SECOND_MAX, 0.5, clock)
+        self._empty = FloodLimit("frames without content", FRAMES_PER_SECOND_MAX, 0.5, clock)
+        self._greet(streams_max)
+
+    def _greet(self, streams_max: int) -> None:
+        values = {
+            frames.ENABLE_PUSH if self._is_client else frames.MAX_CONCURRENT_STREAMS: streams_max,
+            frames.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
+            frames.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
+            frames.MAX_HEADER_LIST_SIZE: self.limits.header_bytes_max,
+        }
+        body = b"".join(SETTING.pack(key, min(value, NUMBER_MAX)) for key, value in values.items())
+        self._parts += PREFACE if self._is_client else b"", frame(frames.SETTINGS, 0, 0, body)
+        self._open_window(0, CONNECTION_WINDOW_BYTES)
+
+    def _open_window(self, stream_id: int, size: int) -> None:
+        self._parts.append(frame(frames.WINDOW_UPDATE, 0, stream_id, size.to_bytes(4)))
+
+    def _send_goaway(self, last_id: int, code: ErrorCode, text: str) -> None:
+        body = last_id.to_bytes(4) + code.to_bytes(4) + text.encode()
+        self._parts.append(frame(frames.GOAWAY, 0, 0, body))
+
+    @property
+    def _last_accepted_id(self) -> int:
+        """The newest of the peer's streams that may be served."""
+        return 0
+
+    # -- cutting frames -----------------------------------------------------------------
+
+    @property
+    def partial(self) -> bool:
+        """See `Engine`. DATA does not count: it belongs to one call, which has its own limits."""
+        return bool(self._block_id or (self._rest and self._rest[3:4] != b"\0"))
+
+    def expected_bytes(self) -> tuple[int, int]:
+        """See `Engine`."""
+        return self._data_left, 0
+
+    def receive(self, data: bytes) -> None:
+        """See `Engine`."""
+        if self._broken:
+            return
+        try:
+            if self._rest:
+                self._rest += data
+                if len(self._rest) < self._needed_bytes:
+                    return
+                data, self._rest = bytes(self._rest), bytearray()
+            if self._data_left:
+                self._cut(data, self._take_data(data, 0))
+            else:
+                self._cut(data, 0 if self._begun else self._take_preface(data))
+        except Http2Error as error:
+            self._broken = True
+            self._send_goaway(self._last_accepted_id, error.code, str(error))
+            for stream in list(self._streams.values()):
+                self._close(stream)
+            self._events.append(Broken(ProtocolError(f"HTTP/2: {error}"), notified=True))
+
+    def _take_preface(self, data: bytes) -> int:
+        """Check how the connection begins (3.4); return where its first frame is."""
+        start = min(len(self._preface), len(data))
+        kind, flags = data[start + 3 : start + 4], data[start + 4 : start + 5]
+        if data[:start] != self._preface[:start] or kind not in (b"", b"\4") or flags == b"\1":
+            raise Http2Error("the peer does not begin with the preface of HTTP/2")
+        self._preface, self._begun = self._preface[start:], bool(flags)
+        return start
+
+    def _cut(self, data: bytes, position: int) -> None:
+        size, needed = len(data), HEADER_BYTES
+        while size - position >= HEADER_BYTES:
+            first, flags, stream_id = HEADER.unpack_from(data, position)
+            kind, length, start = first & 0xFF, first >> 8, position + HEADER_BYTES
+            stream_id &= NUMBER_MAX  # 4.1: the first bit is ignored
+            if length > FRAME_BYTES_MAX:
+                raise Http2Error(f"a frame of {length} bytes", ErrorCode.FRAME_SIZE_ERROR)
+            if self._block_id and (kind != CONTINUATION or stream_id != self._block_id):
+                raise Http2Error("another frame interrupts a header block")
+            if kind == DATA and not flags & PADDED:
+                self._data_left, self._data_flags, self._data_id = length, flags, stream_id
+                position = self._take_data(data, start)
+            elif start + length > size:
+                needed += length
+                break
+            elif kind == HEADERS:
+                position = start + length
+                self._take_headers(flags, stream_id, data[start:position])
+            else:
+                position = start + length
+                self._take_other(kind, flags, stream_id, data[start:position])
+        if position < size:
+            self._rest, self._needed_bytes = bytearray(data[position:]), needed
+
+    def _stream_of(self, stream_id: int) -> StreamT | None:
+        """Return the stream of a frame; None if it is closed."""
+        stream = self._streams.get(stream_id)
+        if stream is None and (stream_id > self._last_id or not stream_id & 1):
+            raise Http2Error(f"a frame for the stream {stream_id}, which was never opened")
+        return stream
+
+    def _fault(self, stream: StreamT, code: ErrorCode, text: str) -> None:
+        """End a stream for an error of the peer (5.4.2). Peers can provoke it, so it counts."""
+        self._resets.count(self._frames_sent)
+        self._on_fault(stream, code, text)
+
+    # -- DATA ---------------------------------------------------------------------------
+
+    def _take_data(self, data: bytes, start: int, padding: int = 0) -> int:
+        """Pass on what `data` has of the current DATA frame, from `start`; return the end of it."""
+        left = self._data_left
+        size = min(left, len(data) - start)
+        self._data_left = left - size
+        ends = self._data_flags & END_STREAM and size == left
+        stream = self._streams.get(self._data_id) or self._stream_of(self._data_id)
+        if not left and not (ends and stream):
+            self._empty.count(self._frames_sent)
+        self._owed_bytes += size + padding
+        if self._owed_bytes >= CONNECTION_WINDOW_BYTES // 4:
+            self._open_window(0, self._owed_bytes)
+            self._owed_bytes = 0
+        if stream is None:
+            return start + size
+        stream.owed_bytes += size + padding
+        if stream.received_all:
+            self._fault(stream, ErrorCode.STREAM_CLOSED, "DATA follows the end of the stream")
+        elif stream.owed_bytes > WINDOW_BYTES:
+            self._fault(stream, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the window")
+        elif stream.body_bytes_left is None or self._fits_length(stream, size, bool(ends)):
+            stream.received_all = bool(ends)
+            self._on_data(stream, data, start, start + size)
+            if ends and stream.id:
+                self._on_end(stream)
+        return start + size
+
+    def _expect_length(self, stream: StreamT, content_length: str) -> None:
+        """Note the length that the peer has announced; one that is no number fits no body."""
+        fits = content_length.isascii() and content_length.isdecimal() and len(content_length) < 20
+        stream.body_bytes_left = int(content_length) if fits else -1
+
+    def _fits_length(self, stream: StreamT, size: int, ends: bool) -> bool:
+        """Count a part of the body; end the stream if that contradicts its length (8.1.1)."""
+        if stream.body_bytes_left is not None:
+            stream.body_bytes_left -= size
+            if stream.body_bytes_left < 0 or (ends and stream.body_bytes_left):
+                self._fault(
+                    stream, ErrorCode.PROTOCOL_ERROR, "the body differs from content-length"
+                )
+                return False
+        return True
+
+    # -- HEADERS and CONTINUATION -------------------------------------------------------
+
+    def _take_headers(self, flags: int, stream_id: int, block: bytes) -> None:
+        if not stream_id & 1:
+            raise Http2Error(f"HEADERS for the stream {stream_id}, which no client can open")
+        if flags & (PADDED | HAS_PRIORITY):
+            block = _unpadded(flags, block, 5 if flags & HAS_PRIORITY else 0)
+        if flags & END_HEADERS and len(block) <= self._block_bytes_max:
+            self._take_block(flags, stream_id, block)
+            return
+        self._block_id, self._block_flags = stream_id, flags
+        self._continuations_left = CONTINUATIONS_MAX + (self._block_bytes_max >> 14)
+        self._take_continuation(flags, block)
+
+    def _take_continuation(self, flags: int, fragment: bytes) -> None:
+        self._block += fragment
+        if len(self._block) > self._block_bytes_max or self._continuations_left < 0:
+            text = f"a header block has over {self._block_bytes_max} bytes, or too many frames"
+            raise Http2Error(text, ErrorCode.ENHANCE_YOUR_CALM)
+        self._continuations_left -= 1
+        if flags & END_HEADERS:
+            block, stream_id = bytes(self._block), self._block_id
+            self._block, self._block_id = bytearray(), 0
+            self._take_block(self._block_flags, stream_id, block)
+
+    def _take_block(self, flags: int, stream_id: int, block: bytes) -> None:
+        fields = self._decoder.decode(block)  # in any case: the table is that of all streams
+        ends = bool(flags & END_STREAM)
+        if stream_id > self._last_id and not self._is_client:
+            self._last_id = stream_id
+            stream = self._on_new_stream(stream_id, fields, ends)
+        elif (stream := self._stream_of(stream_id)) is None:
+            if not self._is_client and fields and fields[0][0].startswith(":"):  # 5.1.1
+                raise Http2Error(f"a request has the stream {stream_id}, after {self._last_id}")
+            self._resets.count(self._frames_sent)  # the peer had not yet read our reset
+        elif stream.received_all:
+            self._fault(stream, ErrorCode.STREAM_CLOSED, "HEADERS follow the end of the stream")
+        else:
+            stream.received_all = ends
+            self._on_headers(stream, fields)
+        if ends and stream is not None and stream.id and self._fits_length(stream, 0, True):
+            self._on_end(stream)
+
+    # -- other frames -------------------------------------------------------------------
+
+    def _take_other(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        if len(payload) != _SIZES.get(kind, len(payload)):
+            raise _wrong_size(kind, payload)
+        if stream_id and kind in (frames.SETTINGS, frames.PING, frames.GOAWAY):
+            raise Http2Error(f"a frame of type {kind} names a stream")
+        match kind:
+            case frames.WINDOW_UPDATE:
+                self._take_window_update(stream_id, int.from_bytes(payload) & NUMBER_MAX)
+            case frames.PING:
+                self._pings.count(self._frames_sent)
+                if flags & ACK:
+                    self._on_pong(payload)
+                else:
+                    self._parts.append(frame(frames.PING, ACK, 0, payload))
+            case frames.RST_STREAM:
+                self._resets.count(self._frames_sent)
+                if (stream := self._stream_of(stream_id)) is not None:
+                    self._close(stream)
+                    self._on_reset(stream, int.from_bytes(payload))
+            case frames.SETTINGS:
+                self._take_settings(flags, payload)
+            case frames.DATA:
+                data = _unpadded(flags, payload, 0)
+                self._data_left, self._data_flags, self._data_id = len(data), flags, stream_id
+                self._take_data(data, 0, len(payload) - len(data))
+            case frames.CONTINUATION if self._block_id:
+                self._take_continuation(flags, payload)
+            case frames.CONTINUATION | frames.PUSH_PROMISE:
+                raise Http2Error("PUSH_PROMISE, or CONTINUATION without a header block")
+            case _:
+                self._take_notice(kind, stream_id, payload)
+
+    def _take_notice(self, kind: int, stream_id: int, payload: bytes) -> None:
+        """Take GOAWAY, PRIORITY (which is only checked, 5.3.2) or an unknown frame (5.5)."""
+        self._empty.count(self._frames_sent)
+        if kind == frames.GOAWAY:
+            if len(payload) < 8:
+                raise _wrong_size(kind, payload)
+            self._on_goaway(int.from_bytes(payload[:4]) & NUMBER_MAX, payload[8:])
+        elif kind == frames.PRIORITY and not stream_id:
+            raise Http2Error("PRIORITY names no stream")
+        elif kind == frames.PRIORITY and len(payload) != 5:
+            if (stream := self._streams.get(stream_id)) is None:  # 6.4: it cannot be reset
+                raise _wrong_size(kind, payload)
+            self._fault(stream, ErrorCode.FRAME_SIZE_ERROR, "PRIORITY has a wrong length")
+
+    def _take_window_update(self, stream_id: int, size: int) -> None:
+        self._updates.count(self._frames_sent)
+        code = ErrorCode.FLOW_CONTROL_ERROR if size else ErrorCode.PROTOCOL_ERROR
+        if not stream_id:
+            self._window += size
+            if not size or self._window > NUMBER_MAX:
+                raise Http2Error(f"the connection's window cannot grow by {size}", code)
+        elif (stream := self._stream_of(stream_id)) is not None:
+            stream.credit += size
+            if not size or self._initial_window + stream.credit > NUMBER_MAX:
+                self._fault(stream, code, f"the window cannot grow by {size}")
+            else:
+                self._unblock(stream)
+
+    def _take_settings(self, flags: int, payload: bytes) -> None:
+        self._settings.count(self._frames_sent)
+        if len(payload) % SETTING.size or (payload and flags & ACK):
+            raise _wrong_size(frames.SETTINGS, payload)
+        if len(payload) > SETTINGS_MAX * SETTING.size:
+            raise Http2Error(f"over {SETTINGS_MAX} settings at once", ErrorCode.ENHANCE_YOUR_CALM)
+        if flags & ACK:
+            self._on_settings_acknowledged()
+            return
+        before = self._initial_window
+        if not self._has_settings:
+            self._has_settings, self._peer_streams_max = True, NUMBER_MAX
+        for key, value in SETTING.iter_unpack(payload):
+            self._apply_setting(key, value)
+        if self._initial_window > before:  # 6.9.2
+            for stream in self._streams.values():
+                if self._initial_window + stream.credit > NUMBER_MAX:
+                    raise Http2Error("a window grows too large", ErrorCode.FLOW_CONTROL_ERROR)
+                self._unblock(stream)
+        self._parts.append(frame(frames.SETTINGS, ACK, 0))
+
+    def _apply_setting(self, key: int, value: int) -> None:
+        if key == frames.INITIAL_WINDOW_SIZE:
+            if value > NUMBER_MAX:
+                raise Http2Error(f"an initial window of {value}", ErrorCode.FLOW_CONTROL_ERROR)
+            self._initial_window = value
+        elif key == frames.MAX_FRAME_SIZE:
+            if not frames.FIRST_FRAME_BYTES_MAX <= value < 2**24:
+                raise Http2Error(f"SETTINGS_MAX_FRAME_SIZE is {value}")
+            self._frame_bytes_max = value
+        elif key == frames.MAX_CONCURRENT_STREAMS:
+            self._peer_streams_max = value
+        elif key == frames.ENABLE_PUSH and value > (not self._is_client):
+            raise Http2Error(f"SETTINGS_ENABLE_PUSH is {value}")
+        elif key == frames.HEADER_TABLE_SIZE and value < TABLE_BYTES and not self._table_emptied:
+            # RFC 7541, 4.2: the encoder must confirm a smaller table, even one that it never uses.
+            self._table_emptied, self._block_start = True, EMPTY_TABLE
+
+    # -- for the two ends ---------------------------------------------------------------
+
+    def _on_new_stream(self, stream_id: int, fields: list[Field], ends: bool) -> StreamT | None:
+        """Take the first header block of a client's stream; return the stream if it is opened."""
+        return None
+
+    @abstractmethod
+    def _on_headers(self, stream: StreamT, fields: list[Field]) -> None:
+        """Take any other header block; `received_all` shows whether it ends the stream."""
+
+    @abstractmethod
+    def _on_data(self, stream: StreamT, data: bytes, start: int, end: int) -> None:
+        """Take the next bytes of a stream's body, which may be none."""
+
+    @abstractmethod
+    def _on_end(self, stream: StreamT) -> None:
+        """Note that the peer has ended an open stream in its direction."""
+
+    @abstractmethod
+    def _on_reset(self, stream: StreamT, code: int) -> None:
+        """Note that the peer has reset a stream, which is closed now."""
+
+    @abstractmethod
+    def _on_fault(self, stream: StreamT, code: ErrorCode, text: str) -> None:
+        """Reset a stream with this code, and fail its call."""
+
+    def _on_goaway(self, last_id: int, debug_data: bytes) -> None:
+        """Note that the peer serves no stream of ours above `last_id`."""
+
+    def _on_pong(self, payload: bytes) -> None:
+        """Note that the peer has answered a PING."""
+
+    def _on_settings_acknowledged(self) -> None:
+        """Note that the peer has answered SETTINGS."""
+
+
+def _wrong_size(kind: int, payload: bytes) -> Http2Error:
+    text = f"a frame of type {kind} has {len(payload)} bytes"
+    return Http2Error(text, ErrorCode.FRAME_SIZE_ERROR)
+
+
+def _unpadded(flags: int, payload: bytes, skipped_bytes: int) -> bytes:
+    """Return the content of DATA or HEADERS, without its first `skipped_bytes`."""
+    start = skipped_bytes + bool(flags & PADDED)
+    if len(payload) < start:
+        raise Http2Error("a frame is shorter than its flags say", ErrorCode.FRAME_SIZE_ERROR)
+    if (end := len(payload) - (payload[0] if flags & PADDED else 0)) < start:
+        raise Http2Error("a frame is shorter than its padding")
+    return payload[start:end]

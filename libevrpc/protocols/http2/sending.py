@@ -1,0 +1,209 @@
+"""The sending half of a connection: frames, and the peer's windows (RFC 9113, 5.2 and 6.9).
+
+No step looks at all streams, except those that follow the peer's settings.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections import OrderedDict, deque
+from typing import Any, Final, Generic, TypeVar
+
+from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
+from libevrpc.protocols.engine import Engine
+from libevrpc.protocols.events import MessageLimits
+from libevrpc.protocols.http2.frames import (
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    FIRST_FRAME_BYTES_MAX,
+    FIRST_WINDOW_BYTES,
+    HEADER,
+    HEADERS,
+    RST_STREAM,
+    ErrorCode,
+    frame,
+)
+
+WINDOW_BYTES: Final = 256 * 1024
+"""What a stream holds for a slow reader, in each direction, beside one message."""
+SHORT_BYTES: Final = 4096
+"""A message up to this length is written at once if the windows allow it; others take turns."""
+ROUND_BYTES: Final = 2**20 + SHORT_BYTES
+"""What `data_to_send` takes from the streams at a time."""
+_PARTS_MAX: Final = 256
+"""More parts are joined: one system call takes 1,024 (IOV_MAX), and many parts are short ones."""
+
+
+class Http2Stream:
+    """The state of one stream. The defaults are those of the class, since most streams keep them.
+
+    Attributes:
+        id: 0 before it is opened, and after it is closed.
+        credit: its window for sending, minus the initial one of the peer's settings.
+        owed_bytes: received, and not yet given back to the peer's window; negative if given ahead.
+        outbox, unsent_bytes: what waits for its turn or for a window.
+        ending: what follows that: a header block, or only the end if empty; None: not yet known.
+        sent_all, received_all: the stream has ended in that direction.
+        body_bytes_left: by the peer's content-length; None without one.
+    """
+
+    id = credit = owed_bytes = unsent_bytes = 0
+    sent_all = received_all = False
+    outbox: deque[bytes | memoryview] | None = None
+    ending: bytes | None = None
+    body_bytes_left: int | None = None
+
+
+StreamT = TypeVar("StreamT", bound=Http2Stream)
+
+
+class Http2Sender(Engine, Generic[StreamT]):
+    """Writes the frames of one connection; see `Engine`."""
+
+    def __init__(self, limits: MessageLimits) -> None:
+        super().__init__(limits)
+        self._streams: dict[int, StreamT] = {}  # the open ones
+        self._parts: list[Any] = []  # of the next output
+        self._window = self._initial_window = FIRST_WINDOW_BYTES
+        self._frame_bytes_max = FIRST_FRAME_BYTES_MAX
+        self._block_start = b""  # of the next header block
+        self._frames_sent = 0  # HEADERS and DATA; a long one counts for each 16 KiB
+        self._sendable: OrderedDict[StreamT, None] = OrderedDict()  # in the order of their turns
+        self._blocked: dict[StreamT, None] = {}  # wait for a window of their own
+
+    def data_to_send(self, crowded: bool = False) -> list[Frame]:
+        """See `Engine`. The streams send in turn, about `ROUND_BYTES` together."""
+        taken_bytes = self._take_turns() if self._sendable and not crowded else 0
+        if not (parts := self._parts):
+            return []
+        self._parts = []
+        if taken_bytes >= LONG_BYTES and len(parts) <= _PARTS_MAX:
+            return [Pieces(*parts)]
+        return [b"".join(parts)]
+
+    def _send_headers(self, stream: StreamT, block: bytes, flags: int = 0) -> None:
+        if self._block_start:
+            block, self._block_start = self._block_start + block, b""
+        self._frames_sent += 1
+        kind, step = HEADERS, self._frame_bytes_max
+        while len(block) > step:
+            self._parts.append(frame(kind, flags, stream.id, block[:step]))
+            kind, flags, block = CONTINUATION, 0, block[step:]
+        self._parts += HEADER.pack(len(block) << 8 | kind, flags | END_HEADERS, stream.id), block
+
+    def _send_data(
+        self, stream: StreamT, prefix: bytes, body: bytes, ending: bytes | None = None
+    ) -> None:
+        """Send `prefix` and `body` on an open stream when the windows allow it, then `ending`."""
+        size = len(prefix) + len(body)
+        if (
+            size <= SHORT_BYTES
+            and size <= self._window
+            and size <= self._initial_window + stream.credit
+            and not stream.unsent_bytes
+        ):
+            self._window -= size
+            stream.credit -= size
+            self._frames_sent += 1
+            self._parts += HEADER.pack(size << 8, ending == b"", stream.id), prefix, body
+            if ending is not None:
+                stream.ending = ending
+                self._send_ending(stream)
+            return
+        if stream.outbox is None:
+            stream.outbox = deque()
+        stream.outbox += (prefix + body,) if size <= SHORT_BYTES else (prefix, body)
+        stream.unsent_bytes += size
+        self.unsent_bytes += size
+        stream.ending = ending
+        if stream not in self._blocked:
+            self._sendable[stream] = None
+
+    def _end_stream(self, stream: StreamT, ending: bytes) -> None:
+        """End an open stream behind its data, with a header block unless that is empty."""
+        stream.ending = ending
+        if not stream.unsent_bytes:
+            if not ending:
+                self._parts.append(frame(DATA, END_STREAM, stream.id))
+            self._send_ending(stream)
+
+    def _send_ending(self, stream: StreamT) -> None:
+        if stream.ending:  # otherwise the last DATA frame has had the flag
+            self._send_headers(stream, stream.ending, END_STREAM)
+        stream.sent_all = True
+        self._on_sent_all(stream)
+
+    def _unblock(self, stream: StreamT) -> None:
+        """Give a stream a turn if it has waited for its window."""
+        if stream in self._blocked:
+            del self._blocked[stream]
+            self._sendable[stream] = None
+
+    def _take_turns(self) -> int:
+        sendable, taken_bytes = self._sendable, 0
+        while sendable and self._window > 0 and taken_bytes < ROUND_BYTES:
+            stream, _ = sendable.popitem(last=False)
+            turn_bytes = min(WINDOW_BYTES, ROUND_BYTES - taken_bytes) if sendable else ROUND_BYTES
+            own_window = self._initial_window + stream.credit
+            if own_window <= 0:
+                self._blocked[stream] = None
+                continue
+            size = min(stream.unsent_bytes, own_window, self._window, turn_bytes)
+            was_full = stream.unsent_bytes >= WINDOW_BYTES
+            self._write_data(stream, size)
+            taken_bytes += size
+            if was_full and stream.unsent_bytes < WINDOW_BYTES:
+                self._on_room(stream)
+            if stream.unsent_bytes:
+                sendable[stream] = None
+            elif stream.ending is not None:
+                self._send_ending(stream)
+        return taken_bytes
+
+    def _write_data(self, stream: StreamT, size: int) -> None:
+        """Move so many bytes from the outbox of a stream into DATA frames, without a copy."""
+        outbox, parts = stream.outbox, self._parts
+        assert outbox is not None
+        self._window -= size
+        stream.credit -= size
+        self.unsent_bytes -= size
+        stream.unsent_bytes -= size
+        self._frames_sent += 1 + size // FIRST_FRAME_BYTES_MAX
+        ends = stream.ending == b"" and not stream.unsent_bytes
+        while size:
+            size -= (left := min(size, self._frame_bytes_max))
+            parts.append(HEADER.pack(left << 8, ends and not size, stream.id))
+            while left:
+                piece = outbox.popleft()
+                if len(piece) > left:
+                    view = memoryview(piece)
+                    piece = view[:left]
+                    outbox.appendleft(view[left:])
+                parts.append(piece)
+                left -= len(piece)
+
+    def _reset(self, stream: StreamT, code: ErrorCode) -> None:
+        """Close a stream, and send RST_STREAM unless it is closed already (5.1)."""
+        if stream.id and not (stream.sent_all and stream.received_all):
+            self._parts.append(frame(RST_STREAM, 0, stream.id, code.to_bytes(4)))
+        self._close(stream)
+
+    def _close(self, stream: StreamT) -> None:
+        """Forget a stream; what still arrives for it is discarded (5.1, "closed")."""
+        self._streams.pop(stream.id, None)
+        stream.id = 0
+        if stream.unsent_bytes:
+            self._sendable.pop(stream, None)
+            self._blocked.pop(stream, None)
+            self.unsent_bytes -= stream.unsent_bytes
+            stream.unsent_bytes, stream.outbox = 0, None
+
+    @abstractmethod
+    def _on_room(self, stream: StreamT) -> None:
+        """Note that less than `WINDOW_BYTES` of a stream wait now."""
+
+    @abstractmethod
+    def _on_sent_all(self, stream: StreamT) -> None:
+        """Note that the end of a stream is written."""
