@@ -17,6 +17,7 @@ from libevrpc.client.client import RpcClient
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, UsageError
 from libevrpc.protocols.events import Head, Request
+from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.controller import EndHooks, ServerController
 from libevrpc.server.calls.methods import MethodEntry
@@ -224,9 +225,10 @@ class Controller(ServerController):
         return self._local.replies
 
     def cancel(self) -> None:
-        """Cancel the call, as its caller would."""
+        """Cancel the call, as its caller would, and run the callbacks of `add_callback`."""
         self._local.cancelled = True
         self.run_cancel_hooks()
+        self._local.run_end_hooks()
 
     def disconnect(self) -> None:
         """Cancel the call, and run the hooks of `on_disconnect`."""
@@ -245,6 +247,24 @@ class _LocalCall:
         self.cancelled = self.replied_early = False
         self.replies: list[Any] = []
         self.end_hooks = EndHooks()
+        self.auth_properties = PeerCredentials(None).properties
+        self._at_end: list[Callable[[], object]] = []
+
+    @property
+    def ended(self) -> bool:
+        return bool(self.replies or self.cancelled)
+
+    def add_end_hook(self, hook: Callable[[], object]) -> bool:
+        if not self.ended:
+            self._at_end.append(hook)
+        return not self.ended
+
+    def run_end_hooks(self) -> None:
+        while self._at_end:
+            self._at_end.pop(0)()
+
+    def run_callback(self, callback: Callable[[], object]) -> None:
+        callback()
 
     def identities(self, call: object) -> tuple[str, ...]:
         return (self._identity,) if self._identity else ()
@@ -253,7 +273,8 @@ class _LocalCall:
         return False
 
     def finish_deferred(self, result: Any, error: RpcError | None, controller: object) -> bool:
-        if self.replies or self.cancelled:
+        if self.ended:
             return False
         self.replies.append(result if error is None else error)
+        self.run_end_hooks()
         return True

@@ -144,7 +144,7 @@ class ServerSettings(Settings):
         0.1,
     )
     call_timeout_max_s: float = rules.span(
-        3600.0, "longest duration of a call, whatever deadline its caller sets"
+        3600.0, "longest duration of a call, whatever deadline its caller sets; 0: no limit", 0.0
     )
     body_bytes_max: int = rules.size(64 * MIB, "longest body of a message", BODY_BYTES_LEAST)
     header_bytes_max: int = rules.size(64 * KIB, "longest header of a message")
@@ -236,6 +236,9 @@ class ServerSettings(Settings):
         " share; if it is empty, the server refuses these commands",
     )
     ready_check_s: float = rules.span(1.0, "how often the function ready_check is called", 0.01)
+    reuse_port: bool = rules.setting(
+        False, "other programs of the same user may listen on the ports too (SO_REUSEPORT)"
+    )
 
     def _check_together(self) -> None:
         require(bool(self.listen), "listen: at least one address", "listen")

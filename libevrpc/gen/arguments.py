@@ -17,7 +17,7 @@ class ServerArguments(TypedDict, total=False):
     json_unknown: str | None
     """what happens to a field in JSON that the protobuf message does not have"""
     call_timeout_max_s: float | None
-    """longest duration of a call, whatever deadline its caller sets"""
+    """longest duration of a call, whatever deadline its caller sets; 0: no limit"""
     body_bytes_max: int | None
     """longest body of a message"""
     header_bytes_max: int | None
@@ -94,6 +94,8 @@ class ServerArguments(TypedDict, total=False):
     """names of the tokens or client certificates that may run libevrpc drain, resume, weight and share; if it is empty, the server refuses these commands"""
     ready_check_s: float | None
     """how often the function ready_check is called"""
+    reuse_port: bool | None
+    """other programs of the same user may listen on the ports too (SO_REUSEPORT)"""
 
 
 class ClientArguments(TypedDict, total=False):

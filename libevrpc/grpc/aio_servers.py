@@ -1,3 +1,75 @@
-"""Part of `libevrpc.grpc`."""
+"""`server`: takes the place of `grpc.aio.server`. See docs/grpcio-server.md."""
 
-__all__: list[str] = []
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from concurrent.futures import Executor
+from functools import partial
+from typing import Any
+
+import grpc
+
+from libevrpc.grpc.server_contexts import AioServicerContext as ServicerContext
+from libevrpc.grpc.server_host import Host, ServerBase
+from libevrpc.grpc.server_options import Options
+from libevrpc.net.asyncio_bridge import running_loop
+
+__all__ = ["Server", "ServicerContext", "server"]
+
+
+class Server(ServerBase, grpc.aio.Server):
+    """A `grpc.aio.Server` that an `RpcServer` serves. For the loop on which it is started."""
+
+    def __init__(self, host: Host) -> None:
+        super().__init__(host)
+        self._stopped = asyncio.Event()
+
+    async def start(self) -> None:
+        """Start serving, unless it has started; the async handlers run on the running loop."""
+        if not self._host.started:
+            self._host.use_loop(asyncio.get_running_loop())
+            self._host.start()
+            self._host.on_stopped = partial(running_loop().post, self._stopped.set)
+
+    async def stop(self, grace: float | None) -> None:
+        """Refuse new calls, cancel the running ones after `grace` seconds, and wait for the end.
+
+        None cancels them at once. A later call can shorten the grace period. The server stops even
+        if this task is cancelled.
+        """
+        if self._host.started:
+            self._host.begin_stop(grace or 0.0)
+            await self._stopped.wait()
+        else:
+            self._host.stop_now()
+            self._stopped.set()
+
+    async def wait_for_termination(self, timeout: float | None = None) -> bool:
+        """Wait until the server has stopped; return True if `timeout` is over before."""
+        try:
+            async with asyncio.timeout(timeout):
+                await self._stopped.wait()
+        except TimeoutError:
+            return True
+        return False
+
+
+def server(
+    migration_thread_pool: Executor | None = None,
+    handlers: Iterable[grpc.GenericRpcHandler] | None = None,
+    interceptors: Iterable[Any] | None = None,
+    options: Options | None = None,
+    maximum_concurrent_rpcs: int | None = None,
+    compression: grpc.Compression | None = None,
+    **settings: Any,
+) -> Server:
+    """Return a server with the interface of that of `grpc.aio`; see `libevrpc.grpc.server`.
+
+    `migration_thread_pool` is for plain handlers, and grpcio's interceptors are of the class
+    `grpc.aio.ServerInterceptor`.
+    """
+    pool, limit = migration_thread_pool, maximum_concurrent_rpcs
+    host = Host(pool, interceptors, options, limit, compression, settings, on_loop=True)
+    host.add_generic(handlers or ())
+    return Server(host)

@@ -1,3 +1,98 @@
-"""Part of `libevrpc.grpc`."""
+"""`server`: takes the place of `grpc.server`. See docs/grpcio-server.md."""
 
-__all__: list[str] = []
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable
+from concurrent.futures import Executor
+from typing import Any
+
+import grpc
+
+from libevrpc.errors import UsageError
+from libevrpc.grpc.server_contexts import ServicerContext
+from libevrpc.grpc.server_credentials import (
+    ServerCertificateConfiguration,
+    ServerCredentials,
+    dynamic_ssl_server_credentials,
+    insecure_server_credentials,
+    local_server_credentials,
+    ssl_server_certificate_configuration,
+    ssl_server_credentials,
+)
+from libevrpc.grpc.server_host import Host, ServerBase
+from libevrpc.grpc.server_options import Options
+
+__all__ = [
+    "Server",
+    "ServerCertificateConfiguration",
+    "ServerCredentials",
+    "ServicerContext",
+    "dynamic_ssl_server_credentials",
+    "insecure_server_credentials",
+    "local_server_credentials",
+    "server",
+    "ssl_server_certificate_configuration",
+    "ssl_server_credentials",
+]
+
+
+class Server(ServerBase, grpc.Server):
+    """A `grpc.Server` that an `RpcServer` serves. Thread-safe once it has started."""
+
+    def start(self) -> None:
+        """Start serving; raise ValueError the second time."""
+        if self._host.started:
+            raise ValueError("the server was started before")
+        self._host.start()
+
+    def stop(self, grace: float | None) -> threading.Event:
+        """Refuse new calls, and cancel the running ones after `grace` seconds.
+
+        With None it cancels them at once, and blocks until the server has stopped. A later call can
+        shorten the grace period. The event that it returns is set when the server has stopped.
+        """
+        if grace is None:
+            return self._host.stop_now()
+        stopped = self._host.begin_stop(grace)
+        self._host.wait_until_refusing()
+        return stopped
+
+    def wait_for_termination(self, timeout: float | None = None) -> bool:
+        """Block until the server has stopped; return True if `timeout` is over before."""
+        return not self._host.wait(timeout)
+
+
+def server(
+    thread_pool: Executor | None = None,
+    handlers: Iterable[grpc.GenericRpcHandler] | None = None,
+    interceptors: Iterable[Any] | None = None,
+    options: Options | None = None,
+    maximum_concurrent_rpcs: int | None = None,
+    compression: grpc.Compression | None = None,
+    xds: bool = False,
+    **settings: Any,
+) -> Server:
+    """Return a server with the interface of grpcio's.
+
+    Args:
+        thread_pool: a plain `ThreadPoolExecutor` only sets `workers`. One with an initializer, a
+            subclass and any other executor run the handlers, which costs two thread switches.
+        handlers: generic handlers.
+        interceptors: each a `grpc.ServerInterceptor` or one of libevrpc, which run outside those.
+        options: gRPC's channel arguments; those without an effect are named in a warning.
+        maximum_concurrent_rpcs: further calls fail with RESOURCE_EXHAUSTED.
+        compression: of the responses.
+        xds: must be False.
+        settings: the arguments of `RpcServer`, such as `registry`, except for `listen`.
+
+    Raises:
+        UsageError: `xds` is set, or a setting is wrong.
+        ValueError: an interceptor is of neither kind.
+    """
+    if xds:
+        raise UsageError("xds is not supported: clients find this server by the argument registry")
+    limit = maximum_concurrent_rpcs
+    host = Host(thread_pool, interceptors, options, limit, compression, settings, on_loop=False)
+    host.add_generic(handlers or ())
+    return Server(host)

@@ -39,12 +39,12 @@ Prepare = Callable[[socket.socket, Endpoint], object]
 
 
 def bind_endpoints(
-    endpoints: Sequence[Endpoint], prepare: Prepare
+    endpoints: Sequence[Endpoint], prepare: Prepare, *, reuse_port: bool = False
 ) -> list[tuple[socket.socket, Endpoint]]:
     """Return listening sockets, in the order of their endpoints: one for each address of a name.
 
     With port 0 all addresses of a name get the same free port. `[::]` takes IPv4 too, unless
-    another socket has the port there.
+    another socket has the port there. With `reuse_port`, other sockets may share the ports.
 
     Raises:
         ConfigError: an address cannot be listened on; the text has the reason. Exceptions of
@@ -61,7 +61,7 @@ def bind_endpoints(
                 bound[position] = [_bind_unix(endpoint, prepare)]
             else:
                 ours = any(endpoints[each].port == endpoint.port for each in bound)
-                bound[position] = _bind_host(endpoint, prepare, ours=ours)
+                bound[position] = _bind_host(endpoint, prepare, ours=ours, reuse=reuse_port)
     except BaseException:
         for position, sockets in bound.items():
             for sock in sockets:
@@ -75,7 +75,9 @@ def _breadth(endpoint: Endpoint) -> int:
     return 2 if endpoint.host == "::" else int(is_host_name(endpoint.host))
 
 
-def _bind_host(endpoint: Endpoint, prepare: Prepare, *, ours: bool) -> list[socket.socket]:
+def _bind_host(
+    endpoint: Endpoint, prepare: Prepare, *, ours: bool, reuse: bool
+) -> list[socket.socket]:
     """Return a listening socket for each address. `ours`: this call has bound that port already."""
     try:
         found = socket.getaddrinfo(
@@ -89,14 +91,19 @@ def _bind_host(endpoint: Endpoint, prepare: Prepare, *, ours: bool) -> list[sock
     while True:
         tries -= 1
         try:
-            return _bind_all(endpoint, hosts, prepare, ours=ours)
+            return _bind_all(endpoint, hosts, prepare, ours=ours, reuse=reuse)
         except OSError as exc:
             if not tries or exc.errno != errno.EADDRINUSE:
                 raise listen_error(endpoint, exc) from None
 
 
 def _bind_all(
-    endpoint: Endpoint, hosts: Sequence[tuple[int, Any]], prepare: Prepare, *, ours: bool
+    endpoint: Endpoint,
+    hosts: Sequence[tuple[int, Any]],
+    prepare: Prepare,
+    *,
+    ours: bool,
+    reuse: bool,
 ) -> list[socket.socket]:
     """Return a listening socket for each address, with the port that the first one gets.
 
@@ -110,7 +117,7 @@ def _bind_all(
         for family, address in hosts:
             at = (address[0], port, *address[2:])
             try:
-                sockets.append(_bind(endpoint, family, at, prepare, ours=ours))
+                sockets.append(_bind(endpoint, family, at, prepare, ours=ours, reuse=reuse))
                 port = sockets[0].getsockname()[1]
             except OSError as exc:
                 taken = exc.errno == errno.EADDRINUSE and endpoint.port and (sockets or ours)
@@ -131,12 +138,15 @@ def _bind_all(
 
 
 def _bind(
-    endpoint: Endpoint, family: int, address: Any, prepare: Prepare, *, ours: bool
+    endpoint: Endpoint, family: int, address: Any, prepare: Prepare, *, ours: bool, reuse: bool
 ) -> socket.socket:
     every = address[0] == "::"
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        # Not yet for port 0: Linux would count the ports that other programs share as free.
+        if reuse and endpoint.port:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not every)
         try:
@@ -149,6 +159,8 @@ def _bind(
             if not ours:
                 text = "listening on %s for IPv6 alone: another socket has its port for IPv4"
                 log.warning(text, endpoint.address)
+        if reuse and not endpoint.port:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         _listen(sock, endpoint, prepare)
     except BaseException:
         sock.close()

@@ -44,7 +44,11 @@ class Ports:
             prepare_listener(sock, adapters)
 
         with self._settings.located("listen"):
-            return bind_endpoints(endpoints, prepare)
+            return bind_endpoints(endpoints, prepare, reuse_port=self._settings.reuse_port)
+
+    def open(self, adapters: Sequence[ProtocolAdapter]) -> Sockets:
+        """Return the listening sockets of `endpoints`. Once; raises as `bind`."""
+        return self.bind(self.endpoints, adapters)
 
     def of_process(self, number: int) -> tuple[Endpoint, str]:
         """Return where a child process listens alone, and its value of `advertise`.

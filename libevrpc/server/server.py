@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from google.protobuf.descriptor import ServiceDescriptor
 
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
+from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.call.interception import Interceptor
 from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.loading import adjusted, load_settings
@@ -239,12 +239,15 @@ class RpcServer:
                 "add_service needs the service's descriptor, such as"
                 ' echo_pb2.DESCRIPTOR.services_by_name["EchoService"]'
             )
-        json = JsonRules(
+        entries = service_entries(descriptor, implementation, inline=inline, json=self._json)
+        self._add(descriptor.full_name, descriptor, entries)
+
+    @property
+    def _json(self) -> JsonRules:
+        return JsonRules(
             camel_case=self.settings.json_names == "camel",
             refuse_unknown=self.settings.json_unknown == "refuse",
         )
-        entries = service_entries(descriptor, implementation, inline=inline, json=json)
-        self._add(descriptor.full_name, descriptor, entries)
 
     def add_object(
         self,
@@ -271,7 +274,8 @@ class RpcServer:
         with_bytes = {each.method for each in entries if each.shape and each.shape.byte_arguments}
         self._add(service, (service, signatures_of(target, entries), with_bytes), entries)
 
-    def _add(self, name: str, offer: Offer, entries: list[MethodEntry]) -> None:
+    def _add(self, name: str, offer: Offer | None, entries: list[MethodEntry]) -> None:
+        """Serve the methods of a service; without an `offer`, no registry or page names it."""
         if self._addresses and self.settings.processes > 1:
             raise UsageError(
                 f"the processes are forked already: add {name} before start() or `with`"
@@ -286,7 +290,8 @@ class RpcServer:
                 raise UsageError(f"service {name!r} is being removed; wait for remove_service")
             if self._shut_down is not None and any(entry.is_async for entry in entries):
                 self._threads.start_runner()
-            self._publish(self._methods.with_entries(entries), {**self._offers, name: offer})
+            offers = self._offers if offer is None else {**self._offers, name: offer}
+            self._publish(self._methods.with_entries(entries), offers)
 
     def remove_service(self, name: str) -> None:
         """Stop serving a service; its calls in flight are finished.
@@ -507,17 +512,17 @@ class RpcServer:
         if self.settings.processes > 1:
             self._start_processes()
         else:
-            sockets = self._bind(self._ports.endpoints, self.settings.advertise)
+            sockets = self._ports.open(self._adapters)
+            self._prepare_registration(sockets, self.settings.advertise)
             self._addresses = bound_addresses(sockets)
             self._serve(sockets)
         log.info("listening on %s", " ".join(self._addresses))
 
-    def _bind(self, endpoints: Sequence[Endpoint], advertise: str) -> Sockets:
-        """Open the listening sockets, and prepare the registration with their addresses."""
-        sockets = self._ports.bind(endpoints, self._adapters)
+    def _prepare_registration(self, sockets: Sockets, advertise: str) -> None:
+        """Make the registration of the first address; close the sockets if that fails."""
         try:
             if self.settings.registry:
-                first = [sock for sock, endpoint in sockets if endpoint is endpoints[0]]
+                first = [sock for sock, endpoint in sockets if endpoint is sockets[0][1]]
                 loopback = all(is_loopback(bound_host(sock)) for sock in first)
                 with self.settings.located("registry"):
                     self._registration = Registration(
@@ -531,7 +536,6 @@ class RpcServer:
             for each in sockets:
                 unbind(*each)
             raise
-        return sockets
 
     def _serve(self, sockets: Sockets, common: SharedPort | None = None) -> None:
         """Start the threads of this process, and register."""
@@ -673,7 +677,7 @@ class RpcServer:
         require_one_thread(size)
         with self.settings.located("listen"):
             self._ports.of_process(size)
-        common = SharedPort(self._ports.bind(self._ports.endpoints, self._adapters), size)
+        common = SharedPort(self._ports.open(self._adapters), size)
         self._addresses = bound_addresses(common.sockets)
         child = ChildServer(
             start=partial(self._start_child, common),
@@ -701,7 +705,8 @@ class RpcServer:
     def _start_child(self, common: SharedPort, number: int) -> str:
         """Serve the common sockets and an own one; return the address of that. In a child."""
         endpoint, advertise = self._ports.of_process(number)
-        sockets = self._bind([endpoint], advertise)
+        sockets = self._ports.bind([endpoint], self._adapters)
+        self._prepare_registration(sockets, advertise)
         common.index = number - 1
         self._serve(sockets, common)
         return bound_addresses(sockets)[0]

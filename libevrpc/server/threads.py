@@ -44,6 +44,8 @@ class ServerThreads:
     Attributes:
         pool: empty before `start`.
         runner: of async handlers; there is one before a call for them can come.
+        draining: set once a stop has closed the ports, and new calls are refused.
+        tls: of new connections; it can be replaced before `start`.
     """
 
     def __init__(
@@ -56,7 +58,8 @@ class ServerThreads:
         self.pool: tuple[PoolThread, ...] = ()
         self.runner: CoroutineRunner | None = None
         self._settings, self._policy = settings, policy
-        self._authenticator, self._tls = authenticator, tls
+        self._authenticator, self.tls = authenticator, tls
+        self.draining = threading.Event()
         self._workers = WorkerPool(settings.workers, settings.queue_max)
         self._dispatch_thread: DispatchThread | None = None
 
@@ -82,7 +85,7 @@ class ServerThreads:
                 self._authenticator,
                 adapters,
                 self._policy,
-                self._tls,
+                self.tls,
             )
             for number in range(settings.threads)
         )
@@ -110,6 +113,7 @@ class ServerThreads:
             self._dispatch_thread.stop(_JOIN_S)
         own_call = running_call()  # if a handler stops the server
         drained = [thread.drain(own_call) for thread in self.pool]
+        self.draining.set()
         until_s = monotonic_s() + drain_s
         _wait_for_all(drained, until_s, hurry)
         closed = [thread.close_connections() for thread in self.pool]

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.protocols.prpc.server import connection_refusal
 from libevrpc.server.session import Session
 
 if TYPE_CHECKING:
     from libevrpc.net.tls import AcceptedSocket, ServerTls
+
+_NAME_KINDS = {"DNS": "peer_dns", "URI": "peer_uri", "email": "peer_email", "IP Address": "peer_ip"}
+"""The kinds of alternative names in a certificate, and gRPC's property for each."""
 
 
 class TlsCheck:
@@ -24,7 +28,10 @@ class TlsCheck:
             self._refuse(data)
             return
         if not self._passed:
-            self._passed, self._session.calls.credentials.names = True, self._sock.peer_names()
+            credentials = self._session.calls.credentials
+            self._passed, credentials.names = True, self._sock.peer_names()
+            if not self._sock.plaintext:
+                credentials.properties = partial(_properties, self._sock)
             self._session.transport.start(self._session)
         self._session.on_bytes(data)
 
@@ -50,3 +57,27 @@ class TlsCheck:
     def on_shut(self, reason: str) -> None:
         """See `TransportOwner`."""
         self._session.on_shut(reason)
+
+
+def _properties(sock: AcceptedSocket) -> dict[str, list[bytes]]:
+    """Return what TLS has proved, under the names in gRPC's grpc_security_constants.h."""
+    import ssl  # a server without TLS does not load OpenSSL
+
+    with sock.tls_lock:
+        reused, encoded = sock.tls.session_reused, sock.tls.getpeercert(binary_form=True)
+        certificate: Any = sock.tls.getpeercert() or {}
+    subject = [pair for part in certificate.get("subject", ()) for pair in part]
+    others = certificate.get("subjectAltName", ())
+    found = {
+        "transport_security_type": ["ssl"],
+        "security_level": ["TSI_PRIVACY_AND_INTEGRITY"],
+        "ssl_session_reused": ["true" if reused else "false"],
+        "x509_common_name": [name for kind, name in subject if kind == "commonName"],
+        "x509_subject_alternative_name": [name for kind, name in others if kind in _NAME_KINDS],
+        "x509_pem_cert": [ssl.DER_cert_to_PEM_cert(encoded)] if encoded else [],
+        **{
+            key: [name for each, name in others if each == kind]
+            for kind, key in _NAME_KINDS.items()
+        },
+    }
+    return {key: [each.encode() for each in values] for key, values in found.items() if values}

@@ -31,6 +31,10 @@ ONEWAY_GRACE_S = 1.0
 idle connection."""
 
 
+def _plaintext_properties() -> dict[str, list[bytes]]:
+    return {"transport_security_type": [b"insecure"], "security_level": [b"TSI_SECURITY_NONE"]}
+
+
 class Authenticator:
     """Knows the tokens of one server. Thread-safe.
 
@@ -68,6 +72,7 @@ class PeerCredentials:
         has_passed: a request has passed `check`.
         ends_connection: a wrong token has come where a client sends one per connection, so only a
             new connection can bring the right one.
+        properties: returns gRPC's `auth_context` of the connection. Any thread.
     """
 
     _authenticator: Authenticator | None  # None once requests need no token
@@ -78,6 +83,7 @@ class PeerCredentials:
     revoked_s: float = inf
     has_passed: bool = False
     ends_connection: bool = False
+    properties: Callable[[], dict[str, list[bytes]]] = _plaintext_properties
 
     @property
     def settled(self) -> bool:

@@ -9,6 +9,7 @@ from math import inf
 from time import monotonic
 from typing import Any, Protocol
 
+from libevrpc.call.interception import Call
 from libevrpc.call.scope import SCOPE, CallScope, current_scope
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
@@ -80,6 +81,15 @@ class CallOwner(Protocol):
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine.send_headers`."""
+
+    def auth_properties(self) -> dict[str, list[bytes]]:
+        """Return gRPC's `auth_context` of the connection."""
+
+    def run_callback(self, callback: Callable[[], object]) -> None:
+        """Run a program's callback soon, on a thread where it may block."""
+
+    def cancel_call(self, call: Any) -> bool:
+        """End a call as cancelled, and answer it so; return False if it has ended before."""
 
 
 @replaceable
@@ -187,6 +197,7 @@ class ServerCall(CallCore):
         on_release: called once when the call has ended and its handler is done.
         on_cancel: cancels its task.
         rest: of its interceptors, which see a deferred reply after it was sent.
+        seen: the call as the interceptors of a streaming method see it, until it is released.
     """
 
     cancelled = failed = replied_early = failure_replaced = run_over = False
@@ -196,6 +207,8 @@ class ServerCall(CallCore):
     on_release: Callable[[ServerCall], object] | None = None
     on_cancel: Callable[[ServerCall], object] | None = None
     rest: Callable[[], object] | None = None
+    seen: Call | None = None
+    _end_hooks: list[Callable[[], object]] | None = None
     deferred_outcome: tuple[Any, RpcError | None] | None = None
 
     @property
@@ -216,6 +229,11 @@ class ServerCall(CallCore):
     def awaited(self) -> bool:
         """True while a caller waits for the reply, or is on the raw stream that followed it."""
         return not (self.request.oneway or (self.replied_early and self.deadline_s < inf))
+
+    @property
+    def ended(self) -> bool:
+        """True once it has its outcome. Thread-safe."""
+        return self.number not in self.owner.in_flight
 
     # -- running ------------------------------------------------------------------------
 
@@ -289,9 +307,47 @@ class ServerCall(CallCore):
         ends it does the reverse, so at least one of the two releases it.
         """
         if self.returned_s:
-            self.scope.call = self.controller = None  # these references are cycles
+            self.scope.call = self.controller = self.seen = None  # these references are cycles
             if (on_release := vars(self).pop("on_release", None)) is not None:  # atomic
                 on_release(self)
+
+    def add_end_hook(self, hook: Callable[[], object]) -> bool:
+        """Have the thread that ends the call run `hook`; return False if it has ended. Thread-safe.
+
+        The hook must neither block nor raise.
+        """
+        hooks = vars(self).setdefault("_end_hooks", [])  # atomic
+        hooks.append(hook)
+        self.screened = True  # before `in_flight` is read: `finish` does the reverse
+        if self.ended:
+            with contextlib.suppress(ValueError):  # the thread that has ended it took the hook
+                hooks.remove(hook)
+                return False
+        return True
+
+    def run_end_hooks(self) -> None:
+        """Run each hook once. For the thread that has ended the call."""
+        with contextlib.suppress(IndexError):  # `add_end_hook` has taken the last one back
+            while self._end_hooks:
+                self._end_hooks.pop(0)()
+
+    # -- messages of streams ------------------------------------------------------------
+
+    def decode_message(self, data: bytes) -> Any:
+        """Decode a request of the stream, and show it to the interceptors."""
+        message = self.entry.decode(data, self.request.head.content_type)
+        for hook in () if (seen := self.seen) is None else seen.on_request:
+            hook(message)
+        return message
+
+    def encode_message(self, message: Any) -> bytes:
+        """Show a response of the stream to the interceptors, and encode it."""
+        controller = self.controller
+        if controller is not None and controller.aborted:  # the handler has caught the exception
+            raise controller.failure or self.cancel_error()
+        for hook in () if (seen := self.seen) is None else seen.on_response:
+            hook(message)
+        return self.entry.encode(message, self.request.head.content_type)
 
     # -- outcomes -----------------------------------------------------------------------
 

@@ -6,9 +6,8 @@ arguments, and returns the result.
 
 from __future__ import annotations
 
-import contextlib
 import inspect
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -17,6 +16,8 @@ from libevrpc.call.interception import Call, Chain, has_replaced
 from libevrpc.server.calls.call import DEFERRED, ServerCall
 from libevrpc.server.calls.methods import END_OF_STREAM, MethodEntry
 from libevrpc.server.calls.stream import ServerStream
+
+_Dump = Callable[[Any], Any] | None
 
 
 def compose(entry: MethodEntry, chain: Chain) -> Callable[[ServerCall, Any], Any] | None:
@@ -36,7 +37,7 @@ def _intercept(chain: Chain, call: ServerCall, arguments: Any) -> Any:
     try:
         chain.enter(seen)
         if _goes_on(call, seen):
-            result = _serve(call, seen.request, seen)
+            result = _serve(call, seen.request)
             if result is DEFERRED:
                 call.rest = partial(_leave_deferred, chain, call, seen)
                 return result
@@ -53,7 +54,7 @@ async def _intercept_async(chain: Chain, call: ServerCall, arguments: Any) -> An
     try:
         await chain.enter_async(seen)
         if _goes_on(call, seen):
-            result = await _serve_async(call, seen.request, seen)
+            result = await _serve_async(call, seen.request)
             seen.response = None if seen.streams_responses else result
     except BaseException as exc:  # noqa: BLE001 - raised again, unless an interceptor catches it
         await chain.leave_async(seen, exc)
@@ -75,6 +76,8 @@ def _goes_on(call: ServerCall, seen: Call) -> bool:
     if (failure := seen.controller.failure) is not None:
         raise failure
     call.request.user_fields = seen.metadata
+    if any(call.entry.streams):
+        call.seen = seen
     return not seen.answered
 
 
@@ -91,7 +94,8 @@ def _response(call: ServerCall, seen: Call) -> Any:
 def _leave_deferred(chain: Chain, call: ServerCall, seen: Call) -> None:
     try:
         try:
-            seen.response = _checked(call, seen.controller, _deferred_result(call))
+            result = _checked(call, seen.controller, _deferred_result(call))
+            seen.response = None if seen.streams_responses else result
         except BaseException as exc:  # noqa: BLE001 - raised again, as in `_intercept`
             chain.leave(seen, exc)
         else:
@@ -103,40 +107,37 @@ def _leave_deferred(chain: Chain, call: ServerCall, seen: Call) -> None:
 # -- the handler ----------------------------------------------------------------------------
 
 
-def _serve(call: ServerCall, arguments: Any, seen: Call | None = None) -> Any:
+def _serve(call: ServerCall, arguments: Any) -> Any:
     """Run a plain handler, and send the responses that it yields."""
     stream, entry = _begin(call), call.entry
     if stream is not None and entry.streams[0]:
-        arguments = map(partial(_decode, call, seen), stream)
+        arguments = map(call.decode_message, stream)
     result, controller = call.invoke(arguments), call.controller
-    if stream is not None and entry.streams[1]:
-        is_generator = inspect.isgenerator(result)
-        with contextlib.closing(result) if is_generator else contextlib.nullcontext():
-            for message in result:
-                stream.send(_encode(call, seen, message))
+    deferred = controller is not None and controller.deferred
+    if entry.streams[1] and not (deferred and result is None):
+        send_all(call, result)
         result = END_OF_STREAM
-    elif controller is not None and controller.deferred and not controller.failed():
+    elif deferred and controller is not None and not controller.failed():
         return DEFERRED
     return _checked(call, controller, result)
 
 
-async def _serve_async(call: ServerCall, arguments: Any, seen: Call | None = None) -> Any:
+async def _serve_async(call: ServerCall, arguments: Any) -> Any:
     """Run an async handler, send the responses that it yields, and wait for a deferred reply."""
     stream, entry = _begin(call), call.entry
     try:
         if stream is not None and entry.streams[0]:
-            arguments = _AsyncRequests(stream, partial(_decode, call, seen))
+            arguments = _AsyncRequests(stream, call.decode_message)
         result = call.invoke(arguments)
         if inspect.iscoroutine(result) or inspect.isawaitable(result):  # the first test is faster
             result = await result
         controller = call.controller
-        if stream is not None and entry.streams[1]:
-            is_generator = inspect.isasyncgen(result)
-            async with contextlib.aclosing(result) if is_generator else contextlib.nullcontext():
-                async for message in result:
-                    await stream.send_async(_encode(call, seen, message))
+        deferred = controller is not None and controller.deferred
+        if entry.streams[1] and not (deferred and result is None):
+            if result is not None:  # else it has used `controller.write`
+                await send_all_async(call, result)
             result = END_OF_STREAM
-        elif controller is not None and controller.deferred and not controller.failed():
+        elif deferred and controller is not None and not controller.failed():
             from libevrpc.net.asyncio_bridge import Waiter
 
             call.after_deferred((waiter := Waiter()).wake)
@@ -178,6 +179,30 @@ def _deferred_result(call: ServerCall) -> Any:
 # -- messages of streams --------------------------------------------------------------------
 
 
+def send_all(call: ServerCall, responses: Iterable[Any], dump: _Dump = None) -> None:
+    """Send the responses of a streaming method, each after `dump`; always close a generator."""
+    assert call.stream is not None
+    try:
+        for message in responses:
+            call.stream.send(call.encode_message(dump(message) if dump else message))
+    finally:
+        if inspect.isgenerator(responses):
+            responses.close()
+
+
+async def send_all_async(
+    call: ServerCall, responses: AsyncIterable[Any], dump: _Dump = None
+) -> None:
+    """See `send_all`."""
+    assert call.stream is not None
+    try:
+        async for message in responses:
+            await call.stream.send_async(call.encode_message(dump(message) if dump else message))
+    finally:
+        if inspect.isasyncgen(responses):
+            await responses.aclose()
+
+
 class _AsyncRequests(AsyncIterator[Any]):
     """The requests of an async handler.
 
@@ -190,22 +215,3 @@ class _AsyncRequests(AsyncIterator[Any]):
 
     async def __anext__(self) -> Any:
         return self._decode(await anext(self._stream))
-
-
-def _decode(call: ServerCall, seen: Call | None, data: bytes) -> Any:
-    message = call.entry.decode(data, call.request.head.content_type)
-    _show(() if seen is None else seen.on_request, message)
-    return message
-
-
-def _encode(call: ServerCall, seen: Call | None, message: Any) -> bytes:
-    controller = call.controller
-    if controller is not None and controller.aborted:  # the handler has caught the exception
-        raise controller.failure or call.cancel_error()
-    _show(() if seen is None else seen.on_response, message)
-    return call.entry.encode(message, call.request.head.content_type)
-
-
-def _show(hooks: Iterable[Callable[[Any], object]], message: Any) -> None:
-    for hook in hooks:
-        hook(message)

@@ -6,20 +6,15 @@ import math
 import threading
 import time
 from collections.abc import Callable, Mapping
-from contextvars import copy_context
-from functools import partial
 from typing import Any, NoReturn, Protocol
 
-from libevrpc.call.scope import CallScope, detached
+from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import Stream
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
-from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.metadata import Pairs
-from libevrpc.server.calls.grpcio_context import GrpcioContext
+from libevrpc.server.calls.grpcio_context import GrpcioContext, isolated
 from libevrpc.server.calls.stream import ServerStream
-
-log = get_logger(__name__)
 
 _END_HOOKS_MAX = 64
 
@@ -146,7 +141,7 @@ class ServerController(GrpcioContext):
         Hooks run in the order in which they were set, on a pool thread, and must not block.
         They see the handler's context variables, and their calls inherit no deadline.
         """
-        vars(self).setdefault("_cancel_hooks", []).append(_isolated(hook))  # atomic
+        vars(self).setdefault("_cancel_hooks", []).append(isolated(hook))  # atomic
         if self._call.cancelled:
             self.run_cancel_hooks()
 
@@ -170,7 +165,7 @@ class ServerController(GrpcioContext):
         of that connection with an equal `key`. Return False, and run no hook, if the connection
         has ended already or has 64 hooks.
         """
-        return bool(self._call.owner.end_hooks.add(key, _isolated(hook)))
+        return bool(self._call.owner.end_hooks.add(key, isolated(hook)))
 
     # -- the outcome --------------------------------------------------------------------
 
@@ -273,16 +268,3 @@ class EndHooks:
         for key in list(hooks or ()):
             if hooks and (hook := hooks.pop(key, None)) is not None:
                 hook()
-
-
-def _isolated(hook: Callable[[], object]) -> Callable[[], None]:
-    """Return a function that runs a handler's hook in a copy of the present context."""
-    return partial(copy_context().run, _run_hook, hook)
-
-
-def _run_hook(hook: Callable[[], object]) -> None:
-    try:
-        with detached():
-            hook()
-    except BaseException:  # noqa: BLE001 - sys.exit() must not end the loop
-        log_failure(log, "hook of a call failed hook=%r", hook)

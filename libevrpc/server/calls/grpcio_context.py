@@ -2,12 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Generator
+import sys
+from collections.abc import Awaitable, Callable, Generator
+from contextvars import copy_context
+from functools import partial
 from time import monotonic
 from typing import Any, NoReturn
 
-from libevrpc.errors import RpcError, StatusCode
+from libevrpc.call.scope import detached
+from libevrpc.encoding.compress import CompressType
+from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.metadata import Metadatum, Pairs, fields_of, pairs_of
+
+log = get_logger(__name__)
+
+COMPRESS_TYPES = CompressType.NONE, CompressType.ZLIB, CompressType.GZIP
+"""By the numbers of `grpc.Compression`."""
+_IDENTITY_KEYS = "x509_subject_alternative_name", "x509_common_name"
+"""The first of these properties that a peer has is its identity (gRPC's ssl_utils.cc)."""
 
 
 class _Done:
@@ -20,15 +33,18 @@ class GrpcioContext:
 
     # The defaults are attributes of the class, since most calls set none of them.
     _call: Any  # a `ServerCall`, which makes its controller
+    _code: Any = None
     _details = ""
     _failure: RpcError | None = None
-    aborted = code_is_set = False
+    aborted = code_is_set = _next_uncompressed = False
     response_fields: dict[str, str]
     compress_type: int
 
+    # -- the status ---------------------------------------------------------------------
+
     def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
         """Raise the `RpcError` that fails the call, even if the handler catches it."""
-        self._details, self.aborted, self.code_is_set = details, True, True
+        self._code, self._details, self.aborted, self.code_is_set = code, details, True, True
         self._fail(error := RpcError(code, details))  # first: the metadata may be invalid
         error.details = fields_of(trailing_metadata)
         raise error
@@ -45,7 +61,7 @@ class GrpcioContext:
     def set_code(self, code: Any) -> None:
         """Fail the call with `code` unless that is OK, even if the handler raises afterwards."""
         error = RpcError(code, self._details)
-        self.code_is_set = True
+        self._code, self.code_is_set = code, True
         if error.code is not StatusCode.OK:
             self._fail(error)
         elif not self.aborted:
@@ -55,7 +71,18 @@ class GrpcioContext:
         """Set the text for `set_code`."""
         self._details = details
         if self._failure is not None:
-            self.set_code(self._failure.code)
+            self.code_is_set = True
+            self._fail(RpcError(self._failure.code, details))
+
+    def code(self) -> Any:
+        """Return the code as it was given to `set_code` or `abort`; None before."""
+        return self._code
+
+    def details(self) -> str:
+        """Return the text of `set_details` or `abort`."""
+        return self._details
+
+    # -- metadata and messages ----------------------------------------------------------
 
     def invocation_metadata(self) -> tuple[Metadatum, ...]:
         """Return the metadata of the request."""
@@ -65,12 +92,62 @@ class GrpcioContext:
         """Add to `response_fields`."""
         self.response_fields.update(fields_of(metadata))
 
+    def trailing_metadata(self) -> tuple[Metadatum, ...]:
+        """Return `response_fields` as pairs."""
+        return pairs_of(self.response_fields)
+
     def send_initial_metadata(self, metadata: Pairs) -> Awaitable[None]:
         """Send metadata before the responses of a stream; else with the reply. May be awaited."""
         fields = fields_of(metadata)
         if not self._call.owner.send_headers(self._call.request, fields, self.compress_type):
             self.response_fields.update(fields)
         return _Done()
+
+    def set_compression(self, compression: int) -> None:
+        """Compress the responses by a `grpc.Compression`; call it before the first is sent."""
+        call, compress_type = self._call, COMPRESS_TYPES[compression]
+        if call.stream is not None and call.stream.streams[1]:
+            self.compress_type = call.stream.compress_type = compress_type
+        elif not self._next_uncompressed:
+            self.compress_type = compress_type
+
+    def disable_next_message_compression(self) -> None:
+        """Send the next response uncompressed."""
+        if (stream := self._call.stream) is not None and stream.streams[1]:
+            stream.next_uncompressed = True
+        else:
+            self.compress_type, self._next_uncompressed = 0, True
+
+    async def read(self) -> Any:
+        """Return the next request of a stream; after the last, grpcio's `EOF` or else None."""
+        call = self._call
+        streams = call.stream is not None and call.stream.streams[0]
+        if streams and (data := await call.stream.receive_async()) is not None:
+            return call.decode_message(data)
+        return getattr(sys.modules.get("grpc.aio"), "EOF", None)
+
+    async def write(self, message: Any) -> None:
+        """Send a response of a stream, instead of yielding it."""
+        call = self._call
+        if call.stream is None or not call.stream.streams[1]:
+            raise UsageError("write() is for methods with a stream of responses: return this one")
+        await call.stream.send_async(call.encode_message(message))
+
+    # -- the caller ---------------------------------------------------------------------
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        """Return what TLS has proved about the connection, under gRPC's names."""
+        return dict(self._call.owner.auth_properties())
+
+    def peer_identity_key(self) -> str | None:
+        """Return the key of `peer_identities` in `auth_context`; None without a certificate."""
+        return next(filter(self.auth_context().__contains__, _IDENTITY_KEYS), None)
+
+    def peer_identities(self) -> list[bytes] | None:
+        """Return the names in the caller's certificate; None without one."""
+        return self.auth_context().get(self.peer_identity_key() or "")
+
+    # -- the end ------------------------------------------------------------------------
 
     def time_remaining(self) -> float:
         """Return the seconds until the deadline."""
@@ -79,3 +156,40 @@ class GrpcioContext:
     def is_active(self) -> bool:
         """Return False once the call is cancelled."""
         return not self._call.cancelled
+
+    def done(self) -> bool:
+        """Return True once the call has ended in any way."""
+        return bool(self._call.ended)
+
+    def cancel(self) -> None:
+        """End the call now; its caller gets CANCELLED."""
+        self._call.owner.cancel_call(self._call)
+
+    def add_callback(self, callback: Callable[[], object]) -> bool:
+        """Run `callback` after the call has ended in any way; return False if it has already.
+
+        The callbacks of a server run one after the other, on the thread `libevrpc-callbacks`.
+        """
+        call = self._call
+        return bool(call.add_end_hook(partial(call.owner.run_callback, isolated(callback))))
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        """Run `callback` with this object on the running asyncio loop, after the call has ended."""
+        from libevrpc.net.asyncio_bridge import running_loop  # loads asyncio
+
+        hook = partial(running_loop().post, isolated(partial(callback, self)))
+        if not self._call.add_end_hook(hook):
+            hook()
+
+
+def isolated(hook: Callable[[], object]) -> Callable[[], None]:
+    """Return a function that runs a handler's hook in a copy of the present context."""
+    return partial(copy_context().run, _run_hook, hook)
+
+
+def _run_hook(hook: Callable[[], object]) -> None:
+    try:
+        with detached():
+            hook()
+    except BaseException:  # noqa: BLE001 - sys.exit() must not end the loop
+        log_failure(log, "hook of a call failed hook=%r", hook)

@@ -11,13 +11,17 @@ from typing import Any
 from libevrpc.errors import Errno, UsageError
 from libevrpc.observe.failures import Throttle
 from libevrpc.observe.metrics import Histogram
-from libevrpc.protocols.engine import MissingMethod, ObjectShape
+from libevrpc.protocols.engine import ANY_METHOD, MissingMethod, ObjectShape
 from libevrpc.protocols.events import UNARY, Streams
 from libevrpc.server.calls.handler_times import HandlerTimes, MethodStatistics
 from libevrpc.server.calls.limiter import Limiter
 
 END_OF_STREAM = object()
 """The result of a call whose responses were streamed; it is encoded as nothing."""
+FALLBACK = ANY_METHOD, ANY_METHOD
+"""Service and method of the entry that gets the streams for all methods that have no entry."""
+FALLBACK_STREAMS: Streams = (True, True)
+"""Its kind. A gRPC request does not show the kind of its method, and this one covers all four."""
 FAST_HANDLER_S = 0.0001
 """A handler that usually takes less counts as fast: waking another worker would take longer."""
 _MEAN_SHARE = 1 / 16
@@ -145,15 +149,22 @@ class MethodTable:
     _short: dict[str, str | None] = field(default_factory=dict)
     _withdrawn: dict[str, float] = field(default_factory=dict)  # see `without`
 
-    def find(self, service: str, method: str) -> MethodEntry | MissingMethod:
+    def find(
+        self, service: str, method: str, streams: Streams | None = FALLBACK_STREAMS
+    ) -> MethodEntry | MissingMethod:
+        """Return the entry for a request that offers these streams: its own, or the `FALLBACK`."""
+        found = self.by_name.get((service, method)) or self._search(service, method)
+        missing = isinstance(found, MissingMethod) and service not in self._withdrawn
+        return (
+            self.by_name.get(FALLBACK, found) if missing and streams == FALLBACK_STREAMS else found
+        )
+
+    def _search(self, service: str, method: str) -> MethodEntry | MissingMethod:
         """Return the method by the full name of its service, or by a short name if it is unique.
 
         The error numbers are brpc's: 1001 for an unknown short name, 1002 for an unknown full name
         or method.
         """
-        entry = self.by_name.get((service, method))
-        if entry is not None:
-            return entry
         full = service
         if service not in self._services:
             resolved = self._short.get(service)
@@ -201,7 +212,7 @@ class MethodTable:
         names = sorted(
             service
             for service, methods in self._services.items()
-            if not self.by_name[service, methods[0]].internal
+            if not self.by_name[service, methods[0]].internal and service != ANY_METHOD
         )
         more = len(names) - _NAMED_MAX
         shown = ", ".join(names[:_NAMED_MAX]) or "none"

@@ -13,6 +13,8 @@ from libevrpc.call.interception import Chain, Interceptor
 from libevrpc.config.inifile import nearest
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
+from libevrpc.net.serial_thread import SerialThread
+from libevrpc.protocols.engine import ANY_METHOD
 from libevrpc.protocols.events import UNARY, Request, Streams
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.chain import compose
@@ -25,6 +27,8 @@ ANY = "*"
 _NO_WILDCARDS = "a rule names one service, one method or *; it cannot name a package or a pattern"
 _SIMILARITY_MIN = 0.75
 """Of a misspelt name, by difflib: one wrong letter in four."""
+_CALLBACKS_WAITING_MAX = 65_536
+"""Beyond these, the thread that ends a call runs its callbacks itself, which slows the server."""
 _KINDS: Mapping[Streams, str] = {
     UNARY: "no stream",
     (True, False): "a stream of requests",
@@ -51,6 +55,7 @@ class CallPolicy:
         self.context = contextvars.Context()
         self.lock = threading.Lock()
         self.gate: Callable[[MethodEntry, Callable[[str], None]], RpcError | None] | None = None
+        self._callbacks = SerialThread("libevrpc-callbacks")
         self._allow = _by_pattern("allow", settings.allow, "Stock.count=billing shop")
         for pattern, callers in self._allow.items():
             if pattern != ANY and re.search(r"[*?\[]", pattern):
@@ -101,9 +106,7 @@ class CallPolicy:
         if self.chain.is_async and not entry.is_async:
             name = f"{entry.service}.{entry.method}"
             raise UsageError(f"an interceptor is async, so {name} must be `async def` too")
-        callers = _rule_of(self._allow, entry).split()
-        if self._allow and ANY not in callers:
-            entry.callers = frozenset(callers)
+        entry.callers = self._callers_of(entry)
         limit = _rule_of(self._limits, entry).lower()
         if limit == "auto":  # the duration of a stream shows nothing about the load
             entry.limiter = AutoLimiter() if entry.streams == UNARY else None
@@ -111,6 +114,10 @@ class CallPolicy:
             entry.limiter = Limiter(int(limit))
         entry.screened |= bool(entry.limiter or entry.callers is not None or self.gate)
         entry.around = compose(entry, self.chain)
+
+    def _callers_of(self, method: MethodEntry | Request) -> frozenset[str] | None:
+        callers = _rule_of(self._allow, method).split()
+        return frozenset(callers) if self._allow and ANY not in callers else None
 
     def admit(
         self,
@@ -120,7 +127,8 @@ class CallPolicy:
         close: Callable[[str], None],
     ) -> RpcError | None:
         """Return why the call of a caller with these names is refused; else it has its place."""
-        if entry.callers is not None and entry.callers.isdisjoint(names):
+        callers = self._callers_of(request) if entry.method == ANY_METHOD else entry.callers
+        if callers is not None and callers.isdisjoint(names):
             caller = next(iter(names), "a caller without an identity")
             return RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {entry.label}")
         offered = request.streams or UNARY
@@ -143,6 +151,13 @@ class CallPolicy:
         assert call.entry.limiter is not None
         with self.lock:
             call.entry.limiter.release(call.arrived_s, monotonic(), not call.failed)
+
+    def run_callback(self, callback: Callable[[], object]) -> None:
+        """Run a callback of a call that has ended. It may block, so it must not run on a loop."""
+        if self._callbacks.waiting < _CALLBACKS_WAITING_MAX:
+            self._callbacks.run(callback)
+        else:
+            callback()
 
     def start(self, entries: Iterable[MethodEntry]) -> None:
         """Note the context, and log the rules that match no method."""
@@ -192,7 +207,7 @@ def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:
     )
 
 
-def _rule_of(rules: Mapping[str, str], entry: MethodEntry) -> str:
+def _rule_of(rules: Mapping[str, str], entry: MethodEntry | Request) -> str:
     return next(
         (rules[each] for each in patterns_of(entry.service, entry.method) if each in rules), ""
     )

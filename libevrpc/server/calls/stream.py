@@ -13,7 +13,13 @@ from libevrpc.protocols.events import UNARY, Request
 
 
 class ServerStream(Stream):
-    """The stream that a request has offered."""
+    """The stream that a request has offered.
+
+    Attributes:
+        next_uncompressed: `compress_type` does not apply to the next message.
+    """
+
+    next_uncompressed = False
 
     def __init__(self, binding: Binding[ServerEngine], request: Request) -> None:
         assert request.streams is not None
@@ -21,6 +27,7 @@ class ServerStream(Stream):
         room_bytes = engine.features.message_room_bytes
         super().__init__(request.streams, engine.limits.body_bytes_max - room_bytes)
         self._accept = partial(binding.act, engine.accept_stream, request)
+        self._send_headers = partial(binding.act, engine.send_headers, request, {})
         self._sent_all = not engine.accepts_messages(request)
         self._join(binding, request.stream_id)
 
@@ -52,3 +59,14 @@ class ServerStream(Stream):
         """Reset a raw stream: the reply, which would carry the error, may have been sent."""
         if self.streams == UNARY:
             self._reset()
+
+    def _put(self, data: bytes) -> None:
+        if not self.next_uncompressed:
+            super()._put(data)
+            return
+        compress_type, self.compress_type, self.next_uncompressed = self.compress_type, 0, False
+        try:
+            self._send_headers(compress_type)  # or this message would decide for the later ones
+            super()._put(data)
+        finally:
+            self.compress_type = compress_type

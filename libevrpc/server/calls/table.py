@@ -22,7 +22,7 @@ from libevrpc.net.poller import Poller
 from libevrpc.net.timers import Timer
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
-from libevrpc.protocols.engine import EXPIRED, MissingMethod, Outcome
+from libevrpc.protocols.engine import EXPIRED, NO_DEADLINE_S, MissingMethod, Outcome
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
@@ -87,7 +87,7 @@ class CallHost:
     def __post_init__(self) -> None:
         own = self.settings
         sizes = own.calls_per_connection_max, own.body_bytes_max - _REPLY_ROOM_BYTES_MAX
-        self.limits = *sizes, own.call_timeout_max_s, own.slow_call_s
+        self.limits = *sizes, own.call_timeout_max_s or NO_DEADLINE_S, own.slow_call_s
 
 
 class Interruption(RpcError):  # noqa: N818 - it is never raised
@@ -260,7 +260,7 @@ class CallTable(TableCore):
         host, credentials = self.host, self.credentials
         token_name = credentials.check(request, self.peer, self.poller.now_s)
         self.screens = not credentials.settled or host.stopping or self.settings.log_calls
-        entry = host.methods.find(*request.head.name)
+        entry = host.methods.find(*request.head.name, request.streams)
         if isinstance(token_name, RpcError):
             self.refuse(request, token_name)
         elif isinstance(entry, MissingMethod):
@@ -333,7 +333,7 @@ class CallTable(TableCore):
 
     def refuse(self, request: Request, error: RpcError, answered: bool = False) -> None:
         """Count and answer a request whose method is not called."""
-        entry = self.host.methods.find(*request.head.name)
+        entry = self.host.methods.find(*request.head.name, request.streams)
         self.host.history.add_error("refused", entry, self.peer, error)
         if not getattr(entry, "internal", False) and (call_log := self._log_request(request)):
             call_log.on_reply(error)
@@ -383,6 +383,7 @@ class CallTable(TableCore):
                     call.call_log.on_reply(outcome)
         finally:
             call.release()  # before the answer: the caller's next request must find its place free
+            call.run_end_hooks()
         return None if unanswered else outcome
 
     def _within_limit(self, request: Request, outcome: Outcome) -> Outcome:
@@ -428,6 +429,18 @@ class CallTable(TableCore):
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `CallOwner`."""
         return self.owner.send_headers(request, fields, compress_type)
+
+    def auth_properties(self) -> dict[str, list[bytes]]:
+        """See `CallOwner`."""
+        return self.credentials.properties()
+
+    def run_callback(self, callback: Callable[[], object]) -> None:
+        """See `CallOwner`."""
+        self.host.policy.run_callback(callback)
+
+    def cancel_call(self, call: ServerCall) -> bool:
+        """See `CallOwner`."""
+        return self.finish(call, Interruption(StatusCode.CANCELLED, "cancelled by the server"))
 
     # -- interruptions ------------------------------------------------------------------
 

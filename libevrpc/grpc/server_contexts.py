@@ -1,0 +1,220 @@
+"""The `ServicerContext` of plain and of async handlers: a controller with grpcio's conventions."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any, NoReturn, Self
+from urllib.parse import quote
+
+import grpc
+
+from libevrpc.errors import RpcError, StatusCode
+from libevrpc.protocols.engine import NO_DEADLINE_S
+from libevrpc.protocols.metadata import Metadatum, Pairs, fields_of
+from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.controller import ServerController
+
+Convert = Callable[[Any], Any]
+
+
+class CallEndedError(RpcError, grpc.RpcError):  # type: ignore[misc]
+    """A stream cannot be read, since its call has ended. Servicers catch `grpc.RpcError`."""
+
+
+def unchanged(message: Any) -> Any:
+    """Return the message: it needs no serializer."""
+    return message
+
+
+class _Context:
+    """What both kinds have in common. All other names are those of the controller.
+
+    Attributes:
+        controller: of the call, as under `RpcServer.add_service`.
+    """
+
+    _initial_sent = False
+    _trailing: Pairs | None = None
+
+    def __init__(self, controller: ServerController) -> None:
+        self.controller = controller
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(super().__getattribute__("controller"), name)
+
+    def invocation_metadata(self) -> tuple[Metadatum, ...]:
+        """Return the metadata of the request, with the caller's `user-agent`."""
+        return metadata_of(self.controller)
+
+    def set_trailing_metadata(self, trailing_metadata: Pairs | None) -> None:
+        """Replace the metadata that is sent with the status."""
+        fields, sent = fields_of(trailing_metadata or ()), self.controller.response_fields
+        for key in fields_of(self._trailing or ()):
+            sent.pop(key, None)
+        sent.update(fields)
+        self._trailing = trailing_metadata
+
+    def set_details(self, details: str | bytes) -> None:
+        """Set the text of the status."""
+        self.controller.set_details(_text(details))
+
+    def peer(self) -> str:
+        """Return the caller's address as a URI of gRPC's "Name Resolution"."""
+        peer = self.controller.peer
+        if peer.startswith("["):
+            return "ipv6:" + quote(peer, ":")
+        _, is_unix, path = peer.partition("unix://")
+        return f"unix:{path}" if is_unix else f"ipv4:{peer}"
+
+    def _send_initial(self, metadata: Pairs | None, refusal: type[Exception]) -> None:
+        if self._initial_sent:
+            raise refusal("a call has initial metadata only once")
+        self.controller.send_initial_metadata(metadata or ())
+        self._initial_sent = True
+
+    def _abort(self, code: Any, details: str | bytes, trailing_metadata: Pairs | None) -> None:
+        if trailing_metadata:
+            self.set_trailing_metadata(trailing_metadata)
+        if RpcError(code, "").code is StatusCode.OK:  # an abort never succeeds
+            code, details = grpc.StatusCode.UNKNOWN, ""
+        with contextlib.suppress(RpcError):
+            self.controller.abort(code, _text(details))
+
+
+@grpc.ServicerContext.register
+class ServicerContext(_Context):
+    """The context of a plain handler; see `grpc.ServicerContext`."""
+
+    def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
+        """Fail the call, and raise a bare `Exception`: interceptors know an abort by that type."""
+        self._abort(code, details, trailing_metadata)
+        raise Exception
+
+    def abort_with_status(self, status: grpc.Status) -> NoReturn:
+        """Abort with code, details and trailing metadata of a status."""
+        self.abort(status.code, status.details, status.trailing_metadata)
+
+    def send_initial_metadata(self, initial_metadata: Pairs | None) -> None:
+        """Send metadata before the responses; raise ValueError the second time."""
+        self._send_initial(initial_metadata, ValueError)
+
+    def trailing_metadata(self) -> Pairs | None:
+        """Return what `set_trailing_metadata` was given; None before."""
+        return self._trailing
+
+    def details(self) -> bytes | None:
+        """Return the text of the status in UTF-8; None without one."""
+        return self.controller.details().encode() or None
+
+    def is_active(self) -> bool:
+        """Return False once the call has ended in any way."""
+        return not self.controller.done()
+
+
+@grpc.aio.ServicerContext.register
+class AioServicerContext(_Context):
+    """The context of an async handler; see `grpc.aio.ServicerContext`.
+
+    Attributes:
+        load, dump: convert the messages of a handler that was looked up for this call.
+    """
+
+    load: Convert = staticmethod(unchanged)
+    dump: Convert = staticmethod(unchanged)
+
+    async def read(self) -> Any:
+        """Return the next request of a stream, or `grpc.aio.EOF`."""
+        message = await self.controller.read()
+        return message if message is grpc.aio.EOF else self.load(message)
+
+    async def write(self, message: Any) -> None:
+        """Send a response of a stream."""
+        await self.controller.write(self.dump(message))
+
+    async def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
+        """Fail the call, and raise `grpc.aio.AbortError`; the second time `UsageError`."""
+        if self.controller.aborted:
+            raise grpc.aio.UsageError("the call is aborted already")
+        self._abort(code, details or self.controller.details(), trailing_metadata)
+        raise grpc.aio.AbortError("the handler has aborted its call")
+
+    async def abort_with_status(self, status: grpc.Status) -> NoReturn:
+        """Abort with code, details and trailing metadata of a status."""
+        await self.abort(status.code, status.details, status.trailing_metadata)
+
+    async def send_initial_metadata(self, initial_metadata: Pairs | None) -> None:
+        """Send metadata before the responses; raise `grpc.aio.UsageError` the second time."""
+        self._send_initial(initial_metadata, grpc.aio.UsageError)
+
+    def set_trailing_metadata(self, trailing_metadata: Pairs | None) -> None:
+        """Replace the metadata that is sent with the status; raise TypeError unless it is pairs."""
+        if isinstance(trailing_metadata, dict):
+            raise TypeError("trailing metadata is a sequence of pairs, not a dict")
+        super().set_trailing_metadata(trailing_metadata)
+
+    def trailing_metadata(self) -> Pairs:
+        """Return what `set_trailing_metadata` was given."""
+        return self._trailing or ()
+
+    def time_remaining(self) -> float | None:
+        """Return the seconds until the deadline; None without one."""
+        remaining_s = self.controller.time_remaining()
+        return remaining_s if remaining_s < NO_DEADLINE_S / 2 else None
+
+    def cancelled(self) -> bool:
+        """Return True if the call has ended without its handler's answer."""
+        return self.controller.cancelled
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        """Run `callback` with this context after the call has ended."""
+        self.controller.add_done_callback(lambda _: callback(self))
+
+
+class Requests:
+    """The requests of a stream, for `for` and for `async for`."""
+
+    def __init__(self, call: ServerCall, load: Convert) -> None:
+        assert call.stream is not None
+        self._call, self._stream, self._load = call, call.stream, load
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        try:
+            data = next(self._stream)
+        except RpcError as error:
+            raise _for_servicers(error) from None
+        return self._load(self._call.decode_message(data))
+
+    next = __next__  # grpcio's iterator has this name too
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        return self._load(self._call.decode_message(await anext(self._stream)))
+
+
+def call_of(controller: ServerController) -> ServerCall:
+    """Return the call of a controller."""
+    call: Any = controller._call  # noqa: SLF001 - it is private to handlers, not to this package
+    return call  # type: ignore[no-any-return]
+
+
+def metadata_of(controller: ServerController) -> tuple[Metadatum, ...]:
+    """Return the metadata of a request as grpcio has it: with the caller's `user-agent`."""
+    request, pairs = call_of(controller).request, controller.invocation_metadata()
+    agent = request.engine.user_agent(request)
+    return (*pairs, Metadatum("user-agent", agent)) if agent else pairs
+
+
+def _for_servicers(error: RpcError) -> CallEndedError:
+    ended = CallEndedError(error.code, error.text, errno=error.errno)
+    ended.grpc_code = error.grpc_code
+    return ended
+
+
+def _text(details: str | bytes) -> str:
+    return details.decode(errors="replace") if isinstance(details, bytes) else details

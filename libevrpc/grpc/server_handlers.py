@@ -1,0 +1,220 @@
+"""Run a `grpc.RpcMethodHandler` as the handler of a `MethodEntry`.
+
+The entry's kind is that of the handler that was registered, or streams both ways for a method
+without one. An interceptor may return a handler of another kind, so each side is adapted here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
+from concurrent.futures import Executor, Future
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+import grpc
+
+from libevrpc.call.interception import is_async
+from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.grpc.server_contexts import (
+    AioServicerContext,
+    Convert,
+    Requests,
+    ServicerContext,
+    call_of,
+    unchanged,
+)
+from libevrpc.grpc.server_options import CallOptions
+from libevrpc.observe.failures import get_logger, log_failure
+from libevrpc.protocols.events import UNARY, Streams
+from libevrpc.server.calls.chain import send_all, send_all_async
+from libevrpc.server.calls.controller import Deferred, ServerController
+from libevrpc.server.calls.methods import END_OF_STREAM
+
+log = get_logger(__name__)
+
+Function = Callable[..., Any]
+
+_FUNCTION_NAMES = {
+    UNARY: "unary_unary",
+    (False, True): "unary_stream",
+    (True, False): "stream_unary",
+    (True, True): "stream_stream",
+}
+_NO_MESSAGE = object()
+
+
+def streams_of(handler: grpc.RpcMethodHandler[Any, Any]) -> Streams:
+    """Return the kind of a handler."""
+    return bool(handler.request_streaming), bool(handler.response_streaming)
+
+
+def deserialize(deserializer: Convert | None, data: bytes) -> Any:
+    """Return a request as its handler takes it, or raise the error that gRPC prescribes."""
+    try:
+        return deserializer(data) if deserializer else data
+    except Exception as exc:  # noqa: BLE001 - the caller gets it
+        error = RpcError.from_errno(Errno.BAD_REQUEST, f"the request cannot be read: {exc}")
+        raise error.over_grpc(StatusCode.INTERNAL) from None
+
+
+def serialize(serializer: Convert | None, message: Any) -> bytes:
+    """Return the bytes of a response, or raise the error that gRPC prescribes."""
+    try:
+        data = serializer(message) if serializer else message
+        return data if type(data) is bytes else bytes(memoryview(data))
+    except Exception:  # noqa: BLE001 - it is logged
+        text = f"the handler has returned {type(message).__name__}, which cannot be serialized"
+        log_failure(log, "%s", text)
+        raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
+
+
+class Runner:
+    """Runs the function of one handler.
+
+    Args:
+        converts: the entry has the messages as bytes, so the handler's serializers are used here.
+    """
+
+    def __init__(
+        self, handler: grpc.RpcMethodHandler[Any, Any], options: CallOptions, converts: bool
+    ) -> None:
+        self._streams, self._options = streams_of(handler), options
+        self._function: Function = getattr(handler, _FUNCTION_NAMES[self._streams])
+        # grpcio's own health servicer has this attribute, and the one that `_run` reads.
+        self._pool = getattr(self._function, "experimental_thread_pool", None) or options.pool
+        self._load: Convert = unchanged
+        self._dump: Convert = unchanged
+        if converts:
+            self._load = partial(deserialize, handler.request_deserializer)
+            self._dump = partial(serialize, handler.response_serializer)
+
+    @property
+    def is_async(self) -> bool:
+        """True if the function is for the asyncio loop."""
+        return is_async(self._function)
+
+    def as_handler(self, on_loop: bool) -> Function:
+        """Return the handler of an entry that has this handler's kind and serializers."""
+        function = self._function
+        if self._streams != UNARY or self._options.compression or (self._pool and not on_loop):
+            return self.run_async if on_loop else self.run
+        context = AioServicerContext if on_loop else ServicerContext
+        return lambda request, controller: function(request, context(controller))
+
+    # -- plain functions ----------------------------------------------------------------
+
+    def run(self, request: Any, controller: ServerController) -> Any:
+        """Run a plain function from a worker; see `MethodEntry.handler`."""
+        if self._pool is None:
+            return self._run(request, controller)
+        done, call = threading.Event(), call_of(controller)
+        future = _submit(self._pool, partial(self._run, request, controller))
+        future.add_done_callback(lambda _: done.set())
+        if call.add_end_hook(done.set):  # a pool that is shut down may drop the job
+            done.wait()
+        if future.cancel():
+            raise call.cancel_error()
+        return future.result()
+
+    def _run(self, request: Any, controller: ServerController) -> Any:
+        call, context = call_of(controller), ServicerContext(controller)
+        if self._options.compression:
+            controller.set_compression(self._options.compression)
+        if call.entry.streams[0]:
+            requests = Requests(call, self._load)
+            argument = requests if self._streams[0] else _present(next(requests, _NO_MESSAGE))
+        else:
+            argument = iter([self._load(request)]) if self._streams[0] else self._load(request)
+        streams = self._streams[1] and call.entry.streams[1]
+        if streams and getattr(self._function, "experimental_non_blocking", False):
+            self._function(argument, context, partial(self._push, controller, controller.defer()))
+            return None
+        result = self._function(argument, context)
+        if streams:
+            send_all(call, result, self._dump)
+            return ()
+        responses = self._dumped(list(result) if self._streams[1] else [result], controller)
+        if call.entry.streams[1]:
+            send_all(call, responses)
+            return ()
+        return next(iter(responses), None)
+
+    def _push(self, controller: ServerController, deferred: Deferred, message: Any) -> None:
+        """Send a response of a function that has no thread to wait on; None ends the stream."""
+        try:
+            if message is None:
+                deferred.reply(END_OF_STREAM)
+            else:
+                send_all(call_of(controller), [message], self._dump)
+        except RpcError as error:
+            deferred.fail(error)
+
+    def _dumped(self, responses: Iterable[Any], controller: ServerController) -> list[Any]:
+        """Return the responses for the entry; none if the call has failed, so they may be None."""
+        return [] if controller.failed() else [self._dump(each) for each in responses]
+
+    # -- on the asyncio loop ------------------------------------------------------------
+
+    async def run_async(self, request: Any, controller: ServerController) -> Any:
+        """Run an async function, or else a plain one in the pool; see `MethodEntry.handler`."""
+        call = call_of(controller)
+        if not self.is_async:
+            job = partial(copy_context().run, self._run, request, controller)
+            result = await asyncio.get_running_loop().run_in_executor(self._pool, job)
+            return None if call.entry.streams[1] else result
+        context = AioServicerContext(controller)
+        context.load, context.dump = self._load, self._dump
+        if self._options.compression:
+            controller.set_compression(self._options.compression)
+        if call.entry.streams[0]:
+            requests = Requests(call, self._load)
+            argument = (
+                requests if self._streams[0] else _present(await anext(requests, _NO_MESSAGE))
+            )
+        else:
+            argument = _each([self._load(request)]) if self._streams[0] else self._load(request)
+        result = self._function(argument, context)
+        if inspect.isawaitable(result):
+            result = await result
+        if not self._streams[1]:
+            responses = [result]
+        elif not isinstance(result, AsyncIterable):  # it has used `context.write`
+            responses = []
+        elif call.entry.streams[1]:
+            return await send_all_async(call, result, self._dump)
+        else:
+            responses = [each async for each in result]
+        responses = self._dumped(responses, controller)
+        if call.entry.streams[1]:
+            return await send_all_async(call, _each(responses))
+        return next(iter(responses), None)
+
+
+def _present(request: Any) -> Any:
+    if request is _NO_MESSAGE:  # gRPC's status for a "request cardinality violation"
+        raise RpcError(StatusCode.UNIMPLEMENTED, "the request has no message")
+    return request
+
+
+async def _each(messages: Iterable[Any]) -> AsyncIterator[Any]:
+    for message in messages:
+        yield message
+
+
+def _submit(pool: Executor, job: Callable[[], Any]) -> Future[Any]:
+    """Run a job in a copy of the present context. grpcio takes pools that return no future."""
+    future: Future[Any] = Future()
+
+    def run() -> None:
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(job())
+            except BaseException as exc:  # noqa: BLE001 - the worker raises it again
+                future.set_exception(exc)
+
+    pool.submit(copy_context().run, run)
+    return future

@@ -1,0 +1,203 @@
+"""`Host`: the `RpcServer` behind a server with grpcio's interface, plain or async."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import Executor
+from functools import partial
+from typing import Any
+
+import grpc
+
+from libevrpc.errors import ConfigError, UsageError
+from libevrpc.grpc.server_credentials import ServerCredentials
+from libevrpc.grpc.server_methods import Handler, Methods
+from libevrpc.grpc.server_options import Options, beneath, translate
+from libevrpc.grpc.server_ports import AddedPorts
+from libevrpc.server.calls.limiter import Limiter
+from libevrpc.server.server import RpcServer
+
+_REFUSING_WAIT_S = 0.1
+"""How long a stop with a grace period waits for the ports to close. That takes longer only if the
+server has to leave a registry first, or has several processes."""
+
+
+class Host(RpcServer):
+    """Takes its ports and services in grpcio's way; the arguments are those of `grpc.server`.
+
+    Attributes:
+        started: `start` was called.
+        on_stopped: called once it has stopped, on any thread; perhaps several times.
+    """
+
+    _ports: AddedPorts
+
+    def __init__(
+        self,
+        pool: Executor | None,
+        interceptors: Iterable[Any] | None,
+        options: Options | None,
+        maximum_concurrent_rpcs: int | None,
+        compression: int | None,
+        settings: Mapping[str, Any],
+        *,
+        on_loop: bool,
+    ) -> None:
+        if "listen" in settings:
+            raise UsageError("argument listen: use add_insecure_port or add_secure_port")
+        theirs, ours = _sorted(interceptors or (), on_loop)
+        calls, defaults = translate(pool, options, compression)
+        super().__init__(interceptors=ours, **beneath(defaults, settings))
+        tls = self._threads.tls
+        authenticates = bool(self.settings.token_file or (tls and tls.authenticates))
+        self._ports = AddedPorts(self.settings, authenticates)
+        self._handlers = Methods(calls, theirs, on_loop, self._json)
+        self._handlers_lock = threading.Lock()
+        self._limiter = (
+            None if maximum_concurrent_rpcs is None else Limiter(maximum_concurrent_rpcs)
+        )
+        self._first_stop = threading.Lock()  # taken once, and never released
+        self.started = False
+        self.on_stopped: Callable[[], object] = lambda: None
+
+    def add_generic(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
+        """See `grpc.Server.add_generic_rpc_handlers`."""
+        with self._handlers_lock:
+            self._handlers.add_generic(handlers)
+            if self.started:
+                self._serve_new()
+
+    def add_registered(self, service: str, handlers: Mapping[str, Handler]) -> None:
+        """See `grpc.Server.add_registered_method_handlers`."""
+        with self._handlers_lock:
+            self._handlers.add_registered(service, handlers)
+            if self.started:
+                self._serve_new()
+
+    def _serve_new(self) -> None:
+        for name, offer, entries in self._handlers.take_new():
+            for entry in entries:
+                entry.limiter = self._limiter
+            self._add(name, offer, entries)
+
+    def add_port(self, address: str, credentials: object) -> int:
+        """Listen on an address; return the port.
+
+        Raises:
+            TypeError: the credentials are not ours.
+            RuntimeError: the server cannot listen there, or has started.
+        """
+        if not isinstance(credentials, ServerCredentials):
+            raise TypeError(
+                "the keys in grpcio's credentials cannot be read: make the credentials with"
+                " libevrpc.grpc.ssl_server_credentials, dynamic_ssl_server_credentials or"
+                " local_server_credentials"
+            )
+        try:
+            if self.started or self._stopping():
+                raise ConfigError("ports are added before start()")
+            if credentials.tls is not None and self._threads.tls is not None:
+                raise ConfigError("the settings have TLS for all ports: use add_insecure_port")
+            return self._ports.add(address, credentials, self._adapters)
+        except ConfigError as exc:
+            raise RuntimeError(f"port {address} cannot be added: {exc}") from None
+
+    def use_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Run the async handlers on the program's loop; raise UsageError with several processes."""
+        if self.settings.processes > 1:
+            raise UsageError("a running asyncio loop cannot be forked: leave processes out")
+        self._threads.start_runner(loop)
+
+    def start(self) -> None:
+        """See `RpcServer.start`."""
+        if self.started or self._stopping():
+            raise UsageError("start() is for a server that was never started")
+        if not self._ports.endpoints and (self.settings.registry or self.settings.processes > 1):
+            raise UsageError("the server has no port: call add_insecure_port or add_secure_port")
+        with self._handlers_lock:
+            self._serve_new()
+            self.started = True
+        self._threads.tls = self._threads.tls or self._ports.tls()
+        super().start()
+
+    def stop(self, drain_s: float | None = None) -> None:
+        """See `RpcServer.stop`."""
+        self._ports.close()
+        super().stop(drain_s)
+        self.on_stopped()
+
+    def stop_now(self) -> threading.Event:
+        """Cancel all calls and stop, also during a grace period; return the event of the end."""
+        if not self._is_first_stop():
+            self._stop_now.set()
+        self.stop(0.0)
+        return self._stopped
+
+    def begin_stop(self, grace_s: float) -> threading.Event:
+        """Stop on another thread; return the event of its end. The shortest grace period holds."""
+
+        def hurry() -> None:
+            if not self.wait(min(grace_s, threading.TIMEOUT_MAX)):
+                self._stop_now.set()
+
+        job = partial(self.stop, grace_s) if self._is_first_stop() else hurry
+        # Not a daemon: a program that ends meanwhile waits for its calls, as with grpcio.
+        threading.Thread(target=job, name="libevrpc-stop").start()
+        return self._stopped
+
+    def _is_first_stop(self) -> bool:
+        return self._first_stop.acquire(blocking=False) and not self._stopping()
+
+    def wait_until_refusing(self) -> None:
+        """Wait a moment until a stop has closed the ports."""
+        if self.started:
+            self._threads.draining.wait(_REFUSING_WAIT_S)
+
+
+class ServerBase:
+    """The methods that the plain and the async server have in common."""
+
+    def __init__(self, host: Host) -> None:
+        self._host = host
+
+    @property
+    def rpc_server(self) -> RpcServer:
+        """The server behind this one, for `statistics`, `drain`, `add_object`, `run` and more."""
+        return self._host
+
+    def add_generic_rpc_handlers(
+        self, generic_rpc_handlers: Iterable[grpc.GenericRpcHandler]
+    ) -> None:
+        """Add handlers that are asked for each call whose method has no registered one."""
+        self._host.add_generic(generic_rpc_handlers)
+
+    def add_registered_method_handlers(
+        self, service_name: str, method_handlers: Mapping[str, Handler]
+    ) -> None:
+        """Add the handlers of a service by the names of their methods."""
+        self._host.add_registered(service_name, method_handlers)
+
+    def add_insecure_port(self, address: str) -> int:
+        """Listen on an address, and return the port; raise RuntimeError if that fails."""
+        return self._host.add_port(address, ServerCredentials())
+
+    def add_secure_port(self, address: str, server_credentials: object) -> int:
+        """See `add_insecure_port`; raise TypeError unless the credentials are of this package."""
+        return self._host.add_port(address, server_credentials)
+
+
+def _sorted(interceptors: Iterable[Any], on_loop: bool) -> tuple[list[Any], list[Any]]:
+    """Return grpcio's interceptors and ours; raise ValueError for anything else."""
+    theirs, ours = [], []
+    kind = "grpc.aio.ServerInterceptor" if on_loop else "grpc.ServerInterceptor"
+    for each in interceptors:
+        is_theirs = hasattr(each, "intercept_service")
+        if is_theirs and isinstance(each, grpc.aio.ServerInterceptor) == on_loop:
+            theirs.append(each)
+        elif callable(each) and not is_theirs:
+            ours.append(each)
+        else:
+            raise ValueError(f"{each!r} is neither a {kind} nor an interceptor of libevrpc")
+    return theirs, ours

@@ -1,0 +1,104 @@
+"""Translate the arguments of `grpc.server` into the settings of an `RpcServer`."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterable, Mapping
+from concurrent.futures import Executor, ThreadPoolExecutor
+from dataclasses import dataclass
+from typing import Any
+
+from libevrpc.config.loading import PREFIX, load_settings
+from libevrpc.config.rules import FRAME_BYTES_MAX, KIB, MIB, SPAN_MAX_S
+from libevrpc.config.settings import WORKERS_MAX, ServerSettings
+
+log = logging.getLogger(__name__)
+
+Options = Iterable[tuple[str, Any]]
+
+_DEFAULTS = {"security": "none", "call_timeout_max_s": 0.0, "reuse_port": True}
+"""Where grpcio's server behaves differently from an `RpcServer`."""
+_RECEIVE_BYTES_MAX = 4 * MIB
+"""GRPC_DEFAULT_MAX_RECV_MESSAGE_LENGTH."""
+_SPANS = {
+    "grpc.max_connection_idle_ms": "idle_timeout_s",
+    "grpc.max_connection_age_ms": "connection_age_max_s",
+    "grpc.server_handshake_timeout_ms": "handshake_timeout_s",
+}
+_METADATA_SIZES = "grpc.max_metadata_size", "grpc.absolute_max_metadata_size"
+
+
+@dataclass(frozen=True, slots=True)
+class CallOptions:
+    """The arguments that apply to each call.
+
+    Attributes:
+        receive_bytes_max, send_bytes_max: of one message.
+        compression: a `grpc.Compression` for the responses.
+        pool: runs the plain handlers; None: the server's workers do.
+    """
+
+    receive_bytes_max: int
+    send_bytes_max: int
+    compression: int
+    pool: Executor | None
+
+
+def translate(
+    pool: Executor | None, options: Options | None, compression: int | None
+) -> tuple[CallOptions, dict[str, Any]]:
+    """Return what the arguments mean for calls, and as settings; log the options that are left."""
+    left = dict(options or ())
+    default_compression = int(left.pop("grpc.default_compression_algorithm", 0))
+    lengths = [left.pop(f"grpc.max_{way}_message_length", None) for way in ("receive", "send")]
+    receive, send = (each if each is None else _length(each) for each in lengths)
+    calls = CallOptions(
+        _RECEIVE_BYTES_MAX if receive is None else receive,
+        FRAME_BYTES_MAX if send is None else send,
+        default_compression if compression is None else compression,
+        None if _is_plain(pool) else pool,
+    )
+    settings: dict[str, Any] = dict(_DEFAULTS)
+    if (longest := max(receive or 0, send or 0)) > ServerSettings().body_bytes_max:
+        names = "body_bytes_max", "inflated_bytes_max", "unsent_bytes_max"
+        settings |= dict.fromkeys(names, longest)
+    if pool is not None:
+        # If the size is unknown, the pool's own queue must be where the calls wait.
+        settings["workers"] = min(getattr(pool, "_max_workers", WORKERS_MAX), WORKERS_MAX)
+    if "grpc.so_reuseport" in left:
+        settings["reuse_port"] = bool(left.pop("grpc.so_reuseport"))
+    if (streams := left.pop("grpc.max_concurrent_streams", -1)) > 0:
+        settings["calls_per_connection_max"] = min(streams, 1_000_000)
+    if sizes := [left.pop(name) for name in _METADATA_SIZES if name in left]:
+        settings["header_bytes_max"] = max(KIB, *sizes)
+    for option in _SPANS.keys() & left.keys():
+        span_s = left.pop(option) / 1000.0
+        settings[_SPANS[option]] = span_s if span_s <= SPAN_MAX_S else 0.0  # INT_MAX means never
+    if left:
+        log.warning("these options have no effect on this server: %s", ", ".join(map(str, left)))
+    return calls, settings
+
+
+def beneath(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments `given`, with those defaults that no file or variable overrides."""
+    in_file = load_settings(ServerSettings, config=given.get("config")).places()
+    return {
+        name: value
+        for name, value in defaults.items()
+        if name not in in_file and f"{PREFIX}SERVER_{name.upper()}" not in os.environ
+    } | {name: value for name, value in given.items() if value is not None}
+
+
+def _length(option: int) -> int:
+    """Return the limit that an option sets; a negative one sets none."""
+    return min(option, FRAME_BYTES_MAX) if option >= 0 else FRAME_BYTES_MAX
+
+
+def _is_plain(pool: Executor | None) -> bool:
+    """Return True for a pool whose threads a handler cannot tell from as many workers."""
+    if type(pool) is not ThreadPoolExecutor:
+        return False
+    if (make_context := getattr(pool, "_create_worker_context", None)) is not None:  # Python 3.14
+        return getattr(make_context(), "initializer", True) is None
+    return getattr(pool, "_initializer", True) is None

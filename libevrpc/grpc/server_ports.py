@@ -1,0 +1,115 @@
+"""The ports of a grpcio server: each is bound when it is added, and has credentials of its own."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Sequence
+
+import grpc
+
+from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
+from libevrpc.config.settings import ServerSettings
+from libevrpc.errors import ConfigError
+from libevrpc.grpc.server_credentials import ServerCredentials
+from libevrpc.net.listener import is_loopback, unbind
+from libevrpc.net.tls import AcceptedSocket, ServerTls
+from libevrpc.protocols.detection import ProtocolAdapter
+from libevrpc.server.ports import Ports, Sockets, bound_host
+
+_UNIX_PORT = 1
+"""What grpcio returns as the port of a Unix socket."""
+_Address = tuple[str, int]
+
+
+class AddedPorts(Ports):
+    """The ports of `add_insecure_port` and `add_secure_port`, instead of the setting `listen`."""
+
+    def __init__(self, settings: ServerSettings, authenticates: bool) -> None:
+        super().__init__(settings, authenticates)
+        self.endpoints = []
+        self._authenticates = authenticates
+        self._sockets: list[tuple[socket.socket, Endpoint]] = []
+        self._credentials: dict[_Address, ServerCredentials] = {}
+
+    def add(
+        self, address: str, credentials: ServerCredentials, adapters: Sequence[ProtocolAdapter]
+    ) -> int:
+        """Listen on an address in grpcio's spelling; return the port.
+
+        Raises:
+            ConfigError: the address is wrong or in use, or the credentials do not allow it.
+        """
+        endpoint = parse_endpoint(_respelled(address), listening=True)
+        checks_clients = credentials.tls is not None and credentials.tls.authenticates
+        ports = Ports(self._settings, self._authenticates or checks_clients)
+        sockets = ports.bind([endpoint], adapters)
+        try:
+            for sock, _ in sockets:
+                self._check(sock, credentials)
+        except ConfigError:
+            for each in sockets:
+                unbind(*each)
+            raise
+        if not self.endpoints:  # the own ports of several processes are like the first one
+            self._may_be_public |= checks_clients
+        self.endpoints.append(endpoint)
+        self._sockets += sockets
+        self._credentials |= {_address_of(sock): credentials for sock, _ in sockets}
+        return _UNIX_PORT if endpoint.path else int(sockets[0][0].getsockname()[1])
+
+    def _check(self, sock: socket.socket, credentials: ServerCredentials) -> None:
+        if _address_of(sock) in self._credentials:  # SO_REUSEPORT has allowed it
+            raise ConfigError("this server has that port already")
+        host = bound_host(sock)
+        if credentials.local is grpc.LocalConnectionType.UDS and host:
+            raise ConfigError("these local credentials are for a Unix socket")
+        if credentials.local is not None and not is_loopback(host):
+            raise ConfigError("local credentials are for a loopback address, such as localhost")
+
+    def open(self, adapters: Sequence[ProtocolAdapter]) -> Sockets:
+        """Hand over the sockets that were added."""
+        sockets, self._sockets = self._sockets, []
+        return sockets
+
+    def close(self) -> None:
+        """Close the sockets that were not handed over."""
+        for each in self.open(()):
+            unbind(*each)
+
+    def tls(self) -> ServerTls | None:
+        """Return the TLS of all ports; None if none has any."""
+        secured = [each.tls for each in self._credentials.values() if each.tls is not None]
+        return _TlsByPort(self._credentials, secured[0]) if secured else None
+
+
+class _TlsByPort(ServerTls):
+    """Chooses the TLS of a connection by the address at which it has arrived."""
+
+    def __init__(self, credentials: dict[_Address, ServerCredentials], first: ServerTls) -> None:
+        super().__init__(ServerSettings(), first.context())
+        self._credentials = credentials
+
+    def accept(self, sock: socket.socket, peer: str) -> AcceptedSocket | None:  # type: ignore[override]
+        """See `ServerTls.accept`; return None on a port without TLS."""
+        host, port = _address_of(sock)
+        every = "::" if sock.family == socket.AF_INET6 else "0.0.0.0"
+        known = self._credentials
+        # Any other address is the own one of a process.
+        found = known.get((host, port)) or known.get((every, port)) or next(iter(known.values()))
+        tls = found.tls if found.renewed is None else found.renewed()
+        return None if tls is None else tls.accept(sock, peer)
+
+
+def _address_of(sock: socket.socket) -> _Address:
+    name = sock.getsockname()
+    return (name, 0) if sock.family == socket.AF_UNIX else name[:2]
+
+
+def _respelled(address: str) -> str:
+    """Return an address of gRPC's "Name Resolution" as `parse_endpoint` reads it."""
+    if address.startswith("unix:"):
+        return "unix://" + os.path.abspath(address.removeprefix("unix:").removeprefix("//"))
+    if address.startswith("[::]:") and not socket.has_dualstack_ipv6():
+        return address.replace("[::]", "0.0.0.0")
+    return address.removeprefix("dns:///")
