@@ -3,11 +3,15 @@
     make ladder                             # processor time, under three minutes
     make ladder ARGS="--rungs tls,async"    # these, beside `bare` and their grpcio rungs
     make ladder ARGS="--in-flight 32"       # batches of 32 calls instead of one at a time
+    make ladder ARGS="--rungs grpc"         # gRPC: ours, the drop-ins, grpcio, grpc.aio, grpclib
+    make ladder ARGS="--bytes 1048576"      # messages of 1 MiB
+    make ladder ARGS="--rungs streams"      # a gRPC stream among 500 and among 5,000 open ones
     make ladder ARGS=--instructions         # by callgrind; about 20 s for each rung
     make ladder ARGS=--list
 
 A rung is the echo of 32 bytes with one thing changed. Its servers and its client are processes of
-their own, on loopback; each reply is checked. Of streams, the figures are for one message.
+their own, on loopback; each reply is checked. The figures of `stream` are for one message; those
+of open streams are for the whole life of one, with two echoes.
 
 Processor time is user and system time of all threads. The rungs take turns, and a ratio is the
 median of the ratios within each round. All processes share one core unless `--apart` is given.
@@ -37,7 +41,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from rungs import PROTO, RUNGS
+from rungs import PROTO, RUNGS, SETS
 
 ANSWER_S = 300.0
 """Longest wait for a line of a child."""
@@ -62,7 +66,11 @@ class Child:
             name,
             target,
         ]
-        command += [str(given.in_flight), "instructions" if self._counts else "time"]
+        command += [
+            str(given.in_flight),
+            str(given.bytes),
+            "instructions" if self._counts else "time",
+        ]
         pipe = subprocess.PIPE
         self._process = stack.enter_context(
             subprocess.Popen(command, cwd=given.folder, stdin=pipe, stdout=pipe, text=True)
@@ -104,7 +112,7 @@ class Running:
         count = 3 if registry else 1
         self.servers = [Child(stack, given, "server", name, registry) for _ in range(count)]
         self.client = Child(stack, given, "client", name, registry or self.servers[0].address)
-        self._batch = given.in_flight
+        self._batch = RUNGS[name].streams or given.in_flight
 
     def window(self, calls: float) -> dict[str, float]:
         """Make about so many calls; return the cost of one for each side."""
@@ -204,29 +212,37 @@ def report(names: list[str], rounds: list[Round], given: Any) -> None:
     print(f"| {unit} per call | server | x bare | x grpcio | client | x bare | x grpcio |")
     print("| --- |" + " ---: |" * 6)
     for name in names:
-        sides = ["server"] if "http" in RUNGS[name] else ["server", "client", "both"]
+        sides = ["server"] if RUNGS[name].client == "http" else ["server", "client", "both"]
         rungs[name] = {side: figures(name, side) for side in sides}
         cell = "{cost:,.0f} | {to_bare:.1f} | {to_grpcio:.2f} |"
         print(f"| {name} |", *(cell.format_map(rungs[name][side]) for side in sides[:2]))
-    about = {"unit": unit, "in_flight": given.in_flight, "rounds": len(rounds)}
+    about = {
+        "unit": unit,
+        "in_flight": given.in_flight,
+        "bytes": given.bytes,
+        "rounds": len(rounds),
+    }
     print(json.dumps(about | {"rungs": rungs}))
 
 
 def main() -> None:
     """Measure the chosen rungs."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--rungs", default=",".join(RUNGS), help="names, separated by commas")
+    parser.add_argument(
+        "--rungs", default="features", help=f"names, separated by commas; sets: {', '.join(SETS)}"
+    )
     parser.add_argument("--list", action="store_true", help="show the rungs")
     parser.add_argument("--instructions", action="store_true", help="count with callgrind")
     parser.add_argument("--in-flight", type=int, default=1, help="calls at a time (1)")
+    parser.add_argument("--bytes", type=int, default=32, help="of the text each way (32)")
     parser.add_argument("--rounds", type=int, default=25, help="most rounds (25)")
     parser.add_argument("--window", type=float, default=0.06, help="seconds of a turn (0.06)")
     parser.add_argument("--seconds", type=float, default=150, help="no round begins later (150)")
     parser.add_argument("--apart", action="store_true", help="the client on another core")
     given = parser.parse_args()
     if given.list:
-        return print("\n".join(f"{name:22} {rung.about}" for name, rung in RUNGS.items()))
-    chosen = {"bare", *given.rungs.split(",")}
+        return print("\n".join(f"{name:25} {rung.about}" for name, rung in RUNGS.items()))
+    chosen = {"bare", *(name for word in given.rungs.split(",") for name in SETS.get(word, [word]))}
     if unknown := chosen - RUNGS.keys():
         parser.error(f"no rung {', '.join(sorted(unknown))}; see --list")
     chosen |= {RUNGS[name].rival for name in chosen}

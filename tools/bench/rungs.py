@@ -17,17 +17,21 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import uvloop
 
-TEXT = "x" * 32
 TIMEOUT_S = 60.0
+RECEIVE_BYTES = 64 * 1024
+STREAMS = (500, 5000)
+STREAMS_AT_ONCE = 50
+"""So many streams open, talk or end at a time; grpcio's server refuses thousands of new ones."""
 STRETCHED = {
     *("FAST_HANDLER_S", "SAMPLE_EVERY_S", "TAKEOVER_S"),
     *("_FRESH_S", "IDLE_S", "ANSWER_S", "SLOW_SLACK_S", "LATENCY_SLACK_S"),
@@ -40,25 +44,45 @@ message Text { string text = 1; int32 count = 2; }
 service Rung {
   rpc Echo(Text) returns (Text);
   rpc Many(Text) returns (stream Text);
+  rpc Talk(stream Text) returns (stream Text);
 }
 """
 
 
 @dataclass(frozen=True)
 class Rung:
-    """A configuration: its features as words, and the grpcio rung that does the same work."""
+    """A configuration.
+
+    Attributes:
+        features: words, separated by blanks.
+        rival: the grpcio rung that does the same work.
+        server, client: keys of `SERVERS` and `CLIENTS`. A `drop-in` is of `libevrpc.grpc`.
+        streams: so many are open at once, and the cost is that of one; 0: the rung makes calls.
+    """
 
     about: str
     features: str = ""
     rival: str = "grpcio"
+    server: str = "ours"
+    client: str = "ours"
+    streams: int = 0
 
     def __contains__(self, feature: str) -> bool:
         return feature in self.features.split()
 
 
 ALL = "base token metadata interceptor tls"
-GRPCIO = "grpcio-server grpcio-client"
-RUNGS = {
+
+
+def by_grpcio(
+    about: str, features: str = "", server: str = "grpcio", client: str = "grpcio"
+) -> Rung:
+    """Return a rung with grpcio on one side at least; with both, its rival is plain grpcio."""
+    rival = "grpcio-aio" if server != client and "async" in features else "grpcio"
+    return Rung(about, features, rival, server, client)
+
+
+FEATURES = {
     "bare": Rung("handler(request), default settings, one address"),
     "controller": Rung("the generated base class: handler(request, controller)", "base"),
     "object": Rung("plain object, a text each way", "object"),
@@ -73,20 +97,55 @@ RUNGS = {
     "production": Rung("the same by center://", f"center {ALL}", "grpcio-production"),
     "production-async": Rung("the same, async", f"center async {ALL}", "grpcio-production-aio"),
     "stream": Rung("a stream of short responses", "base stream", "grpcio-stream"),
-    "http": Rung("JSON over HTTP/1.1; the client is a bare socket", "http"),
-    "grpc-in": Rung("grpcio's client calls our server", "base grpcio-client"),
-    "grpc-out": Rung("our client calls grpcio's server", "grpcio-server"),
-    "grpcio": Rung("grpcio on both sides", GRPCIO),
-    "grpcio-aio": Rung("grpc.aio on both sides", f"{GRPCIO} async"),
-    "grpcio-stream": Rung("grpcio, a stream of short responses", f"{GRPCIO} stream"),
-    "grpcio-production": Rung(
-        "grpcio as production-one; the token is not checked", f"{GRPCIO} {ALL}"
-    ),
-    "grpcio-production-aio": Rung("the same by grpc.aio", f"{GRPCIO} async {ALL}"),
+    "http": Rung("JSON over HTTP/1.1; the client is a bare socket", client="http"),
+    "grpcio-stream": by_grpcio("grpcio, a stream of short responses", "stream"),
+    "grpcio-production": by_grpcio("grpcio as production-one; the token is not checked", ALL),
+    "grpcio-production-aio": by_grpcio("the same by grpc.aio", f"async {ALL}"),
 }
+GRPC = {
+    "grpc-in": by_grpcio("grpcio's client calls our server", "base", server="ours"),
+    "grpc-out": by_grpcio("our client calls grpcio's server", client="ours"),
+    "grpc-in-aio": by_grpcio("grpc.aio calls our async handler", "async", server="ours"),
+    "grpc-out-aio": by_grpcio("our aio client calls grpc.aio", "async", client="ours"),
+    "drop-in-server": by_grpcio("grpcio calls libevrpc.grpc.server", server="drop-in"),
+    "drop-in-channel": by_grpcio("libevrpc.grpc.channel calls grpcio", client="drop-in"),
+    "drop-in-server-aio": by_grpcio(
+        "grpc.aio calls libevrpc.grpc.aio.server", "async", server="drop-in"
+    ),
+    "drop-in-channel-aio": by_grpcio(
+        "libevrpc.grpc.aio.channel calls grpc.aio", "async", client="drop-in"
+    ),
+    "grpclib-in": by_grpcio("grpc.aio calls grpclib's server", "async", server="grpclib"),
+    "grpclib-out": by_grpcio("grpclib's client calls grpc.aio", "async", client="grpclib"),
+    "grpcio": by_grpcio("grpcio on both sides"),
+    "grpcio-aio": by_grpcio("grpc.aio on both sides", "async"),
+}
+# Only coroutines, since each plain handler holds a thread. grpclib's server allows 100 streams.
+OPEN_STREAMS = {
+    f"{name}-{count}": replace(
+        rung,
+        about=f"{rung.about}; {count} open streams",
+        rival=f"grpcio-aio-{count}",
+        streams=count,
+    )
+    for name, rung in GRPC.items()
+    if "async" in rung and rung.server != "grpclib"
+    for count in STREAMS
+}
+RUNGS = FEATURES | GRPC | OPEN_STREAMS
+SETS = {"features": [*FEATURES, "grpc-in", "grpc-out"], "grpc": [*GRPC], "streams": [*OPEN_STREAMS]}
+"""Names for several rungs."""
 
 Load = Callable[[int], object]
 """Makes so many calls."""
+
+
+@dataclass(frozen=True)
+class Work:
+    """What a client sends: so many calls at a time, each with this text."""
+
+    in_flight: int
+    text: str
 
 
 @dataclass
@@ -106,6 +165,12 @@ def only_yield(call: object) -> Iterator[None]:
     yield
 
 
+async def talk(self: object, requests: AsyncIterator[Any], context: object) -> AsyncIterator[Any]:
+    """Echo a stream; the method `Talk` of libevrpc's and grpcio's servers."""
+    async for request in requests:
+        yield request
+
+
 def shared_settings(rung: Rung) -> dict[str, Any]:
     """Return the arguments that our server and our client have in common."""
     settings: dict[str, Any] = {"state_dir": tempfile.mkdtemp(dir="."), "registry_tls": "off"}
@@ -113,6 +178,8 @@ def shared_settings(rung: Rung) -> dict[str, Any]:
         settings["token_file"] = "token"
     if "interceptor" in rung:
         settings["interceptors"] = [only_yield]
+    if rung.streams:
+        settings["calls_per_connection_max"] = 2 * rung.streams
     return settings
 
 
@@ -135,11 +202,13 @@ def our_server(rung: Rung, registry: str, stack: ExitStack) -> str:
         async def Echo(self, request: Any, controller: Any) -> Any:
             return Text(text=request.text)
 
+        Talk = talk
+
     class Bare:
         def Echo(self, request: Any) -> Any:
             return Text(text=request.text)
 
-        Many = Service.Many
+        Many, Talk = Service.Many, talk
 
     class Shop:
         def text(self, text: str) -> str:
@@ -160,8 +229,8 @@ def our_server(rung: Rung, registry: str, stack: ExitStack) -> str:
     return stack.enter_context(server).address
 
 
-def grpcio_server(rung: Rung, stack: ExitStack) -> str:
-    """Start a server of grpcio; return its address."""
+def grpcio_server(rung: Rung, registry: str, stack: ExitStack) -> str:
+    """Start a server of grpcio, or its drop-in; return its address."""
     import grpc
     from rung_pb2 import Text
     from rung_pb2_grpc import RungServicer, add_RungServicer_to_server
@@ -177,6 +246,8 @@ def grpcio_server(rung: Rung, stack: ExitStack) -> str:
     class AsyncService(RungServicer):
         async def Echo(self, request: Any, context: Any) -> Any:
             return Text(text=request.text)
+
+        Talk = talk
 
     class Pass(grpc.ServerInterceptor):
         def intercept_service(self, go_on: Any, details: Any) -> Any:
@@ -194,21 +265,51 @@ def grpcio_server(rung: Rung, stack: ExitStack) -> str:
         port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair]))
         return f"127.0.0.1:{port}"
 
-    server: Any
+    api = importlib.import_module("libevrpc.grpc") if rung.server == "drop-in" else grpc
     if "async" in rung:
         asyncio.set_event_loop(loop := uvloop.new_event_loop())
-        server = grpc.aio.server(interceptors=[AsyncPass()] * ("interceptor" in rung))
+        server = api.aio.server(interceptors=[AsyncPass()] * ("interceptor" in rung))
         address = listen(server, AsyncService())
         loop.run_until_complete(server.start())
         ThreadPoolExecutor(1).submit(loop.run_forever)
     else:
-        server = grpc.server(
-            ThreadPoolExecutor(32), interceptors=[Pass()] * ("interceptor" in rung)
-        )
+        server = api.server(ThreadPoolExecutor(32), interceptors=[Pass()] * ("interceptor" in rung))
         address = listen(server, Service())
         server.start()
     stack.callback(server.stop, 0)  # also keeps it from being collected
     return address
+
+
+def grpclib_server(rung: Rung, registry: str, stack: ExitStack) -> str:
+    """Start a server of grpclib; return its address."""
+    from grpclib.const import Cardinality, Handler
+    from grpclib.server import Server
+    from rung_pb2 import Text
+
+    async def echo(stream: Any) -> None:
+        request = await stream.recv_message()
+        await stream.send_message(Text(text=request.text))
+
+    async def start() -> None:
+        methods = {"/rung.Rung/Echo": Handler(echo, Cardinality.UNARY_UNARY, Text, Text)}
+        server = Server([SimpleNamespace(__mapping__=lambda: methods)])  # as its plugin generates
+        await server.start(sock=sock)
+        stack.callback(server.close)
+
+    # grpclib turns Nagle's algorithm off only where the socket names its protocol.
+    sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    sock.bind(("127.0.0.1", 0))
+    (loop := uvloop.new_event_loop()).run_until_complete(start())
+    ThreadPoolExecutor(1).submit(loop.run_forever)
+    return f"127.0.0.1:{sock.getsockname()[1]}"
+
+
+SERVERS = {
+    "ours": our_server,
+    "grpcio": grpcio_server,
+    "drop-in": grpcio_server,
+    "grpclib": grpclib_server,
+}
 
 
 # -- clients -------------------------------------------------------------------------------------
@@ -223,29 +324,60 @@ def traceparent() -> str:
 _TRACES = itertools.count(1)
 
 
-def stub_load(
-    rung: Rung, stub: Any, keywords: Callable[[], dict[str, Any]], in_flight: int
-) -> Load:
-    """Return the load for a stub of either framework; `keywords` makes those of a call."""
+def streams_load(rung: Rung, talk: Callable[[Any], Any], request: Any) -> Load:
+    """Return the load of streams. Each opens with an echo, has one while all are open, and ends."""
+
+    async def one_stream() -> AsyncIterator[None]:
+        """Do one of the three steps for each item."""
+        queue = asyncio.Queue[Any]()
+
+        async def requests() -> AsyncIterator[Any]:
+            while (each := await queue.get()) is not None:
+                yield each
+
+        responses = aiter(talk(requests()))
+        for each in (request, request, None):
+            queue.put_nowait(each)
+            assert await anext(responses, None) == each
+            yield
+
+    async def all_streams() -> None:
+        streams = [one_stream() for _ in range(rung.streams)]
+        for _ in range(4):  # the fourth time ends the generators
+            for start in range(0, rung.streams, STREAMS_AT_ONCE):
+                some = streams[start : start + STREAMS_AT_ONCE]
+                await asyncio.gather(*(anext(each, None) for each in some))
+
+    def load(count: int) -> None:
+        for _ in range(count // rung.streams):
+            asyncio.get_event_loop().run_until_complete(all_streams())
+
+    return load
+
+
+def stub_load(rung: Rung, stub: Any, keywords: Callable[[], dict[str, Any]], work: Work) -> Load:
+    """Return the load for a stub of any framework; `keywords` makes those of a call."""
     from rung_pb2 import Text
 
-    echo, request = stub.Echo, Text(text=TEXT)
+    echo, request, in_flight, text = stub.Echo, Text(text=work.text), work.in_flight, work.text
+    if rung.streams:
+        return streams_load(rung, lambda requests: stub.Talk(requests, **keywords()), request)
 
     def streamed(count: int) -> None:
-        assert sum(each.text == TEXT for each in stub.Many(Text(text=TEXT, count=count))) == count
+        assert sum(each.text == text for each in stub.Many(Text(text=text, count=count))) == count
 
     def one_by_one(count: int) -> None:
         for _ in range(count):
-            assert echo(request, **keywords()).text == TEXT
+            assert echo(request, **keywords()).text == text
 
     def batched(count: int) -> None:
         for _ in range(count // in_flight):
             for future in [echo.future(request, **keywords()) for _ in range(in_flight)]:
-                assert future.result().text == TEXT
+                assert future.result().text == text
 
     async def task(count: int) -> None:
         for _ in range(count):
-            assert (await echo(request, **keywords())).text == TEXT
+            assert (await echo(request, **keywords())).text == text
 
     async def tasks(count: int) -> None:
         await asyncio.gather(*(task(count // in_flight) for _ in range(in_flight)))
@@ -255,7 +387,7 @@ def stub_load(
     return streamed if "stream" in rung else one_by_one if in_flight == 1 else batched
 
 
-def our_client(rung: Rung, target: str, in_flight: int) -> Load:
+def our_client(rung: Rung, target: str, work: Work) -> Load:
     """Return the load by a client of libevrpc."""
     from rung_evrpc import AsyncRungClient, RungClient
     from rung_pb2 import Text
@@ -265,7 +397,7 @@ def our_client(rung: Rung, target: str, in_flight: int) -> Load:
     settings: dict[str, Any] = shared_settings(rung) | {"timeout_s": TIMEOUT_S}
     if "tls" in rung:
         settings["tls_ca_file"] = "ca.pem"
-    if "grpcio-server" in rung:
+    if rung.server != "ours":
         settings["wire"] = "grpc"
     if "center" in rung:
         with RpcClient(target, **settings) as probe:
@@ -275,21 +407,19 @@ def our_client(rung: Rung, target: str, in_flight: int) -> Load:
                 time.sleep(0.1)
     client = (aio.RpcClient if "async" in rung else RpcClient)(target, **settings)
     if "object" in rung:
-        return object_load(rung, client, in_flight)
+        return object_load(rung, client, work)
     stub = (AsyncRungClient if "async" in rung else RungClient)(client)
     if "metadata" in rung:
-        return stub_load(
-            rung, stub, lambda: {"metadata": {"traceparent": traceparent()}}, in_flight
-        )
-    return stub_load(rung, stub, dict, in_flight)
+        return stub_load(rung, stub, lambda: {"metadata": {"traceparent": traceparent()}}, work)
+    return stub_load(rung, stub, dict, work)
 
 
-def object_load(rung: Rung, client: Any, in_flight: int) -> Load:
+def object_load(rung: Rung, client: Any, work: Work) -> Load:
     """Return the load for the plain object."""
-    name, result = "Shop.text", None
-    value: object = TEXT
+    name, result, in_flight = "Shop.text", None, work.in_flight
+    value: object = work.text
     if "dataclass" in rung:
-        name, value, result = "Shop.order", Order(TEXT, 3, 1.5), Order
+        name, value, result = "Shop.order", Order(work.text, 3, 1.5), Order
 
     def one_by_one(count: int) -> None:
         for _ in range(count):
@@ -303,8 +433,8 @@ def object_load(rung: Rung, client: Any, in_flight: int) -> Load:
     return one_by_one if in_flight == 1 else batched
 
 
-def grpcio_client(rung: Rung, target: str, in_flight: int) -> Load:
-    """Return the load by a client of grpcio. Its calls have a deadline, as all of ours do."""
+def grpcio_client(rung: Rung, target: str, work: Work) -> Load:
+    """Return the load by grpcio's channel or its drop-in. Calls have a deadline, as ours do."""
     import grpc
     from rung_pb2_grpc import RungStub
 
@@ -320,7 +450,10 @@ def grpcio_client(rung: Rung, target: str, in_flight: int) -> Load:
     settings: dict[str, Any] = {"options": [("grpc.enable_http_proxy", 0)]}
     if "interceptor" in rung and "async" in rung:
         settings["interceptors"] = [AsyncPass()]
-    if "tls" in rung:
+    if rung.client == "drop-in":
+        ours = importlib.import_module("libevrpc.grpc.aio" if "async" in rung else "libevrpc.grpc")
+        channel = ours.channel(target)
+    elif "tls" in rung:
         trust = grpc.ssl_channel_credentials(Path("ca.pem").read_bytes())
         channel = api.secure_channel(f"ipv4:{target}", trust, **settings)
     else:
@@ -333,13 +466,34 @@ def grpcio_client(rung: Rung, target: str, in_flight: int) -> Load:
         return {"timeout": TIMEOUT_S, "metadata": (bearer, ("traceparent", traceparent()))}
 
     chosen = keywords if "metadata" in rung else {"timeout": TIMEOUT_S}.copy
-    return stub_load(rung, RungStub(channel), chosen, in_flight)
+    return stub_load(rung, RungStub(channel), chosen, work)
 
 
-def http_client(target: str, in_flight: int) -> Load:
+def grpclib_client(rung: Rung, target: str, work: Work) -> Load:
+    """Return the load by a client of grpclib."""
+    from grpclib.client import Channel, StreamStreamMethod, UnaryUnaryMethod
+    from rung_pb2 import Text
+
+    host, _, port = target.rpartition(":")
+    channel = Channel(host, int(port))
+
+    async def talk(requests: AsyncIterator[Any], timeout: float) -> AsyncIterator[Any]:
+        async with StreamStreamMethod(channel, "/rung.Rung/Talk", Text, Text).open(
+            timeout=timeout
+        ) as stream:
+            async for request in requests:
+                await stream.send_message(request)
+                yield await stream.recv_message()
+            await stream.end()
+
+    stub = SimpleNamespace(Echo=UnaryUnaryMethod(channel, "/rung.Rung/Echo", Text, Text), Talk=talk)
+    return stub_load(rung, stub, {"timeout": TIMEOUT_S}.copy, work)
+
+
+def http_client(rung: Rung, target: str, work: Work) -> Load:
     """Return the load of curl's request, on a kept connection for each call in flight."""
     host, _, port = target.rpartition(":")
-    body = json.dumps({"text": TEXT})
+    body, in_flight = json.dumps({"text": work.text}), work.in_flight
     request = (
         f"POST /rung.Rung/Echo HTTP/1.1\r\nHost: {target}\r\nUser-Agent: ladder\r\nAccept: */*\r\n"
         f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n{body}"
@@ -350,14 +504,23 @@ def http_client(target: str, in_flight: int) -> Load:
             for sock in sockets:
                 sock.sendall(request)
             for sock in sockets:
-                reply = sock.recv(4096)
-                while b"}" not in reply and (more := sock.recv(4096)):
+                reply = sock.recv(RECEIVE_BYTES)
+                while b"}" not in reply and (more := sock.recv(RECEIVE_BYTES)):
                     reply += more
-                assert TEXT.encode() in reply, reply
+                assert work.text.encode() in reply, reply[:200]
 
     sockets = [socket.create_connection((host, int(port)), TIMEOUT_S) for _ in range(in_flight)]
     load(in_flight)
     return load
+
+
+CLIENTS = {
+    "ours": our_client,
+    "grpcio": grpcio_client,
+    "drop-in": grpcio_client,
+    "grpclib": grpclib_client,
+    "http": http_client,
+}
 
 
 # -- a child -------------------------------------------------------------------------------------
@@ -374,25 +537,20 @@ def allow_for_callgrind(side: str) -> None:
     os.environ["LIBEVRPC_CLIENT_CONNECT_TIMEOUT_S"] = "60"
 
 
-def child(side: str, name: str, target: str, in_flight: str, meter: str) -> None:
+def child(side: str, name: str, target: str, in_flight: str, text_bytes: str, meter: str) -> None:
     """Be a server or a client.
 
     For each number that is read, make so many calls (a server: 0), then print the processor time.
     """
     rung, stack, load, address = RUNGS[name], ExitStack(), None, "ready"
     sys.path.insert(0, os.getcwd())
-    if meter == "instructions" and f"grpcio-{side}" not in rung:
+    if meter == "instructions" and getattr(rung, side) in ("ours", "drop-in"):
         allow_for_callgrind(side)
-    if side == "server" and "grpcio-server" in rung:
-        address = grpcio_server(rung, stack)
-    elif side == "server":
-        address = our_server(rung, target, stack)
-    elif "http" in rung:
-        load = http_client(target, int(in_flight))
+    if side == "server":
+        address = SERVERS[rung.server](rung, target, stack)
     else:
         asyncio.set_event_loop(uvloop.new_event_loop())
-        make = grpcio_client if "grpcio-client" in rung else our_client
-        load = make(rung, target, int(in_flight))
+        load = CLIENTS[rung.client](rung, target, Work(int(in_flight), "x" * int(text_bytes)))
     print(address, flush=True)
     for line in sys.stdin:
         if load and int(line):

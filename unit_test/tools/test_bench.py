@@ -33,10 +33,11 @@ def test_peers_are_measured_and_drawn(tmp_path) -> None:
 
 @pytest.mark.live
 @pytest.mark.slow
-def test_the_ladder_compares_a_rung_with_grpcio() -> None:
-    command = [sys.executable, str(TOOLS / "bench" / "ladder.py"), "--rounds", "1"]
-    run = subprocess.run([*command, "--rungs", "production-one"], capture_output=True, timeout=55)
+def test_the_ladder_compares_rungs_with_grpcio() -> None:
+    command = [sys.executable, str(TOOLS / "bench" / "ladder.py"), "--rounds", "1", "--bytes", "99"]
+    chosen = ["production-one", "grpc-out-aio-500"]
+    run = subprocess.run([*command, "--rungs", ",".join(chosen)], capture_output=True, timeout=55)
     assert run.returncode == 0, run.stderr
     rungs = json.loads(run.stdout.splitlines()[-1])["rungs"]
-    assert set(rungs) == {"bare", "production-one", "grpcio", "grpcio-production"}
+    assert set(rungs) == {*chosen, "bare", "grpcio", "grpcio-production", "grpcio-aio-500"}
     assert all(each[side]["cost"] > 0 for each in rungs.values() for side in ("server", "client"))
