@@ -123,15 +123,18 @@ class GrpcEngine(Http2Engine[CallT]):
             self._grant(call)
 
     def _begin_message(self, call: CallT, data: bytes, start: int, end: int) -> int:
+        flag: int
         size: int
         if call.prefix or end - start < 5:
             taken = min(5 - len(call.prefix), end - start)
             call.prefix += data[start : start + taken]
             if len(call.prefix) < 5:
                 return end
-            (flag, size), call.prefix, start = PREFIX.unpack(call.prefix), b"", start + taken
+            flag, size = PREFIX.unpack(call.prefix)
+            call.prefix, start = b"", start + taken
         else:
-            (flag, size), start = PREFIX.unpack_from(data, start), start + 5
+            flag, size = PREFIX.unpack_from(data, start)
+            start += 5
         if flag and (flag > 1 or not call.encoding):
             raise RpcError(StatusCode.INTERNAL, f"message flag {flag} fits no grpc-encoding")
         if size > call.message_bytes_max:
