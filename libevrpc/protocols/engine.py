@@ -344,8 +344,9 @@ class RequestExtras:
     """What few requests have beside body and metadata; see `Request`.
 
     Attributes:
-        reports_headers: initial metadata becomes a `Headers` event, also for a call without a
-            stream, and the reply has only the trailing metadata. Only gRPC has both kinds.
+        reports_headers: the caller is written for grpcio. Initial metadata becomes a `Headers`
+            event, also for a call without a stream; the reply has only the trailing metadata, and
+            its status is the `grpc_code` of an error. Only gRPC has these differences.
         user_agent: how the caller names itself, where the protocol has a place for that.
     """
 

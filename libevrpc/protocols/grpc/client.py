@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from urllib.parse import quote
 
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
@@ -23,6 +24,8 @@ from libevrpc.protocols.events import (
 from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING,
     MEDIA_TYPES,
+    STATUS_HEADER,
+    header_value,
     read_metadata,
     read_status,
     write_metadata,
@@ -101,17 +104,22 @@ class GrpcEncoder:
             return request
         if extras.compress_type not in ENCODINGS:
             raise RpcError.from_errno(Errno.BAD_REQUEST, "gRPC compresses with gzip or zlib")
-        more = {
-            "grpc-encoding": ENCODINGS[extras.compress_type] if extras.compress_type else "",
-            "user-agent": quote(extras.user_agent, " !\"#$%&'()*+,/:;<=>?@[]^`{|}").strip(),
-            ONEWAY_FIELD: "1" if extras.oneway else "",
-        }
-        request.head += encode_fields([field for field in more.items() if field[1]])
+        request.head += _further_headers(extras.compress_type, extras.user_agent, extras.oneway)
         request.sends_many, request.receives_many = extras.streams or UNARY
         request.body = None if request.sends_many else marked(payload, extras.compress_type)
         request.streams, request.sent_encoding = extras.streams is not None, extras.compress_type
         request.reports_headers = extras.reports_headers
         return request
+
+
+@lru_cache(64)
+def _further_headers(compress_type: int, user_agent: str, oneway: bool) -> bytes:
+    fields = {
+        "grpc-encoding": ENCODINGS[compress_type] if compress_type else "",
+        "user-agent": header_value(user_agent),
+        ONEWAY_FIELD: "1" if oneway else "",
+    }
+    return encode_fields([field for field in fields.items() if field[1]])
 
 
 def _checked(fields: Mapping[str, str]) -> list[Field]:
@@ -288,7 +296,10 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         super()._on_message(call, message)
 
     def _on_end(self, call: _Request) -> None:
-        error = read_status(call.headers or {})
+        headers = call.headers or {}
+        if call.reports_headers:
+            headers.pop(STATUS_HEADER, None)
+        error = read_status(headers)
         if error is None and (call.buffer is not None or call.prefix):
             error = RpcError.from_errno(Errno.BAD_RESPONSE, "the response is cut short")
         elif error is None and call.message is None and not call.receives_many:

@@ -67,6 +67,12 @@ def read_metadata(fields: Iterable[Field]) -> dict[str, str]:
     return fields_by_key if len(fields_by_key) == len(found) else joined(found)
 
 
+def header_value(text: str) -> str:
+    """Return a text as printable ASCII without outer spaces; all else is percent-encoded."""
+    plain = text.isascii() and text.isprintable()
+    return (text if plain else quote(text, _PRINTABLE, errors="replace")).strip(" ")
+
+
 def write_metadata(fields: Mapping[str, str]) -> list[Field]:
     """Return metadata as headers, without the entries that gRPC cannot carry."""
     headers = []
@@ -77,9 +83,7 @@ def write_metadata(fields: Mapping[str, str]) -> list[Field]:
             raise TypeError(f"metadata {key!r} must be text, for -bin base64")
         for each in values_of(name, value) if _KEY.fullmatch(name) else ():
             if not name.endswith("-bin"):
-                plain = each.isascii() and each.isprintable()
-                text = each if plain else quote(each, _PRINTABLE, errors="replace")
-                headers.append((name, text.strip(" ")))
+                headers.append((name, header_value(each)))
             elif _BASE64.fullmatch(each):
                 headers.append((name, each))
     return headers

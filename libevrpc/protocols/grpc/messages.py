@@ -123,8 +123,6 @@ class GrpcEngine(Http2Engine[CallT]):
             self._grant(call)
 
     def _begin_message(self, call: CallT, data: bytes, start: int, end: int) -> int:
-        flag: int
-        size: int
         if call.prefix or end - start < 5:
             taken = min(5 - len(call.prefix), end - start)
             call.prefix += data[start : start + taken]
@@ -145,7 +143,7 @@ class GrpcEngine(Http2Engine[CallT]):
             return start
         message = data[start : start + size]
         self._on_message(call, marked(message, call.encoding) if flag else message)
-        return start + size
+        return start + len(message)
 
     def _continue_message(
         self, call: CallT, buffer: BytesIO, data: bytes, start: int, end: int

@@ -161,7 +161,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             self._fail(call, RpcError(StatusCode.INTERNAL, f"malformed request: {text}"))
         else:
             if "content-length" in headers:
-                self._expect_length(call, headers["content-length"])
+                call.body_bytes_left = int(headers["content-length"])
             if error := self._on_request(call, fields):
                 self._fail(call, error)
         return call
@@ -286,12 +286,15 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
     def expire_requests(self, now_s: float, limit_s: float) -> None:
         """See `ServerEngine`. The time in which a request waits for our window does not count."""
-        for call in list(self._arriving):
+        late = []
+        for call in self._arriving:
             if call.arriving_s is None or call in self._waiting_for_room:
                 call.arriving_s = now_s
             elif now_s - call.arriving_s >= limit_s:
-                text = "the request took too long to arrive (half_request_timeout_s)"
-                self._fail(call, RpcError.from_errno(Errno.TIMED_OUT, text))
+                late.append(call)
+        for call in late:  # only now: the end of one may open the window of another
+            text = "the request took too long to arrive (half_request_timeout_s)"
+            self._fail(call, RpcError.from_errno(Errno.TIMED_OUT, text))
 
     # -- the end of a call --------------------------------------------------------------
 
@@ -479,9 +482,11 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             self._pages = Http2Pages(self._context, routes, self)
         length, limit = call.body_bytes_left, self.limits.body_bytes_max
         exchange = self._pages.begin(call.key, fields, self._headers_error(), length)
-        if exchange is not None:
-            if exchange.head.waits and not call.received_all:
-                self._send_headers(call, encode_fields([(":status", "100")]))
-            # The body is read as a message that is whole only if it is too long.
-            call.exchange, call.buffer, call.missing_bytes = exchange, BytesIO(), limit + 1
-            call.size, self._arriving[call] = limit if length is None else length, None
+        if exchange is None:
+            call.discards = True
+            return
+        if exchange.head.waits and not call.received_all:
+            self._send_headers(call, encode_fields([(":status", "100")]))
+        # The body is read as a message that is whole only if it is too long.
+        call.exchange, call.buffer, call.missing_bytes = exchange, BytesIO(), limit + 1
+        call.size, self._arriving[call] = limit if length is None else length, None

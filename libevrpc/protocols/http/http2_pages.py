@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from libevrpc.errors import Errno, RpcError
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import Callee, Features, Outcome, ReplyExtras, Response, ServerEngine
-from libevrpc.protocols.events import Event, Handshake, Request
+from libevrpc.protocols.events import Event, Handshake, Rejected, Request
 from libevrpc.protocols.http.messages import HttpHead, HttpReply, HttpRequest, path_and_query
 from libevrpc.protocols.http.pages import MonitorPage, Upgrade
 from libevrpc.protocols.http.routes import (
@@ -72,7 +72,7 @@ class Http2Pages(ServerEngine):
     def begin(
         self, stream_id: int, fields: list[Field], overlong: RpcError | None, length: int | None
     ) -> Exchange | None:
-        """Take the head of a request; return None if it is answered without its body.
+        """Take the head of a request; return None if it is refused without its body.
 
         Args:
             stream_id: of the request.
@@ -91,7 +91,12 @@ class Http2Pages(ServerEngine):
         exchange = Exchange(stream_id, head, target)
         if (refused := self._routes.early_refusal(head, target)) is None:
             return exchange
-        self._refuse(exchange, refused)
+        if isinstance(target, HttpCall):  # for its token: the server logs and answers that
+            request = request_of(self, HttpRequest(head, b""), target, stream_id)
+            error = RpcError.from_errno(Errno.UNAUTHENTICATED, "send Authorization: Bearer")
+            self.carrier.report(Rejected(request, error))
+        else:
+            self._refuse(exchange, refused)
         return None
 
     def complete(self, exchange: Exchange, body: bytes) -> bool:

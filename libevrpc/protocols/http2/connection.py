@@ -208,11 +208,6 @@ class Http2Engine(Http2Sender[StreamT]):
                 self._on_end(stream)
         return start + size
 
-    def _expect_length(self, stream: StreamT, content_length: str) -> None:
-        """Note the length that the peer has announced; one that is no number fits no body."""
-        fits = content_length.isascii() and content_length.isdecimal() and len(content_length) < 20
-        stream.body_bytes_left = int(content_length) if fits else -1
-
     def _fits_length(self, stream: StreamT, size: int, ends: bool) -> bool:
         """Count a part of the body; end the stream if that contradicts its length (8.1.1)."""
         if stream.body_bytes_left is not None:
@@ -256,7 +251,7 @@ class Http2Engine(Http2Sender[StreamT]):
             self._last_id = stream_id
             stream = self._on_new_stream(stream_id, fields, ends)
         elif (stream := self._stream_of(stream_id)) is None:
-            if not self._is_client and fields and fields[0][0].startswith(":"):  # 5.1.1
+            if not self._is_client and ":method" in dict(fields):  # 5.1.1
                 raise Http2Error(f"a request has the stream {stream_id}, after {self._last_id}")
             self._resets.count(self._frames_sent)  # the peer had not yet read our reset
         elif stream.received_all:

@@ -11,6 +11,7 @@ from typing import Final
 
 from libevrpc.protocols.http2.frames import ErrorCode, Http2Error
 
+SPAN_S = 1.0
 FRAMES_PER_SECOND_MAX: Final = 1000
 """Of PING, of SETTINGS, and of frames without content."""
 
@@ -38,7 +39,7 @@ class FloodLimit:
         """
         if not self._left:
             now_s = self._clock()
-            if now_s - self._since_s >= 1.0:
+            if now_s - self._since_s >= SPAN_S:
                 self._since_s, self._left = now_s, self._count_max
             elif (earned := int((frames_sent - self._paid) / self._price)) > 0:
                 self._left = min(earned, self._count_max)

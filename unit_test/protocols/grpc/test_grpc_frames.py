@@ -1,6 +1,7 @@
 """Peers that send what gRPC's own would not."""
 
 import socket
+import threading
 import zlib
 from contextlib import closing
 from threading import Event
@@ -11,8 +12,9 @@ from h2 import events
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.protocols.grpc import headers
 from libevrpc.protocols.grpc.messages import PREFIX
+from libevrpc.protocols.http2.frames import WINDOW_UPDATE, frame
 from libevrpc.protocols.http2.sending import WINDOW_BYTES
-from unit_test.support.http2 import EMPTY, HEAD, Peer
+from unit_test.support.http2 import EMPTY, HEAD, Peer, frames_in
 from unit_test.support.rpc import WAIT_S, Raw, wait_until
 from unit_test.support.streams import BLOCK, KINDS, Kinds, message
 
@@ -182,3 +184,32 @@ def test_a_compressed_health_check(rpc_serve):
         more = {":path": "/grpc.health.v1.Health/Check", "grpc-encoding": "deflate"}
         peer.call(PREFIX.pack(1, len(body)) + body, more)
         assert peer.status() is None
+
+
+def test_a_stop_waits_until_a_slow_link_has_carried_the_reply(rpc_serve, monkeypatch):
+    class Long(Kinds):
+        def one(self, request):
+            return message(BLOCK * 2)
+
+    monkeypatch.setattr("libevrpc.server.threads._LEAVE_S", 0.0)
+    served = rpc_serve(Long())
+    with socket.socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        sock.settimeout(WAIT_S)
+        sock.connect(("127.0.0.1", int(served.address.rpartition(":")[2])))
+        peer = Peer(sock)
+        peer.call(EMPTY)
+        peer.increment_flow_control_window(2**20)
+        peer.increment_flow_control_window(2**20, 1)
+        sock.sendall(peer.data_to_send())
+        wait_until(lambda: (found := served.server.statistics()).calls and not found.in_flight)
+        (stopping := threading.Thread(target=served.server.stop, args=[WAIT_S])).start()
+        stopping.join(0.3)  # the server's kernel has all of the reply
+        data = b""
+        while not any(each[:2] == (1, 5) for each in frames_in(data)):  # the trailers
+            if len(data) < len(BLOCK):  # this would reset a closed connection
+                sock.sendall(frame(WINDOW_UPDATE, 0, 0, (1).to_bytes(4)))
+            piece = sock.recv(1024)
+            assert piece
+            data += piece
+    stopping.join()
