@@ -28,9 +28,9 @@ class Server(ServerBase, grpc.aio.Server):
     async def start(self) -> None:
         """Start serving, unless it has started; the async handlers run on the running loop."""
         if not self._host.started:
+            self._watch_host()
             self._host.use_loop(asyncio.get_running_loop())
             self._host.start()
-            self._host.on_stopped = partial(running_loop().post, self._stopped.set)
 
     async def stop(self, grace: float | None) -> None:
         """Refuse new calls, cancel the running ones after `grace` seconds, and wait for the end.
@@ -38,12 +38,13 @@ class Server(ServerBase, grpc.aio.Server):
         None cancels them at once. A later call can shorten the grace period. The server stops even
         if this task is cancelled.
         """
-        if self._host.started:
+        if not self._stopped.is_set():
+            self._watch_host()
             self._host.begin_stop(grace or 0.0)
             await self._stopped.wait()
-        else:
-            self._host.stop_now()
-            self._stopped.set()
+
+    def _watch_host(self) -> None:
+        self._host.on_stopped = partial(running_loop().post, self._stopped.set)
 
     async def wait_for_termination(self, timeout: float | None = None) -> bool:
         """Wait until the server has stopped; return True if `timeout` is over before."""

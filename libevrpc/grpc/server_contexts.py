@@ -55,6 +55,10 @@ class _Context:
         sent.update(fields)
         self._trailing = trailing_metadata
 
+    def set_code(self, code: Any) -> None:
+        """Set the status; the call fails unless it is OK."""
+        self.controller.set_code(_status(code))
+
     def set_details(self, details: str | bytes) -> None:
         """Set the text of the status."""
         self.controller.set_details(_text(details))
@@ -67,24 +71,33 @@ class _Context:
         _, is_unix, path = peer.partition("unix://")
         return f"unix:{path}" if is_unix else f"ipv4:{peer}"
 
+    def time_remaining(self) -> float | None:
+        """Return the seconds until the deadline; None without one, as under `grpc.aio`."""
+        remaining_s = self.controller.time_remaining()
+        return remaining_s if remaining_s < NO_DEADLINE_S / 2 else None
+
+    def _has_begun(self) -> bool:
+        stream = call_of(self.controller).stream
+        return self._initial_sent or (stream is not None and stream.has_sent)
+
     def _send_initial(self, metadata: Pairs | None, refusal: type[Exception]) -> None:
-        if self._initial_sent:
-            raise refusal("a call has initial metadata only once")
+        if self._has_begun():
+            raise refusal("initial metadata is sent once, and before the first response")
         self.controller.send_initial_metadata(metadata or ())
         self._initial_sent = True
 
     def _abort(self, code: Any, details: str | bytes, trailing_metadata: Pairs | None) -> None:
         if trailing_metadata:
             self.set_trailing_metadata(trailing_metadata)
-        if RpcError(code, "").code is StatusCode.OK:  # an abort never succeeds
+        if RpcError(code := _status(code), "").code is StatusCode.OK:  # an abort never succeeds
             code, details = grpc.StatusCode.UNKNOWN, ""
         with contextlib.suppress(RpcError):
             self.controller.abort(code, _text(details))
 
 
 @grpc.ServicerContext.register
-class ServicerContext(_Context):
-    """The context of a plain handler; see `grpc.ServicerContext`."""
+class MigrationContext(_Context):
+    """The context of a plain handler in an async server."""
 
     def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
         """Fail the call, and raise a bare `Exception`: interceptors know an abort by that type."""
@@ -96,7 +109,7 @@ class ServicerContext(_Context):
         self.abort(status.code, status.details, status.trailing_metadata)
 
     def send_initial_metadata(self, initial_metadata: Pairs | None) -> None:
-        """Send metadata before the responses; raise ValueError the second time."""
+        """Send metadata before the responses; raise ValueError if that is too late."""
         self._send_initial(initial_metadata, ValueError)
 
     def trailing_metadata(self) -> Pairs | None:
@@ -110,6 +123,14 @@ class ServicerContext(_Context):
     def is_active(self) -> bool:
         """Return False once the call has ended in any way."""
         return not self.controller.done()
+
+
+class ServicerContext(MigrationContext):
+    """The context of a handler in a plain server; see `grpc.ServicerContext`."""
+
+    def time_remaining(self) -> float:
+        """Return the seconds until the deadline; without one, those of many years."""
+        return self.controller.time_remaining()
 
 
 @grpc.aio.ServicerContext.register
@@ -144,7 +165,7 @@ class AioServicerContext(_Context):
         await self.abort(status.code, status.details, status.trailing_metadata)
 
     async def send_initial_metadata(self, initial_metadata: Pairs | None) -> None:
-        """Send metadata before the responses; raise `grpc.aio.UsageError` the second time."""
+        """Send metadata before the responses; raise `grpc.aio.UsageError` if that is too late."""
         self._send_initial(initial_metadata, grpc.aio.UsageError)
 
     def set_trailing_metadata(self, trailing_metadata: Pairs | None) -> None:
@@ -157,10 +178,11 @@ class AioServicerContext(_Context):
         """Return what `set_trailing_metadata` was given."""
         return self._trailing or ()
 
-    def time_remaining(self) -> float | None:
-        """Return the seconds until the deadline; None without one."""
-        remaining_s = self.controller.time_remaining()
-        return remaining_s if remaining_s < NO_DEADLINE_S / 2 else None
+    def set_compression(self, compression: grpc.Compression) -> None:
+        """Compress the responses; raise RuntimeError if that is too late."""
+        if self._has_begun():
+            raise RuntimeError("compression is set before initial metadata and the first response")
+        self.controller.set_compression(compression)
 
     def cancelled(self) -> bool:
         """Return True if the call has ended without its handler's answer."""
@@ -214,6 +236,11 @@ def _for_servicers(error: RpcError) -> CallEndedError:
     ended = CallEndedError(error.code, error.text, errno=error.errno)
     ended.grpc_code = error.grpc_code
     return ended
+
+
+def _status(code: object) -> Any:
+    """Return a status of grpcio or of ours; grpcio takes all else for UNKNOWN, also a number."""
+    return code if isinstance(code, grpc.StatusCode | StatusCode) else grpc.StatusCode.UNKNOWN
 
 
 def _text(details: str | bytes) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Callable
 from concurrent.futures import Executor, Future
 from contextvars import copy_context
 from functools import partial
@@ -22,6 +22,7 @@ from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.grpc.server_contexts import (
     AioServicerContext,
     Convert,
+    MigrationContext,
     Requests,
     ServicerContext,
     call_of,
@@ -65,7 +66,10 @@ def serialize(serializer: Convert | None, message: Any) -> bytes:
     """Return the bytes of a response, or raise the error that gRPC prescribes."""
     try:
         data = serializer(message) if serializer else message
-        return data if type(data) is bytes else bytes(memoryview(data))
+        if type(data) is bytes:
+            return data
+        # `grpc.aio` takes text too.
+        return data.encode() if isinstance(data, str) else bytes(memoryview(data))
     except Exception:  # noqa: BLE001 - it is logged
         text = f"the handler has returned {type(message).__name__}, which cannot be serialized"
         log_failure(log, "%s", text)
@@ -77,13 +81,18 @@ class Runner:
 
     Args:
         converts: the entry has the messages as bytes, so the handler's serializers are used here.
+
+    Attributes:
+        is_async: the function runs on the asyncio loop.
     """
 
     def __init__(
         self, handler: grpc.RpcMethodHandler[Any, Any], options: CallOptions, converts: bool
     ) -> None:
-        self._streams, self._options = streams_of(handler), options
+        self._streams, self._compression = streams_of(handler), options.compression
         self._function: Function = getattr(handler, _FUNCTION_NAMES[self._streams])
+        self.is_async = options.on_loop and is_async(self._function)
+        self._plain_context = MigrationContext if options.on_loop else ServicerContext
         # grpcio's own health servicer has this attribute, and the one that `_run` reads.
         self._pool = getattr(self._function, "experimental_thread_pool", None) or options.pool
         self._load: Convert = unchanged
@@ -92,17 +101,12 @@ class Runner:
             self._load = partial(deserialize, handler.request_deserializer)
             self._dump = partial(serialize, handler.response_serializer)
 
-    @property
-    def is_async(self) -> bool:
-        """True if the function is for the asyncio loop."""
-        return is_async(self._function)
-
-    def as_handler(self, on_loop: bool) -> Function:
+    def as_handler(self) -> Function:
         """Return the handler of an entry that has this handler's kind and serializers."""
-        function = self._function
-        if self._streams != UNARY or self._options.compression or (self._pool and not on_loop):
-            return self.run_async if on_loop else self.run
-        context = AioServicerContext if on_loop else ServicerContext
+        function, in_pool = self._function, self._pool is not None and not self.is_async
+        if self._streams != UNARY or self._compression or in_pool:
+            return self.run_async if self.is_async else self.run
+        context = AioServicerContext if self.is_async else self._plain_context
         return lambda request, controller: function(request, context(controller))
 
     # -- plain functions ----------------------------------------------------------------
@@ -121,9 +125,9 @@ class Runner:
         return future.result()
 
     def _run(self, request: Any, controller: ServerController) -> Any:
-        call, context = call_of(controller), ServicerContext(controller)
-        if self._options.compression:
-            controller.set_compression(self._options.compression)
+        call, context = call_of(controller), self._plain_context(controller)
+        if self._compression:
+            controller.set_compression(self._compression)
         if call.entry.streams[0]:
             requests = Requests(call, self._load)
             argument = requests if self._streams[0] else _present(next(requests, _NO_MESSAGE))
@@ -137,14 +141,16 @@ class Runner:
         if streams:
             send_all(call, result, self._dump)
             return ()
-        responses = self._dumped(list(result) if self._streams[1] else [result], controller)
-        if call.entry.streams[1]:
-            send_all(call, responses)
-            return ()
-        return next(iter(responses), None)
+        response = next(iter(result), None) if self._streams[1] else result
+        if controller.failure is not None:  # then the response may be anything
+            raise controller.failure
+        if not call.entry.streams[1]:
+            return self._dump(response)
+        send_all(call, [response], self._dump)
+        return ()
 
     def _push(self, controller: ServerController, deferred: Deferred, message: Any) -> None:
-        """Send a response of a function that has no thread to wait on; None ends the stream."""
+        """Send a response of a function that keeps no thread waiting; None ends the stream."""
         try:
             if message is None:
                 deferred.reply(END_OF_STREAM)
@@ -152,10 +158,6 @@ class Runner:
                 send_all(call_of(controller), [message], self._dump)
         except RpcError as error:
             deferred.fail(error)
-
-    def _dumped(self, responses: Iterable[Any], controller: ServerController) -> list[Any]:
-        """Return the responses for the entry; none if the call has failed, so they may be None."""
-        return [] if controller.failed() else [self._dump(each) for each in responses]
 
     # -- on the asyncio loop ------------------------------------------------------------
 
@@ -168,30 +170,26 @@ class Runner:
             return None if call.entry.streams[1] else result
         context = AioServicerContext(controller)
         context.load, context.dump = self._load, self._dump
-        if self._options.compression:
-            controller.set_compression(self._options.compression)
+        if self._compression:
+            controller.set_compression(self._compression)
         if call.entry.streams[0]:
             requests = Requests(call, self._load)
             argument = (
                 requests if self._streams[0] else _present(await anext(requests, _NO_MESSAGE))
             )
         else:
-            argument = _each([self._load(request)]) if self._streams[0] else self._load(request)
+            argument = _only(self._load(request)) if self._streams[0] else self._load(request)
         result = self._function(argument, context)
         if inspect.isawaitable(result):
             result = await result
-        if not self._streams[1]:
-            responses = [result]
-        elif not isinstance(result, AsyncIterable):  # it has used `context.write`
-            responses = []
-        elif call.entry.streams[1]:
-            return await send_all_async(call, result, self._dump)
-        else:
-            responses = [each async for each in result]
-        responses = self._dumped(responses, controller)
-        if call.entry.streams[1]:
-            return await send_all_async(call, _each(responses))
-        return next(iter(responses), None)
+        if self._streams[1] and call.entry.streams[1]:
+            if isinstance(result, AsyncIterable):  # else it has used `context.write`
+                await send_all_async(call, result, self._dump)
+            return None
+        response = await anext(aiter(result), None) if self._streams[1] else result
+        if controller.failure is not None:
+            raise controller.failure
+        return await context.write(response) if call.entry.streams[1] else self._dump(response)
 
 
 def _present(request: Any) -> Any:
@@ -200,9 +198,8 @@ def _present(request: Any) -> Any:
     return request
 
 
-async def _each(messages: Iterable[Any]) -> AsyncIterator[Any]:
-    for message in messages:
-        yield message
+async def _only(message: Any) -> AsyncIterator[Any]:
+    yield message
 
 
 def _submit(pool: Executor, job: Callable[[], Any]) -> Future[Any]:

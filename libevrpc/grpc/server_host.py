@@ -48,16 +48,15 @@ class Host(RpcServer):
         if "listen" in settings:
             raise UsageError("argument listen: use add_insecure_port or add_secure_port")
         theirs, ours = _sorted(interceptors or (), on_loop)
-        calls, defaults = translate(pool, options, compression)
+        calls, defaults = translate(pool, options, compression, on_loop)
         super().__init__(interceptors=ours, **beneath(defaults, settings))
         tls = self._threads.tls
         authenticates = bool(self.settings.token_file or (tls and tls.authenticates))
         self._ports = AddedPorts(self.settings, authenticates)
-        self._handlers = Methods(calls, theirs, on_loop, self._json)
+        self._handlers = Methods(calls, theirs, self._json)
         self._handlers_lock = threading.Lock()
-        self._limiter = (
-            None if maximum_concurrent_rpcs is None else Limiter(maximum_concurrent_rpcs)
-        )
+        limit = maximum_concurrent_rpcs
+        self._limiter = None if limit is None else Limiter(limit, "the server")
         self._first_stop = threading.Lock()  # taken once, and never released
         self.started = False
         self.on_stopped: Callable[[], object] = lambda: None

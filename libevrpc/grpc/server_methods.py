@@ -42,14 +42,10 @@ class Methods:
 
     Args:
         interceptors: grpcio's, the first one outermost.
-        on_loop: it is a server of `grpc.aio`.
     """
 
-    def __init__(
-        self, options: CallOptions, interceptors: Sequence[Any], on_loop: bool, json: JsonRules
-    ) -> None:
-        self._options, self._interceptors = options, interceptors
-        self._on_loop, self._json = on_loop, json
+    def __init__(self, options: CallOptions, interceptors: Sequence[Any], json: JsonRules) -> None:
+        self._options, self._interceptors, self._json = options, interceptors, json
         self._generic: list[grpc.GenericRpcHandler] = []
         self._registered: dict[str, Handler] = {}  # by path, as the next two
         self._known: dict[str, Handler] = {}
@@ -113,13 +109,12 @@ class Methods:
     ) -> MethodEntry:
         path = f"/{service}/{method}"
         if handler is None or self._interceptors or path in self._shadowed:
-            is_async, deserializer, serializer = self._on_loop, None, None
+            is_async, deserializer, serializer = self._options.on_loop, None, None
             function = self._look_up_async if is_async else self._look_up
         else:
             runner = Runner(handler, self._options, converts=False)
-            is_async = self._on_loop and runner.is_async
             deserializer, serializer = handler.request_deserializer, handler.response_serializer
-            function = runner.as_handler(is_async)
+            is_async, function = runner.is_async, runner.as_handler()
         return MethodEntry(
             service,
             method,

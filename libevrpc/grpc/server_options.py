@@ -37,16 +37,18 @@ class CallOptions:
         receive_bytes_max, send_bytes_max: of one message.
         compression: a `grpc.Compression` for the responses.
         pool: runs the plain handlers; None: the server's workers do.
+        on_loop: the server is one of `grpc.aio`.
     """
 
     receive_bytes_max: int
     send_bytes_max: int
     compression: int
     pool: Executor | None
+    on_loop: bool
 
 
 def translate(
-    pool: Executor | None, options: Options | None, compression: int | None
+    pool: Executor | None, options: Options | None, compression: int | None, on_loop: bool
 ) -> tuple[CallOptions, dict[str, Any]]:
     """Return what the arguments mean for calls, and as settings; log the options that are left."""
     left = dict(options or ())
@@ -58,6 +60,7 @@ def translate(
         FRAME_BYTES_MAX if send is None else send,
         default_compression if compression is None else compression,
         None if _is_plain(pool) else pool,
+        on_loop,
     )
     settings: dict[str, Any] = dict(_DEFAULTS)
     if (longest := max(receive or 0, send or 0)) > ServerSettings().body_bytes_max:

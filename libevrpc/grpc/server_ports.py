@@ -90,7 +90,7 @@ class _TlsByPort(ServerTls):
         super().__init__(ServerSettings(), first.context())
         self._credentials = credentials
 
-    def accept(self, sock: socket.socket, peer: str) -> AcceptedSocket | None:  # type: ignore[override]
+    def accept(self, sock: socket.socket, peer: str) -> AcceptedSocket | None:
         """See `ServerTls.accept`; return None on a port without TLS."""
         host, port = _address_of(sock)
         every = "::" if sock.family == socket.AF_INET6 else "0.0.0.0"

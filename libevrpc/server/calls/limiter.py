@@ -17,10 +17,14 @@ SMOOTHING = 0.1
 
 
 class Limiter:
-    """A fixed limit. The caller holds a lock."""
+    """A fixed limit. The caller holds a lock.
 
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
+    Args:
+        owner: what an error text calls it, if several methods share it.
+    """
+
+    def __init__(self, limit: int, owner: str = "") -> None:
+        self.limit, self.owner = limit, owner
         self.in_flight = 0
         self._refused = False
 

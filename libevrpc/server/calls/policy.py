@@ -127,7 +127,9 @@ class CallPolicy:
         close: Callable[[str], None],
     ) -> RpcError | None:
         """Return why the call of a caller with these names is refused; else it has its place."""
-        callers = self._callers_of(request) if entry.method == ANY_METHOD else entry.callers
+        callers = entry.callers
+        if entry.method == ANY_METHOD:  # the rules are for the method that the request names
+            callers = self._callers_of(request)
         if callers is not None and callers.isdisjoint(names):
             caller = next(iter(names), "a caller without an identity")
             return RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {entry.label}")
@@ -142,7 +144,8 @@ class CallPolicy:
         if entry.limiter is not None:
             with self.lock:
                 if not entry.limiter.acquire():
-                    text = f"{entry.label} is at its limit of {entry.limiter.limit} calls at once"
+                    owner = entry.limiter.owner or entry.label
+                    text = f"{owner} is at its limit of {entry.limiter.limit} calls at once"
                     return RpcError.from_errno(Errno.LIMIT, text)
         return None
 

@@ -17,9 +17,10 @@ class ServerStream(Stream):
 
     Attributes:
         next_uncompressed: `compress_type` does not apply to the next message.
+        has_sent: the handler has sent a message.
     """
 
-    next_uncompressed = False
+    next_uncompressed = has_sent = False
 
     def __init__(self, binding: Binding[ServerEngine], request: Request) -> None:
         assert request.streams is not None
@@ -61,6 +62,7 @@ class ServerStream(Stream):
             self._reset()
 
     def _put(self, data: bytes) -> None:
+        self.has_sent = True
         if not self.next_uncompressed:
             super()._put(data)
             return

@@ -1,0 +1,268 @@
+"""Ports, their credentials, options, and the start and stop of a server."""
+
+import logging
+import queue
+import socket
+import threading
+
+import grpc
+import pytest
+import trustme
+
+import libevrpc.grpc
+from libevrpc import RpcServer, UsageError
+from unit_test.support.grpcio_servers import (
+    both,
+    fixed,
+    handler,
+    library,  # noqa: F401 - a fixture, as the next two
+    no_leak,  # noqa: F401
+    site,  # noqa: F401
+)
+from unit_test.support.rpc import WAIT_S
+
+# ruff: noqa: F811 - parameters name the imported fixtures
+pytestmark = pytest.mark.live
+
+ANY_PORT = "127.0.0.1:0"
+
+
+class Issuer:
+    def __init__(self):
+        self._ca = trustme.CA()
+        self.root, self.pair = self._ca.cert_pem.bytes(), self.issue("127.0.0.1")
+        self.trusted = grpc.ssl_channel_credentials(self.root)
+
+    def issue(self, *names, **more):
+        made = self._ca.issue_cert(*names, **more)
+        return made.private_key_pem.bytes(), made.cert_chain_pems[0].bytes()
+
+
+ONE, OTHER = Issuer(), Issuer()
+
+
+def telling(tell):
+    """Return a service that answers with the text of what `tell` finds in the context."""
+    return fixed(M=handler("unary_unary", lambda _, context: str(tell(context)).encode()))
+
+
+def told(site, address, credentials=None):
+    channel = site.connect(
+        address if isinstance(address, str) else f"127.0.0.1:{address}", credentials
+    )
+    responses, call = site.call(channel=channel)
+    return responses[0].decode() if responses else call.code().name
+
+
+@both
+def test_each_port_has_its_own_credentials(site, library):
+    def identity(context):
+        [kind], names = context.auth_context()["transport_security_type"], context.peer_identities()
+        return kind, context.peer_identity_key(), names and sorted(names)
+
+    server = site.make(telling(identity))
+    plain = server.add_secure_port(ANY_PORT, library.insecure_server_credentials())
+    secure = server.add_secure_port(ANY_PORT, library.ssl_server_credentials([ONE.pair], ONE.root))
+    mutual = library.ssl_server_credentials([OTHER.pair], ONE.root, require_client_auth=True)
+    mutual = server.add_secure_port(ANY_PORT, mutual)
+    server.start()
+    assert told(site, plain) == str((b"insecure", None, None))
+    assert told(site, secure, ONE.trusted) == str((b"ssl", None, None))
+    known = grpc.ssl_channel_credentials(OTHER.root, *ONE.issue("a.test", "b.test"))
+    names = "x509_subject_alternative_name", [b"a.test", b"b.test"]
+    assert told(site, mutual, known) == str((b"ssl", *names))
+    unknown = grpc.ssl_channel_credentials(OTHER.root, *OTHER.issue("a.test"))
+    refused = [(secure, None), (mutual, None), (mutual, OTHER.trusted), (mutual, unknown)]
+    assert {told(site, *each) for each in refused} <= {"UNAVAILABLE", "UNKNOWN"}
+
+
+def test_a_fetcher_replaces_the_certificate_and_may_fail(site, library):
+    def fetch():
+        return fetched.pop()  # raises while there is none
+
+    configuration, fetched = library.ssl_server_certificate_configuration, [None]
+    credentials = library.dynamic_ssl_server_credentials(configuration([ONE.pair]), fetch)
+    port = site.make(telling(bool)).add_secure_port(ANY_PORT, credentials)
+    site.server.start()
+    assert told(site, port, ONE.trusted) == "True"
+    fetched.append(configuration([OTHER.pair]))
+    assert [told(site, port, OTHER.trusted) for _ in range(2)] == ["True", "True"]
+    assert told(site, port, ONE.trusted) == "UNAVAILABLE"
+    for wrong in ((None, fetch), (configuration([ONE.pair]), None)):
+        with pytest.raises(TypeError):
+            library.dynamic_ssl_server_credentials(*wrong)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        (([],), "0 pairs"),
+        (([ONE.pair, OTHER.pair],), "2 pairs"),
+        (([ONE.pair], None, True), "without root_certificates"),
+        (([ONE.pair], b"text", True), "root_certificates: must be PEM"),
+        (([(ONE.pair[0], OTHER.pair[1])],), "the key is of another certificate"),
+    ],
+)
+def test_credentials_that_cannot_be_used_are_refused(arguments, words):
+    with pytest.raises(ValueError, match=words):
+        libevrpc.grpc.ssl_server_credentials(*arguments)
+
+
+def test_grpcios_credentials_are_refused_by_naming_ours(site):
+    with pytest.raises(TypeError, match="libevrpc.grpc.ssl_server_credentials"):
+        site.make().add_secure_port(ANY_PORT, grpc.ssl_server_credentials([ONE.pair]))
+
+
+def test_tls_of_the_settings_covers_insecure_ports(site, tmp_path):
+    (path := tmp_path / "own.pem").write_bytes(b"".join(ONE.pair))
+    server = site.make(telling(bool), tls_cert_file=path)
+    with pytest.raises(RuntimeError, match="TLS for all ports"):
+        server.add_secure_port(ANY_PORT, libevrpc.grpc.ssl_server_credentials([OTHER.pair]))
+    site.start()
+    assert (told(site, site.address, ONE.trusted), told(site, site.address)) == (
+        "True",
+        "UNAVAILABLE",
+    )
+
+
+@pytest.mark.parametrize(
+    ("settings", "credentials", "address", "words"),
+    [
+        ({}, libevrpc.grpc.local_server_credentials(), "0.0.0.0:0", "loopback"),
+        (
+            {},
+            libevrpc.grpc.local_server_credentials(grpc.LocalConnectionType.UDS),
+            ANY_PORT,
+            "Unix",
+        ),
+        ({"security": "loopback"}, libevrpc.grpc.insecure_server_credentials(), "[::]:0", "reach"),
+    ],
+)
+def test_an_address_must_fit_the_protection(site, settings, credentials, address, words):
+    with pytest.raises(RuntimeError, match=words):
+        site.make(**settings).add_secure_port(address, credentials)
+
+
+@both
+def test_the_peer_is_a_uri(site, library, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    server = site.make(telling(lambda context: context.peer()))
+    local = library.local_server_credentials(grpc.LocalConnectionType.UDS)
+    assert server.add_secure_port("unix:s", local) == 1
+    site.start()
+    assert told(site, site.address).startswith("ipv4:127.0.0.1:")
+    uds = grpc.local_channel_credentials(grpc.LocalConnectionType.UDS)
+    assert told(site, f"unix://{tmp_path}/s", uds).startswith("unix:")
+
+
+@both
+def test_the_peer_of_ipv6_has_escaped_brackets(site):
+    try:
+        port = site.make(telling(lambda context: context.peer())).add_insecure_port("[::1]:0")
+    except RuntimeError:
+        pytest.skip("this machine has no IPv6")
+    site.server.start()
+    assert told(site, f"[::1]:{port}").startswith("ipv6:%5B::1%5D:")
+
+
+@both
+def test_servers_share_a_port_unless_an_option_forbids_it(site):
+    site.serve(telling(lambda _: "first"))
+    first, address = site.server, site.address
+    with pytest.raises(RuntimeError):
+        site.make(options=[("grpc.so_reuseport", 0)]).add_insecure_port(address)
+    assert address.endswith(f":{site.make(telling(lambda _: 'second')).add_insecure_port(address)}")
+    site.server.start()
+    first.stop(None)
+    assert told(site, address) == "second"
+
+
+def test_an_rpc_server_shares_its_port_only_by_the_setting():
+    with RpcServer(ANY_PORT, reuse_port=True) as first:
+        with pytest.raises(UsageError, match="another process listens"):
+            RpcServer(first.address).start()
+        with RpcServer(first.address, reuse_port=True) as second:
+            assert second.address == first.address
+
+
+@both
+def test_a_stop_refuses_new_calls_and_waits_until_the_shortest_grace_is_over(site):
+    held = queue.SimpleQueue()
+
+    def hold(request, context):
+        context.add_callback((go := threading.Event()).set)
+        held.put(go)
+        return b"%d" % go.wait(WAIT_S)
+
+    site.serve(fixed(M=handler("unary_unary", hold)))
+    with pytest.raises(ValueError, match="started"):
+        site.server.start()
+    (first, go), (second, _) = ((site.begin(), held.get(timeout=WAIT_S)) for _ in range(2))
+    stopped = site.server.stop(600)
+    assert told(site, site.address) == "UNAVAILABLE"
+    go.set()
+    assert (first.result(), site.server.wait_for_termination(0.01)) == (b"1", True)
+    assert site.server.stop(0.01).wait(WAIT_S)
+    assert (stopped.wait(WAIT_S), site.server.wait_for_termination()) == (True, False)
+    assert second.code().name == "UNAVAILABLE"
+
+
+@both
+def test_a_handler_may_stop_its_server_and_still_answer(site):
+    site.serve(telling(lambda _: site.server.stop(WAIT_S).is_set()))
+    assert site.call()[0] == [b"False"]
+    site.channel.close()
+    assert not site.server.wait_for_termination(WAIT_S)
+
+
+def test_a_server_that_never_started_gives_its_ports_back(site):
+    port = site.make().add_insecure_port(ANY_PORT)
+    with pytest.raises(RuntimeError, match="has that port already"):
+        site.server.add_insecure_port(f"127.0.0.1:{port}")
+    site.server.stop(None)
+    socket.create_server(("127.0.0.1", port)).close()
+    with pytest.raises(RuntimeError, match="before start"):
+        site.server.add_insecure_port(ANY_PORT)
+    with pytest.raises(UsageError, match="never started"):
+        site.server.start()
+
+
+def test_options_become_settings_and_the_others_are_named(site, caplog):
+    options = {
+        "grpc.max_receive_message_length": -1,
+        "grpc.max_concurrent_streams": 7,
+        "grpc.max_metadata_size": 2048,
+        "grpc.max_connection_idle_ms": 1500,
+        "grpc.max_connection_age_ms": 2**31 - 1,
+        "grpc.keepalive_time_ms": 1,
+    }
+    with caplog.at_level(logging.WARNING):
+        found = site.make(options=options.items()).rpc_server.settings
+    assert (found.body_bytes_max, found.calls_per_connection_max) == (2**31 - 1, 7)
+    assert (found.header_bytes_max, found.idle_timeout_s, found.connection_age_max_s) == (
+        2048,
+        1.5,
+        0,
+    )
+    assert (found.security, found.call_timeout_max_s) == ("none", 0)
+    assert [each.rpartition(": ")[2] for each in caplog.messages] == ["grpc.keepalive_time_ms"]
+
+
+def test_keywords_variables_and_files_override_options_and_defaults(site, tmp_path, monkeypatch):
+    (config := tmp_path / "server.ini").write_text("[server]\nsecurity = loopback\n")
+    monkeypatch.setenv("LIBEVRPC_SERVER_WORKERS", "9")
+    found = site.make(config=config, call_timeout_max_s=5).rpc_server.settings
+    assert (found.security, found.workers, found.call_timeout_max_s) == ("loopback", 9, 5)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ({"xds": True}, "xds"),
+        ({"listen": ANY_PORT}, "add_insecure_port"),
+        ({"processes": 2}, "no port"),
+    ],
+)
+def test_what_cannot_work_is_refused(arguments, words):
+    with pytest.raises(UsageError, match=words):
+        libevrpc.grpc.server(**arguments).start()
