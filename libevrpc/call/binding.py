@@ -105,7 +105,10 @@ class Binding(Generic[AnyEngine]):
         """Send a request, or a ping if `prepared` is None; return False if it is refused."""
 
         def step() -> bool:
-            if self.transport.closed or not self.has_room_for(len(prepared or b""), 0):
+            waiting_bytes = self.engine.unsent_bytes or self.transport.unsent_bytes
+            if self.transport.closed or (
+                waiting_bytes and not self.has_room_for(len(prepared or b""), 0)
+            ):
                 return False
             if call is None or prepared is None:
                 frame = self.engine.ping(call)
@@ -155,6 +158,8 @@ class Binding(Generic[AnyEngine]):
             for frame in frames:
                 if not transport.send(frame, None, spare_bytes) and not transport.closed:
                     transport.close("too much waits for the peer to read")
+            if not engine.unsent_bytes:
+                return
 
     def _is_crowded(self) -> bool:
         if self.transport.unsent_bytes <= CROWDED_BYTES:

@@ -122,7 +122,7 @@ class Engine(ABC):
         return events
 
     def data_to_send(self, crowded: bool = False) -> list[Frame]:
-        """Return what to send next; call it until that is nothing.
+        """Return what to send next; while there are `unsent_bytes`, the next call may have more.
 
         While the transport is `crowded`, an engine may keep the messages of calls.
         """

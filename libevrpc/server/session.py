@@ -140,12 +140,12 @@ class Session(SessionCore):
         Output is held meanwhile. That saves sends, and a refusal is counted before its peer has it.
         """
         engines, transport = self._engines, self.transport
-        binding, progress = binding or engines.current, False
+        binding, count = binding or engines.current, 0
         self._receiving = True
         transport.cork()
         try:
             while True:
-                progress = progress or bool(events)
+                count += len(events)
                 for event in events:
                     if type(event) is Switch:
                         engines.switch_to(event.engine)
@@ -161,8 +161,8 @@ class Session(SessionCore):
             self._break(error)
         finally:
             self._receiving = False
-            self.uncork()
-        self._after_read(progress)
+            (self.uncork if count > 1 else transport.uncork)()  # one reply shares no send
+        self._after_read(count > 0)
 
     def uncork(self) -> None:
         """Send the held replies, once the calls have run that this thread runs next."""
@@ -213,6 +213,7 @@ class Session(SessionCore):
         """Update the timers, and decide how the next bytes are read."""
         timers, transport, binding = self.timers, self.transport, self._engines.current
         credentials, partial = self.calls.credentials, self._engines.partial
+        engine = None if binding is None else binding.engine
         timers.message_received |= credentials.has_passed
         if credentials.ends_connection:
             transport.finish("its token is wrong")
@@ -220,13 +221,12 @@ class Session(SessionCore):
             timers.partial_since_s = None
         elif progress or timers.partial_since_s is None:  # else the same message goes on
             timers.partial_since_s = self.poller.now_s
-        ready = binding is not None and not partial and timers.message_received
-        self.frames = binding.engine.frames if binding and ready and credentials.settled else None
-        if binding is not None and self.frames is None:
-            transport.expect(*binding.engine.expected_bytes())
-        if (
-            full := binding is not None and binding.engine.held_bytes > HELD_BYTES_MAX
-        ) != self._paused:
+        frames = None if engine is None or partial else engine.frames
+        self.frames = frames if frames and timers.message_received and credentials.settled else None
+        if engine is not None and frames is None and (expected := engine.expected_bytes())[0]:
+            transport.expect(*expected)
+        full = engine is not None and engine.features.ordered and engine.held_bytes > HELD_BYTES_MAX
+        if full != self._paused:
             self._paused = full
             (transport.pause_reading if full else transport.resume_reading)()
 
@@ -255,8 +255,8 @@ class Session(SessionCore):
         binding, own_bytes = self._engines.binding_of(engine), engine.features.call_buffer_bytes
         if self.transport.closed:
             return True
-        is_read = not isinstance(outcome, RpcError) and not request.oneway
-        if is_read and not binding.has_room_for(len(outcome), own_bytes):  # type: ignore[arg-type]
+        size = 0 if isinstance(outcome, RpcError) or request.oneway else len(outcome)
+        if size > own_bytes and not binding.has_room_for(size, own_bytes):
             return False
         if not engine.features.heartbeats:
             self.timers.last_read_s = monotonic()  # the connection is idle from the reply on

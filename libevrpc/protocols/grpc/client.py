@@ -25,6 +25,7 @@ from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING,
     MEDIA_TYPES,
     STATUS_HEADER,
+    USUAL,
     header_value,
     read_metadata,
     read_status,
@@ -338,8 +339,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         self._end(call, error)
 
     def _end(self, call: _Request, error: RpcError | None) -> None:
-        message, fields = call.message or b"", read_metadata(call.fields or ())
-        reply = Reply(call.key, 0, "", message, user_fields=fields)
+        fields = {} if USUAL.issuperset(call.headers or ()) else read_metadata(call.fields or ())
+        reply = Reply(call.key, 0, "", call.message or b"", b"", 0, 0, fields)
         if type(call.message) is Compressed:
             reply.compress_type = call.encoding
         if error is not None:

@@ -35,7 +35,7 @@ _KEY = re.compile(
     r"|(proxy-)?connection|keep-alive|upgrade|transfer-encoding)$)[0-9a-z_.-]+"
 )
 """Not the headers of gRPC itself, nor those that RFC 9113, 8.2.2 forbids."""
-_USUAL = frozenset(
+USUAL = frozenset(
     (":method", ":scheme", ":path", ":authority", ":status", "te", "content-type", "user-agent")
 ) | {"grpc-timeout", "grpc-accept-encoding", "grpc-status"}
 """Headers of most calls, which are known without `_KEY` not to be metadata."""
@@ -56,7 +56,7 @@ def read_metadata(fields: Iterable[Field]) -> dict[str, str]:
     """Return the headers that are the application's; base64 with its padding, and only if valid."""
     found: list[Field] = []
     for name, value in fields:
-        if name in _USUAL or not _KEY.fullmatch(name):
+        if name in USUAL or not _KEY.fullmatch(name):
             continue
         if name.endswith("-bin"):  # a proxy may have joined several
             parts = filter(_BASE64.fullmatch, map(str.strip, value.split(",")))

@@ -142,7 +142,10 @@ class GrpcEngine(Http2Engine[CallT]):
             call.is_compressed = bool(flag)
             return start
         message = data[start : start + size]
-        self._on_message(call, marked(message, call.encoding) if flag else message)
+        if flag or call.receives_many or call.message is not None:
+            self._on_message(call, marked(message, flag and call.encoding))
+        else:
+            call.message = message
         return start + len(message)
 
     def _continue_message(

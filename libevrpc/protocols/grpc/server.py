@@ -37,6 +37,7 @@ from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING,
     CONTENT_TYPES,
     MEDIA_TYPES,
+    USUAL,
     read_metadata,
     write_metadata,
     write_status,
@@ -188,8 +189,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             call.head = _head(0, "415" if kind is None else "405")
             return RpcError(StatusCode.INTERNAL, "gRPC takes a POST of application/grpc")
         call.head = _HEADS[kind]
-        if error := self._headers_error():
-            return error
+        if self._decoder.decoded_bytes > self.limits.header_bytes_max:
+            return self._headers_error()
         if "grpc-encoding" in headers:
             if (encoding := compression_of(headers["grpc-encoding"])) is None:
                 return RpcError(StatusCode.UNIMPLEMENTED, "grpc-encoding must be gzip or deflate")
@@ -198,7 +199,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             return RpcError(StatusCode.INTERNAL, "grpc-timeout must be like 1500m")
         request = self._new_request(call, kind)
         request.timeout_ms, request.oneway = timeout_ms, ONEWAY_FIELD in headers
-        request.user_fields = read_metadata(fields)
+        if not USUAL.issuperset(headers):
+            request.user_fields = read_metadata(fields)
         return self._route(call, request)
 
     def _route(self, call: _Call, request: Request) -> RpcError | None:
@@ -225,7 +227,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             return None
         # Proxies match their deny rules against the path, so another spelling would pass them.
         names = request.head.name if entry.method == ANY_METHOD else (entry.service, entry.method)
-        if entry.shape is None and path != (exact := "/%s/%s" % names):  # noqa: UP031 - a tuple
+        if entry.shape is None and path != (exact := f"/{names[0]}/{names[1]}"):
             text = f"over gRPC, the path of this method is exactly {exact}"
             return RpcError.from_errno(Errno.NO_METHOD, text)
         if True in entry.streams:
@@ -341,7 +343,10 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         call.passed_on = False
 
     def _on_sent_all(self, call: _Call) -> None:
-        self._reset(call, call.reset_code)
+        if call.received_all:
+            self._close(call)
+        else:
+            self._reset(call, call.reset_code)
 
     # -- replies ------------------------------------------------------------------------
 
@@ -408,7 +413,10 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
     def _send_response(self, call: _Call, message: bytes, trailers: bytes | None) -> None:
         encoding = message.encoding if type(message) is Compressed else 0
-        if not call.responded:
+        if not (call.responded or encoding):
+            call.responded = True
+            self._send_headers(call, call.head)
+        elif not call.responded:
             self._begin_response(call, encoding, b"")
         elif encoding and encoding != call.sent_encoding:  # another thread has sent the headers
             message = self.inflated(message)

@@ -28,6 +28,7 @@ from libevrpc.protocols.http2.frames import (
     PADDED,
     PREFACE,
     SETTING,
+    WINDOW_UPDATE,
     ErrorCode,
     Http2Error,
     frame,
@@ -44,7 +45,7 @@ CONTINUATIONS_MAX: Final = 128
 """Of one header block, beside one for each 16 KiB that it may have."""
 SETTINGS_MAX: Final = 32
 """In one frame."""
-_SIZES: Final = {frames.RST_STREAM: 4, frames.PING: 8, frames.WINDOW_UPDATE: 4}
+_SIZES: Final = {frames.RST_STREAM: 4, frames.PING: 8, WINDOW_UPDATE: 4}
 
 
 class Http2Engine(Http2Sender[StreamT]):
@@ -63,7 +64,7 @@ class Http2Engine(Http2Sender[StreamT]):
         self._preface = b"" if self._is_client else PREFACE  # what has yet to come of it
         self._begun = self._has_settings = self._table_emptied = self._broken = False
         self._rest, self._needed_bytes = bytearray(), 0  # a frame that is not whole
-        self._data_left, self._data_flags, self._data_id = 0, 0, 0  # the same for DATA
+        self._data_left, self._data_frame = 0, (0, 0)  # the same for DATA: its flags and stream
         self._block = bytearray()  # a header block that CONTINUATION goes on with
         self._block_id = self._block_flags = self._continuations_left = 0
         self._block_bytes_max = HEADER_OVERRUN * limits.header_bytes_max
@@ -90,7 +91,7 @@ class Http2Engine(Http2Sender[StreamT]):
         self._open_window(0, CONNECTION_WINDOW_BYTES)
 
     def _open_window(self, stream_id: int, size: int) -> None:
-        self._parts.append(frame(frames.WINDOW_UPDATE, 0, stream_id, size.to_bytes(4)))
+        self._parts.append(frame(WINDOW_UPDATE, 0, stream_id, size.to_bytes(4)))
 
     def _send_goaway(self, last_id: int, code: ErrorCode, text: str) -> None:
         body = last_id.to_bytes(4) + code.to_bytes(4) + text.encode()
@@ -123,7 +124,7 @@ class Http2Engine(Http2Sender[StreamT]):
                     return
                 data, self._rest = bytes(self._rest), bytearray()
             if self._data_left:
-                self._cut(data, self._take_data(data, 0))
+                self._cut(data, self._take_data(*self._data_frame, self._data_left, data, 0))
             else:
                 self._cut(data, 0 if self._begun else self._take_preface(data))
         except Http2Error as error:
@@ -153,26 +154,26 @@ class Http2Engine(Http2Sender[StreamT]):
             if self._block_id and (kind != CONTINUATION or stream_id != self._block_id):
                 raise Http2Error("another frame interrupts a header block")
             if kind == DATA and not flags & PADDED:
-                self._data_left, self._data_flags, self._data_id = length, flags, stream_id
-                position = self._take_data(data, start)
+                position = self._take_data(flags, stream_id, length, data, start)
             elif start + length > size:
                 needed += length
                 break
             elif kind == HEADERS:
                 position = start + length
                 self._take_headers(flags, stream_id, data[start:position])
+            elif kind == WINDOW_UPDATE and length == 4:  # gRPC's peers send two for each call
+                position = start + length
+                self._take_window_update(stream_id, int.from_bytes(data[start:position]))
             else:
                 position = start + length
                 self._take_other(kind, flags, stream_id, data[start:position])
         if position < size:
             self._rest, self._needed_bytes = bytearray(data[position:]), needed
 
-    def _stream_of(self, stream_id: int) -> StreamT | None:
-        """Return the stream of a frame; None if it is closed."""
-        stream = self._streams.get(stream_id)
-        if stream is None and (stream_id > self._last_id or not stream_id & 1):
+    def _check_closed(self, stream_id: int) -> None:
+        """Require that a stream which is not open has been; its frames are then discarded."""
+        if stream_id > self._last_id or not stream_id & 1:
             raise Http2Error(f"a frame for the stream {stream_id}, which was never opened")
-        return stream
 
     def _fault(self, stream: StreamT, code: ErrorCode, text: str) -> None:
         """End a stream for an error of the peer (5.4.2). Peers can provoke it, so it counts."""
@@ -181,28 +182,31 @@ class Http2Engine(Http2Sender[StreamT]):
 
     # -- DATA ---------------------------------------------------------------------------
 
-    def _take_data(self, data: bytes, start: int, padding: int = 0) -> int:
-        """Pass on what `data` has of the current DATA frame, from `start`; return the end of it."""
-        left = self._data_left
-        size = min(left, len(data) - start)
-        self._data_left = left - size
-        ends = self._data_flags & END_STREAM and size == left
-        stream = self._streams.get(self._data_id) or self._stream_of(self._data_id)
-        if not left and not (ends and stream):
+    def _take_data(
+        self, flags: int, stream_id: int, left: int, data: bytes, start: int, padding: int = 0
+    ) -> int:
+        """Pass on what `data` has of the `left` bytes of a DATA frame; return where that ends."""
+        if (size := len(data) - start) < left:
+            self._data_left, self._data_frame, ends = left - size, (flags, stream_id), False
+        else:
+            self._data_left, size, ends = 0, left, flags & END_STREAM != 0
+        stream = self._streams.get(stream_id)
+        if not left and not (ends and stream is not None):
             self._empty.count(self._frames_sent)
         self._owed_bytes += size + padding
         if self._owed_bytes >= CONNECTION_WINDOW_BYTES // 4:
             self._open_window(0, self._owed_bytes)
             self._owed_bytes = 0
         if stream is None:
+            self._check_closed(stream_id)
             return start + size
         stream.owed_bytes += size + padding
         if stream.received_all:
             self._fault(stream, ErrorCode.STREAM_CLOSED, "DATA follows the end of the stream")
         elif stream.owed_bytes > WINDOW_BYTES:
             self._fault(stream, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the window")
-        elif stream.body_bytes_left is None or self._fits_length(stream, size, bool(ends)):
-            stream.received_all = bool(ends)
+        elif stream.body_bytes_left is None or self._fits_length(stream, size, ends):
+            stream.received_all = ends
             self._on_data(stream, data, start, start + size)
             if ends and stream.id:
                 self._on_end(stream)
@@ -246,11 +250,12 @@ class Http2Engine(Http2Sender[StreamT]):
 
     def _take_block(self, flags: int, stream_id: int, block: bytes) -> None:
         fields = self._decoder.decode(block)  # in any case: the table is that of all streams
-        ends = bool(flags & END_STREAM)
+        ends = flags & END_STREAM != 0
         if stream_id > self._last_id and not self._is_client:
             self._last_id = stream_id
             stream = self._on_new_stream(stream_id, fields, ends)
-        elif (stream := self._stream_of(stream_id)) is None:
+        elif (stream := self._streams.get(stream_id)) is None:
+            self._check_closed(stream_id)
             if not self._is_client and ":method" in dict(fields):  # 5.1.1
                 raise Http2Error(f"a request has the stream {stream_id}, after {self._last_id}")
             self._resets.count(self._frames_sent)  # the peer had not yet read our reset
@@ -270,8 +275,6 @@ class Http2Engine(Http2Sender[StreamT]):
         if stream_id and kind in (frames.SETTINGS, frames.PING, frames.GOAWAY):
             raise Http2Error(f"a frame of type {kind} names a stream")
         match kind:
-            case frames.WINDOW_UPDATE:
-                self._take_window_update(stream_id, int.from_bytes(payload) & NUMBER_MAX)
             case frames.PING:
                 self._pings.count(self._frames_sent)
                 if flags & ACK:
@@ -280,15 +283,16 @@ class Http2Engine(Http2Sender[StreamT]):
                     self._parts.append(frame(frames.PING, ACK, 0, payload))
             case frames.RST_STREAM:
                 self._resets.count(self._frames_sent)
-                if (stream := self._stream_of(stream_id)) is not None:
+                if (stream := self._streams.get(stream_id)) is None:
+                    self._check_closed(stream_id)
+                else:
                     self._close(stream)
                     self._on_reset(stream, int.from_bytes(payload))
             case frames.SETTINGS:
                 self._take_settings(flags, payload)
             case frames.DATA:
                 data = _unpadded(flags, payload, 0)
-                self._data_left, self._data_flags, self._data_id = len(data), flags, stream_id
-                self._take_data(data, 0, len(payload) - len(data))
+                self._take_data(flags, stream_id, len(data), data, 0, len(payload) - len(data))
             case frames.CONTINUATION if self._block_id:
                 self._take_continuation(flags, payload)
             case frames.CONTINUATION | frames.PUSH_PROMISE:
@@ -312,16 +316,18 @@ class Http2Engine(Http2Sender[StreamT]):
 
     def _take_window_update(self, stream_id: int, size: int) -> None:
         self._updates.count(self._frames_sent)
-        code = ErrorCode.FLOW_CONTROL_ERROR if size else ErrorCode.PROTOCOL_ERROR
+        size &= NUMBER_MAX
         if not stream_id:
             self._window += size
             if not size or self._window > NUMBER_MAX:
-                raise Http2Error(f"the connection's window cannot grow by {size}", code)
-        elif (stream := self._stream_of(stream_id)) is not None:
+                raise Http2Error(f"the connection's window cannot grow by {size}", _code_of(size))
+        elif (stream := self._streams.get(stream_id)) is None:
+            self._check_closed(stream_id)
+        else:
             stream.credit += size
             if not size or self._initial_window + stream.credit > NUMBER_MAX:
-                self._fault(stream, code, f"the window cannot grow by {size}")
-            else:
+                self._fault(stream, _code_of(size), f"the window cannot grow by {size}")
+            elif self._blocked:
                 self._unblock(stream)
 
     def _take_settings(self, flags: int, payload: bytes) -> None:
@@ -396,6 +402,11 @@ class Http2Engine(Http2Sender[StreamT]):
 
     def _on_settings_acknowledged(self) -> None:
         """Note that the peer has answered SETTINGS."""
+
+
+def _code_of(increment: int) -> ErrorCode:
+    """Return the error of a WINDOW_UPDATE that cannot be applied (6.9)."""
+    return ErrorCode.FLOW_CONTROL_ERROR if increment else ErrorCode.PROTOCOL_ERROR
 
 
 def _wrong_size(kind: int, payload: bytes) -> Http2Error:

@@ -42,7 +42,7 @@ class Section(Enum):
 
 def malformation(section: Section, fields: Sequence[Field], decoded_bytes: int) -> str:
     """Return what is wrong with the fields, without a value in the text; empty: nothing."""
-    names, values = zip(*fields, strict=False) if fields else ((), ())
+    names, values = zip(*fields) if fields else ((), ())  # noqa: B905 - they are pairs
     check = _check_cached if decoded_bytes <= CACHED_BYTES_MAX else _check_names
     text = "".join(values)
     if "\n" in text or "\r" in text or "\0" in text:
