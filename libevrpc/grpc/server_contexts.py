@@ -12,7 +12,7 @@ import grpc
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.metadata import Metadatum, Pairs, fields_of
-from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.call import ServerCall, call_of
 from libevrpc.server.calls.controller import ServerController
 
 Convert = Callable[[Any], Any]
@@ -75,6 +75,14 @@ class _Context:
         """Return the seconds until the deadline; None without one, as under `grpc.aio`."""
         remaining_s = self.controller.time_remaining()
         return remaining_s if remaining_s < NO_DEADLINE_S / 2 else None
+
+    def cancelled(self) -> bool:
+        """Return True if the call has ended without its handler's answer."""
+        return self.controller.cancelled
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        """Run `callback` with this context after the call has ended."""
+        self.controller.add_done_callback(lambda _: callback(self))
 
     def _has_begun(self) -> bool:
         stream = call_of(self.controller).stream
@@ -184,14 +192,6 @@ class AioServicerContext(_Context):
             raise RuntimeError("compression is set before initial metadata and the first response")
         self.controller.set_compression(compression)
 
-    def cancelled(self) -> bool:
-        """Return True if the call has ended without its handler's answer."""
-        return self.controller.cancelled
-
-    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
-        """Run `callback` with this context after the call has ended."""
-        self.controller.add_done_callback(lambda _: callback(self))
-
 
 class Requests:
     """The requests of a stream, for `for` and for `async for`."""
@@ -217,12 +217,6 @@ class Requests:
 
     async def __anext__(self) -> Any:
         return self._load(self._call.decode_message(await anext(self._stream)))
-
-
-def call_of(controller: ServerController) -> ServerCall:
-    """Return the call of a controller."""
-    call: Any = controller._call  # noqa: SLF001 - it is private to handlers, not to this package
-    return call  # type: ignore[no-any-return]
 
 
 def metadata_of(controller: ServerController) -> tuple[Metadatum, ...]:

@@ -25,15 +25,19 @@ from libevrpc.grpc.server_contexts import (
     MigrationContext,
     Requests,
     ServicerContext,
-    call_of,
     unchanged,
 )
 from libevrpc.grpc.server_options import CallOptions
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.events import UNARY, Streams
-from libevrpc.server.calls.chain import send_all, send_all_async
-from libevrpc.server.calls.controller import Deferred, ServerController
-from libevrpc.server.calls.methods import END_OF_STREAM
+from libevrpc.server.calls.call import call_of
+from libevrpc.server.calls.chain import (
+    is_non_blocking,
+    send_all,
+    send_all_async,
+    start_non_blocking,
+)
+from libevrpc.server.calls.controller import ServerController
 
 log = get_logger(__name__)
 
@@ -93,8 +97,8 @@ class Runner:
         self._function: Function = getattr(handler, _FUNCTION_NAMES[self._streams])
         self.is_async = options.on_loop and is_async(self._function)
         self._plain_context = MigrationContext if options.on_loop else ServicerContext
-        # grpcio's own health servicer has this attribute, and the one that `_run` reads.
-        self._pool = getattr(self._function, "experimental_thread_pool", None) or options.pool
+        own_pool = getattr(self._function, "experimental_thread_pool", None)
+        self._pool = own_pool if isinstance(own_pool, Executor) else options.pool
         self._load: Convert = unchanged
         self._dump: Convert = unchanged
         if converts:
@@ -134,8 +138,8 @@ class Runner:
         else:
             argument = iter([self._load(request)]) if self._streams[0] else self._load(request)
         streams = self._streams[1] and call.entry.streams[1]
-        if streams and getattr(self._function, "experimental_non_blocking", False):
-            self._function(argument, context, partial(self._push, controller, controller.defer()))
+        if streams and is_non_blocking(self._function):
+            start_non_blocking(partial(self._function, argument, context), controller, self._dump)
             return None
         result = self._function(argument, context)
         if streams:
@@ -149,23 +153,19 @@ class Runner:
         send_all(call, [response], self._dump)
         return ()
 
-    def _push(self, controller: ServerController, deferred: Deferred, message: Any) -> None:
-        """Send a response of a function that keeps no thread waiting; None ends the stream."""
-        try:
-            if message is None:
-                deferred.reply(END_OF_STREAM)
-            else:
-                send_all(call_of(controller), [message], self._dump)
-        except RpcError as error:
-            deferred.fail(error)
-
     # -- on the asyncio loop ------------------------------------------------------------
+
+    def _run_for_loop(self, request: Any, controller: ServerController) -> Any:
+        try:
+            return self._run(request, controller)
+        except StopIteration as exc:  # asyncio's futures refuse it, and would never be done
+            raise RuntimeError("the handler has raised StopIteration") from exc
 
     async def run_async(self, request: Any, controller: ServerController) -> Any:
         """Run an async function, or else a plain one in the pool; see `MethodEntry.handler`."""
         call = call_of(controller)
         if not self.is_async:
-            job = partial(copy_context().run, self._run, request, controller)
+            job = partial(copy_context().run, self._run_for_loop, request, controller)
             result = await asyncio.get_running_loop().run_in_executor(self._pool, job)
             return None if call.entry.streams[1] else result
         context = AioServicerContext(controller)

@@ -22,6 +22,9 @@ from libevrpc.server.server import RpcServer
 _REFUSING_WAIT_S = 0.1
 """How long a stop with a grace period waits for the ports to close. That takes longer only if the
 server has to leave a registry first, or has several processes."""
+_GOAWAY_S = 0.1
+"""How long an idle server waits for its peers to answer its GOAWAY, even without a grace period.
+Their answer to a closed socket would reset the connection, which proxies report as an error."""
 
 
 class Host(RpcServer):
@@ -124,6 +127,8 @@ class Host(RpcServer):
     def stop(self, drain_s: float | None = None) -> None:
         """See `RpcServer.stop`."""
         self._ports.close()
+        if drain_s == 0 and not self._threads.statistics(self._methods).in_flight:
+            drain_s = _GOAWAY_S
         super().stop(drain_s)
         self.on_stopped()
 

@@ -12,10 +12,11 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 
 from libevrpc.encoding.protobufs import JsonRules, format_text, message_class, parse_text
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.grpc.server_contexts import Convert, call_of, metadata_of
+from libevrpc.grpc.server_contexts import Convert, metadata_of
 from libevrpc.grpc.server_handlers import Runner, deserialize, serialize, streams_of
 from libevrpc.grpc.server_options import CallOptions
 from libevrpc.protocols.metadata import Metadatum
+from libevrpc.server.calls.call import call_of
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.internal import Offer
 from libevrpc.server.calls.methods import FALLBACK, FALLBACK_STREAMS, MethodEntry
@@ -199,8 +200,7 @@ def _details_of(controller: ServerController) -> HandlerCallDetails:
     call = call_of(controller)
     name = call.entry.service, call.entry.method
     service, method = call.request.head.name if name == FALLBACK else name
-    path = f"/{service}/{method}" if service else f"/{method}"
-    return HandlerCallDetails(path, metadata_of(controller))
+    return HandlerCallDetails(f"/{service}/{method}", metadata_of(controller))
 
 
 def _descriptor_of(service: str) -> ServiceDescriptor | None:

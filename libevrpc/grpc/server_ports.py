@@ -92,13 +92,18 @@ class _TlsByPort(ServerTls):
 
     def accept(self, sock: socket.socket, peer: str) -> AcceptedSocket | None:
         """See `ServerTls.accept`; return None on a port without TLS."""
-        host, port = _address_of(sock)
-        every = "::" if sock.family == socket.AF_INET6 else "0.0.0.0"
-        known = self._credentials
-        # Any other address is the own one of a process.
-        found = known.get((host, port)) or known.get((every, port)) or next(iter(known.values()))
+        found = self._credentials_at(sock)
         tls = found.tls if found.renewed is None else found.renewed()
         return None if tls is None else tls.accept(sock, peer)
+
+    def _credentials_at(self, sock: socket.socket) -> ServerCredentials:
+        (host, port), known = _address_of(sock), self._credentials
+        every = "::" if sock.family == socket.AF_INET6 else "0.0.0.0"
+        if found := known.get((host, port)) or known.get((every, port)):
+            return found
+        # A port that was not added is the own one of a process, which is like the first one.
+        same_port = [each for address, each in known.items() if port and address[1] == port]
+        return next(iter(same_port or known.values()))
 
 
 def _address_of(sock: socket.socket) -> _Address:

@@ -36,15 +36,26 @@ class Ports:
             if not is_host_name(endpoint.host):  # a name is checked when it is bound
                 self._check_security(endpoint, endpoint.host)
 
-    def bind(self, endpoints: Sequence[Endpoint], adapters: Sequence[ProtocolAdapter]) -> Sockets:
-        """Open listening sockets; raise ConfigError if one cannot or must not listen."""
+    def bind(
+        self,
+        endpoints: Sequence[Endpoint],
+        adapters: Sequence[ProtocolAdapter],
+        *,
+        own: bool = False,
+    ) -> Sockets:
+        """Open listening sockets; raise ConfigError if one cannot or must not listen.
+
+        The `own` port of a process is never shared, since it is how clients reach that process.
+        """
 
         def prepare(sock: socket.socket, endpoint: Endpoint) -> None:
             self._check_security(endpoint, bound_host(sock))
             prepare_listener(sock, adapters)
 
         with self._settings.located("listen"):
-            return bind_endpoints(endpoints, prepare, reuse_port=self._settings.reuse_port)
+            return bind_endpoints(
+                endpoints, prepare, reuse_port=self._settings.reuse_port and not own
+            )
 
     def open(self, adapters: Sequence[ProtocolAdapter]) -> Sockets:
         """Return the listening sockets of `endpoints`. Once; raises as `bind`."""

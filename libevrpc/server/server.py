@@ -705,7 +705,7 @@ class RpcServer:
     def _start_child(self, common: SharedPort, number: int) -> str:
         """Serve the common sockets and an own one; return the address of that. In a child."""
         endpoint, advertise = self._ports.of_process(number)
-        sockets = self._ports.bind([endpoint], self._adapters)
+        sockets = self._ports.bind([endpoint], self._adapters, own=True)
         self._prepare_registration(sockets, advertise)
         common.index = number - 1
         self._serve(sockets, common)

@@ -90,6 +90,26 @@ def test_a_status_may_be_a_number_or_one_of_grpcio(way):
 
 
 @over(handlers=WITH_CONTROLLER)
+def test_callbacks_run_after_a_result_a_failure_and_the_handlers_own_cancel(way):
+    ended = queue.SimpleQueue()
+
+    @way.behave
+    def _(text, context):
+        context.add_callback(lambda: ended.put((text, context.done())))
+        if text == "fail":
+            context.set_code(StatusCode.NOT_FOUND)
+        if text == "cancel":
+            context.cancel()
+        return text
+
+    assert way.call() == "hi"
+    way.fails(StatusCode.NOT_FOUND, text="fail")
+    way.fails(StatusCode.CANCELLED, "cancelled by the server", text="cancel")
+    found = {ended.get(timeout=WAIT_S) for _ in range(3)}
+    assert found == {("hi", True), ("fail", True), ("cancel", True)}
+
+
+@over(handlers=WITH_CONTROLLER)
 def test_a_caught_abort_still_fails_the_call(way):
     @way.behave
     def _(text, context):

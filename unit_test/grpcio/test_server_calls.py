@@ -6,6 +6,7 @@ import threading
 from collections import UserString
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -279,6 +280,21 @@ def test_a_pool_with_an_initializer_runs_the_handlers(site, aio):
 def test_a_unary_method_needs_a_request(site, way, aio):
     site.serve(unary(lambda *_: b"", way), aio=aio)
     assert site.status("stream_unary", []) == ("UNIMPLEMENTED", "the request has no message")
+
+
+def test_stop_iteration_of_a_plain_handler_fails_its_call_in_an_async_server(site):
+    site.serve(looked_up(M=handler("stream_unary", lambda requests, _: next(requests))), aio=True)
+    assert site.status("stream_unary", [])[0] == "UNKNOWN"
+
+
+@both
+def test_a_handler_may_be_a_mock_or_have_a_pool_of_its_own(site):
+    def name(request, context):
+        return threading.current_thread().name.encode()
+
+    with ThreadPoolExecutor(1, "own") as name.experimental_thread_pool:
+        site.serve(unary(name), fixed(N=handler("unary_unary", Mock(return_value=b"mock"))))
+        assert site.call()[0] + site.call(method="/t.T/N")[0] == [b"own_0", b"mock"]
 
 
 def test_a_plain_pool_only_sets_the_workers(site):

@@ -99,13 +99,12 @@ def test_the_stock_health_and_reflection_services_work(site, aio):
 
 @plain_and_async
 def test_the_stock_health_service_works_under_add_service(site, aio):
-    server = RpcServer("127.0.0.1:0", drain_s=0.0)
+    server = RpcServer("127.0.0.1:0", drain_s=0.0, workers=1)
     server.add_service(health.aio.HealthServicer() if aio else health.HealthServicer(), HEALTH)
     with server:
         stub = health_pb2_grpc.HealthStub(site.connect(server.address))
-        watch = stub.Watch(health_pb2.HealthCheckRequest(), timeout=WAIT_S)
-        assert next(watch).status == SERVING
-        watch.cancel()  # the plain handler ends only by its callback, and a thread must not stay
+        watches = [stub.Watch(health_pb2.HealthCheckRequest(), timeout=WAIT_S) for _ in range(2)]
+        assert [next(each).status for each in watches] == [SERVING, SERVING]
 
 
 @plain_and_async
@@ -196,6 +195,26 @@ def test_prpc_and_http_reach_the_same_handlers_and_metrics(site):
     assert (json.loads(answer), seen) == ({"response": "b"}, ["a", "b"])
     assert "echo.EchoService" in over_http(site.address, "GET", "/metrics")
     assert site.server.rpc_server.statistics().calls == 2
+
+
+@plain_and_async
+def test_our_interceptors_see_the_status_of_an_abort(site, aio):
+    def watch(call):
+        try:
+            yield
+        except RpcError as error:
+            seen.append(error.code)
+            raise
+
+    async def coroutine(request, context):
+        await context.abort(grpc.StatusCode.NOT_FOUND, "no")
+
+    def plain(request, context):
+        context.abort(grpc.StatusCode.NOT_FOUND, "no")
+
+    seen, service = [], fixed(M=handler("unary_unary", coroutine if aio else plain))
+    site.serve(service, aio=aio, interceptors=[watch])
+    assert (site.status(), seen) == (("NOT_FOUND", "no"), [StatusCode.NOT_FOUND])
 
 
 def test_grpcios_interceptors_guard_all_protocols(site):
@@ -312,3 +331,5 @@ def test_a_controller_made_by_hand_has_the_methods_too():
     assert controller.add_callback(lambda: ended.append(controller.done()))
     controller.cancel()
     assert (ended, controller.add_callback(print)) == ([True], False)
+    controller.add_done_callback(ended.append)
+    assert ended == [True, controller]

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from contextvars import Context
 from math import inf
 from time import monotonic
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from libevrpc.call.interception import Call
 from libevrpc.call.scope import SCOPE, CallScope, current_scope
@@ -461,6 +461,11 @@ def running_call() -> ServerCall | None:
     scope = current_scope()
     call: ServerCall | None = None if scope is None else scope.call
     return call
+
+
+def call_of(controller: ServerController) -> ServerCall:
+    """Return the call of a controller, also after it has ended."""
+    return cast(ServerCall, controller._call)  # noqa: SLF001 - it is private to handlers
 
 
 def _described(exc: BaseException) -> str:

@@ -13,7 +13,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from libevrpc.call.interception import Call, Chain, has_replaced
-from libevrpc.server.calls.call import DEFERRED, ServerCall
+from libevrpc.errors import RpcError
+from libevrpc.server.calls.call import DEFERRED, ServerCall, call_of
+from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.methods import END_OF_STREAM, MethodEntry
 from libevrpc.server.calls.stream import ServerStream
 
@@ -43,7 +45,7 @@ def _intercept(chain: Chain, call: ServerCall, arguments: Any) -> Any:
                 return result
             seen.response = None if seen.streams_responses else result
     except BaseException as exc:  # noqa: BLE001 - raised again, unless an interceptor catches it
-        chain.leave(seen, exc)
+        chain.leave(seen, _cause(seen, exc))
     else:
         chain.leave(seen, None)
     return _response(call, seen)
@@ -57,7 +59,7 @@ async def _intercept_async(chain: Chain, call: ServerCall, arguments: Any) -> An
             result = await _serve_async(call, seen.request)
             seen.response = None if seen.streams_responses else result
     except BaseException as exc:  # noqa: BLE001 - raised again, unless an interceptor catches it
-        await chain.leave_async(seen, exc)
+        await chain.leave_async(seen, _cause(seen, exc))
     else:
         await chain.leave_async(seen, None)
     return _response(call, seen)
@@ -79,6 +81,12 @@ def _goes_on(call: ServerCall, seen: Call) -> bool:
     if any(call.entry.streams):
         call.seen = seen
     return not seen.answered
+
+
+def _cause(seen: Call, exc: BaseException) -> BaseException:
+    """Return the error of an abort in place of the exception that grpcio's contexts raise."""
+    hides_abort = seen.controller.aborted and not isinstance(exc, RpcError)
+    return seen.controller.failure if hides_abort else exc
 
 
 def _response(call: ServerCall, seen: Call) -> Any:
@@ -201,6 +209,29 @@ async def send_all_async(
     finally:
         if inspect.isasyncgen(responses):
             await responses.aclose()
+
+
+def is_non_blocking(function: object) -> bool:
+    """Return True for a function with grpcio's mark, which its health servicer has on `Watch`."""
+    return getattr(function, "experimental_non_blocking", False) is True
+
+
+def start_non_blocking(
+    function: Callable[..., object], controller: ServerController, dump: _Dump = None
+) -> None:
+    """Call a handler with a function that sends a response at any later time, or ends by None."""
+    call, deferred = call_of(controller), controller.defer()
+
+    def send(message: Any) -> None:
+        try:
+            if message is None:
+                deferred.reply(END_OF_STREAM)
+            else:
+                send_all(call, [message], dump)
+        except RpcError as error:
+            deferred.fail(error)
+
+    function(send)
 
 
 class _AsyncRequests(AsyncIterator[Any]):

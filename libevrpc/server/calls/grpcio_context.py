@@ -174,10 +174,17 @@ class GrpcioContext:
         return bool(call.add_end_hook(partial(call.owner.run_callback, isolated(callback))))
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
-        """Run `callback` with this object on the running asyncio loop, after the call has ended."""
+        """Run `callback` with this object after the call has ended, also if it has already.
+
+        It runs on the asyncio loop of the caller; without one, as those of `add_callback` do.
+        """
         from libevrpc.net.asyncio_bridge import running_loop  # loads asyncio
 
-        hook = partial(running_loop().post, isolated(partial(callback, self)))
+        try:
+            post = running_loop().post
+        except RuntimeError:
+            post = self._call.owner.run_callback
+        hook = partial(post, isolated(partial(callback, self)))
         if not self._call.add_end_hook(hook):
             hook()
 

@@ -6,6 +6,7 @@ import inspect
 import logging
 import sys
 from collections.abc import Callable, Iterable
+from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
 
@@ -23,6 +24,7 @@ from libevrpc.encoding.protobufs import (
 )
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode, UsageError, with_article
 from libevrpc.protocols.engine import ObjectShape
+from libevrpc.server.calls.chain import is_non_blocking, start_non_blocking
 from libevrpc.server.calls.handlers import (
     protobuf_handler,
     public_methods,
@@ -71,6 +73,8 @@ def service_entries(
     for method in descriptor.methods:
         handler = protobuf_handler(method, implementation)
         called, takes_controller = with_controller(handler, method)
+        if method.server_streaming and is_non_blocking(handler):
+            called, takes_controller = partial(_start_non_blocking, handler), True
         if _is_generator(handler) and not method.server_streaming:
             raise UsageError(f"{method.full_name} is a generator, and the .proto has one response")
         entries.append(
@@ -87,6 +91,10 @@ def service_entries(
             )
         )
     return entries
+
+
+def _start_non_blocking(handler: Callable[..., Any], request: Any, controller: Any) -> None:
+    start_non_blocking(partial(handler, request, controller), controller)
 
 
 def _protobuf_decoder(method: MethodDescriptor, json: JsonRules) -> Callable[[bytes, int], Any]:
