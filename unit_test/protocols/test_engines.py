@@ -29,7 +29,8 @@ def test_an_engine_has_no_streams_metadata_or_notices_by_default():
     assert not any([server.greeted, server.go_away("idle"), server.time_out(), server.held_bytes])
     assert not any([client.has_room(1), client.close_stream(1, None, True), client.partial])
     assert client.expected_bytes() == client.stream_counts() == (0, 0)
-    assert client.inflated(b"message") == b"message"
+    assert client.inflated(b"message") == client.deflated(1, b"message", 2) == b"message"
+    assert not server.user_agent(request)
     assert client.ready
     assert not any([client.takes_frames, client.unread_replies, client.unconfirmed_bytes()])
     assert (client.handshake_error(1.0), client.ping(None)) == ("", b"")

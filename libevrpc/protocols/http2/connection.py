@@ -372,7 +372,6 @@ class Http2Engine(Http2Sender[StreamT]):
 
     def _on_new_stream(self, stream_id: int, fields: list[Field], ends: bool) -> StreamT | None:
         """Take the first header block of a client's stream; return the stream if it is opened."""
-        return None
 
     @abstractmethod
     def _on_headers(self, stream: StreamT, fields: list[Field]) -> None:

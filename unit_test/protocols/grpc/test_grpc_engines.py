@@ -1,16 +1,20 @@
 """Both engines of gRPC without sockets, in the cases that depend on the order of their steps."""
 
+import copy
+import zlib
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
+from fuzz.oracle.conversations import server_engine
 from google.protobuf import descriptor_pb2, descriptor_pool
 from h2 import events
 from h2.errors import ErrorCodes
 
+from libevrpc.encoding.compress import CompressType, decompress
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
 from libevrpc.gen.reflection_pb2 import Answer, Query
-from libevrpc.protocols.engine import RequestExtras
+from libevrpc.protocols.engine import NO_DEADLINE_S, RequestExtras
 from libevrpc.protocols.events import (
     UNARY,
     Broken,
@@ -27,9 +31,12 @@ from libevrpc.protocols.grpc import client as client_module
 from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
 from libevrpc.protocols.grpc.messages import PREFIX
 from libevrpc.protocols.grpc.server import GrpcServer
+from libevrpc.protocols.http.call_mapping import compression_of
+from libevrpc.protocols.http2.frames import DATA, HEADERS
 from libevrpc.protocols.http2.sending import SHORT_BYTES, WINDOW_BYTES
+from libevrpc.protocols.metadata import fields_of, pairs_of
 from unit_test.support.contexts import context_of
-from unit_test.support.http2 import EMPTY, Peer
+from unit_test.support.http2 import EMPTY, Peer, Wire, request_frames
 
 BOTH = (True, True)
 REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
@@ -248,3 +255,60 @@ def test_one_long_reflection_answer_may_wait_but_not_two(count):
     ends.exchange()
     error = ends.status()
     assert error is None if count == 1 else "unsent_bytes_max" in error.text
+
+
+# -- compression and statuses -------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("accepted", "wanted", "announced", "expected"),
+    [
+        ("gzip,deflate", CompressType.ZLIB, None, "deflate"),
+        ("gzip", CompressType.ZLIB, None, "gzip"),
+        ("identity", CompressType.GZIP, None, None),
+        ("gzip,deflate", CompressType.GZIP, CompressType.ZLIB, "deflate"),
+        ("gzip", CompressType.GZIP, 0, None),
+    ],
+)
+def test_a_stream_has_one_compression_that_its_client_reads(accepted, wanted, announced, expected):
+    wire = Wire(server_engine())
+    more = {":path": "/a.B/Many", "grpc-accept-encoding": accepted}
+    [request], engine = wire.feed(request_frames(1, more, None, False)).events, wire.engine
+    early = engine.deflated(1, b"early", wanted)  # by another thread, before the headers
+    if announced is not None:
+        engine.send_headers(request, {}, announced)
+        engine.send_headers(request, {"too": "late"}, CompressType.GZIP)
+    engine.send_message(1, early)
+    wire.step(engine.send_message, 1, engine.deflated(1, b"late", wanted))
+    assert wire.headers(1).get("grpc-encoding") == expected
+    assert len(wire.of(HEADERS)) == 1
+    kind = compression_of(expected)
+    sent = [decompress(each[0] * kind, each[5:], 99) for _, each in wire.of(DATA)]
+    assert sent == [b"early", b"late"]
+    assert wire.of(DATA)[1][1][0] == bool(expected)
+
+
+def test_a_client_compresses_a_stream_as_its_request_says():
+    engine = client_ends().engine
+    extras = RequestExtras(streams=BOTH, compress_type=CompressType.ZLIB)
+    prepared = GrpcEncoder("a.B", "C", 0).encode(2, b"", 0, None, extras)
+    engine.request(SimpleNamespace(correlation_id=2, deadline_s=NO_DEADLINE_S), prepared)
+    assert zlib.decompress(engine.deflated(2, b"a", CompressType.GZIP)) == b"a"
+    assert engine.deflated(9, b"a", CompressType.GZIP) == b"a"
+    assert b"grpc-timeout" not in engine.data_to_send()[0]
+
+
+def test_our_clients_keep_their_code_where_grpc_prescribes_another():
+    error = RpcError.from_errno(Errno.BAD_REQUEST, "").over_grpc(StatusCode.INTERNAL)
+    trailers = dict(headers.write_status(error))
+    found = headers.read_status(trailers)
+    assert (trailers["grpc-status"], found.code, found.errno) == ("13", error.code, error.errno)
+    plain = RpcError(StatusCode.NOT_FOUND, "a", details={"grpc-retry-pushback-ms": "5"})
+    assert [name for name, _ in headers.write_status(plain)][2:] == ["grpc-retry-pushback-ms"]
+
+
+def test_metadata_of_grpcio_passes_unchanged():
+    given = [(b"a", b"1"), ("k-bin", b"\xff"), ("a", "2,3"), ("k-bin", b"")]
+    sent = headers.write_metadata(copy.deepcopy(fields_of(given)))
+    expected = (("a", "1"), ("a", "2,3"), ("k-bin", b"\xff"), ("k-bin", b""))
+    assert pairs_of(headers.read_metadata(sent)) == expected

@@ -20,9 +20,9 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
 )
 from grpc_status import rpc_status
 
-from libevrpc import RpcError, StatusCode
+from libevrpc import RpcClient, RpcError, StatusCode
 from unit_test.support.rpc import WAIT_S, wait_until
-from unit_test.support.streams import BLOCK, AsyncKinds, Kinds, message
+from unit_test.support.streams import BLOCK, KINDS, AsyncKinds, Kinds, message
 
 pytestmark = pytest.mark.live
 both_kinds = pytest.mark.parametrize("kind", [Kinds, AsyncKinds])
@@ -96,6 +96,38 @@ def test_metadata_and_errors(connect, kind):
     assert failure(stub.One, message(BLOCK * 17)).code().name == "RESOURCE_EXHAUSTED"
     assert failure(stub.Up, iter([message(BLOCK * 17)])).code().name == "RESOURCE_EXHAUSTED"
     wait_until(lambda: not stub.server.statistics().in_flight)
+
+
+def test_the_librarys_errors_have_grpcs_statuses_but_not_for_our_clients(connect):
+    class Long(Kinds):
+        def one(self, request):
+            return message(BLOCK * 2)
+
+    stub = connect(Long(), body_bytes_max=len(BLOCK), inflated_bytes_max=len(BLOCK))
+    raw, gzip = stub.channel.unary_unary("/kinds.Kinds/One"), grpc.Compression.Gzip
+    assert failure(raw, b"\xff\xff").code().name == "INTERNAL"
+    upload = stub.channel.stream_unary("/kinds.Kinds/Up")
+    assert failure(upload, iter([b"\xff\xff"])).code().name == "INTERNAL"
+    assert failure(raw, BLOCK * 2, compression=gzip).code().name == "RESOURCE_EXHAUSTED"
+    assert failure(raw, b"").code().name == "RESOURCE_EXHAUSTED"
+    assert failure(next, stub.Down(message())).code().name == "RESOURCE_EXHAUSTED"
+    found = []
+    for wire in ("prpc", "grpc"):
+        with RpcClient(stub.server.address, wire=wire) as client:
+            error = client.stub(KINDS).One.future(message()).exception()
+            found.append((error.code, error.errno))
+    assert found == [(StatusCode.INTERNAL, 2002)] * 2
+
+
+@pytest.mark.parametrize("pair", [("host", "shop.example"), ("connection", "keep-alive")])
+def test_an_odd_header_ends_no_other_call(connect, pair):
+    stub = connect(service := Kinds())
+    other = stub.One.future(message(b"wait"))
+    assert service.entered.wait(WAIT_S)
+    odd = stub.One.future(message(), metadata=[pair])
+    assert odd.code().name == "OK" if pair[0] == "host" else "forbids" in odd.details()
+    assert stub.One(message(b"a")).value == b"a"
+    assert other.cancel()
 
 
 def test_rich_status_long_text_and_gzip(connect):
