@@ -40,6 +40,7 @@ def compare_header_blocks(rng: Random) -> int:
     """Decode the blocks of one connection, some of them damaged; return their number."""
     encoder, theirs, ours = hpack.Encoder(), hpack.Decoder(_BYTES_MAX), HeaderDecoder(_BYTES_MAX)
     count, count_max = 0, 30
+    found: list[Field] | None
     while count < count_max:
         count += 1
         fields = [(_text(rng, _NAMES), _text(rng, _VALUES)) for _ in range(rng.randrange(9))]
