@@ -85,7 +85,7 @@ async def _drive(options: CallOptions, payload: Any) -> Any:
     return response
 
 
-async def _to_thread(action: Callable[..., Any], *arguments: Any) -> Any:
+async def to_thread(action: Callable[..., Any], *arguments: Any) -> Any:
     """Run a function that may block on the loop's executor, or here if that takes no more work."""
     work = partial(contextvars.copy_context().run, action, *arguments)
     try:
@@ -99,7 +99,7 @@ async def _to_thread(action: Callable[..., Any], *arguments: Any) -> Any:
 
 def _on_thread(action: Callable[..., Any], options: CallOptions, request: Any) -> Awaitable[Any]:
     """Make a call that may block until the registry has answered."""
-    return run_async(options, new_call(options, request), partial(_to_thread, action))
+    return run_async(options, new_call(options, request), partial(to_thread, action))
 
 
 async def _exchange(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[Any] | None) -> Any:
@@ -109,7 +109,7 @@ async def _exchange(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[
         ended = exchange.start(options, payload)
         if requests is None:
             return await _awaited(ended)
-        sending = asyncio.create_task(_send_all(exchange, requests))
+        sending = asyncio.create_task(send_all(exchange, requests))
         try:
             return await _awaited(ended)
         finally:
@@ -121,7 +121,8 @@ async def _exchange(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[
         exchange.cancel()
 
 
-async def _send_all(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[Any]) -> None:
+async def send_all(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[Any]) -> None:
+    """Do `Exchange.send_all` in a task."""
     try:
         if isinstance(requests, AsyncIterable):
             async for message in requests:
@@ -314,7 +315,7 @@ class RpcClient(ClientBase):
 
     async def close(self) -> None:
         """Close the connections; calls in flight fail. Any number of times."""
-        await _to_thread(self._close)
+        await to_thread(self._close)
 
     async def __aenter__(self) -> Self:
         return self

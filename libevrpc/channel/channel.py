@@ -28,6 +28,10 @@ class Channel:
         times: limits of each dial.
         on_down: called on any thread whenever a connection takes no more calls.
         factory: makes the connections; PRPC's if left out.
+
+    Attributes:
+        on_change: called on any thread when `ready` or `failure` may have changed.
+        failure: why the latest connection has ended, if its server had not answered on it.
     """
 
     __slots__ = ("__dict__", "current")
@@ -42,6 +46,8 @@ class Channel:
         factory: ConnectionFactory = Connection,
     ) -> None:
         self.endpoint = endpoint
+        self.on_change: Callable[[], object] | None = None
+        self.failure: CallFailure | None = None
         self._factory = factory
         self._on_down = on_down
         self._loop = loop
@@ -110,8 +116,20 @@ class Channel:
         """True when there is no connection, not even a retired one."""
         return self.current is None and not self._retired
 
+    @property
+    def ready(self) -> bool:
+        """True while a connection takes calls on which the server has answered."""
+        live = self.current
+        return live is not None and live.answered and live.down is None and not live.going_away
+
     def _new_connection(self) -> ClientConnection:
-        return self._factory(self.endpoint, self._loop, self._options.renewed(), self._report_down)
+        made = self._factory(self.endpoint, self._loop, self._options.renewed(), self._report_down)
+        made.on_answer = self._report_change
+        return made
+
+    def _report_change(self) -> None:
+        if self.on_change is not None:
+            self.on_change()
 
     def _report_down(self, connection: ClientConnection) -> None:
         """Replace a connection that takes no more calls, or whose server is silent."""
@@ -125,6 +143,8 @@ class Channel:
                 self._keep_retired(connection)
             if self.current is connection:
                 self.current = None
+                self.failure = None if connection.answered else connection.down
+        self._report_change()
         if ended:
             self._retired.pop(connection, None)
             if connection.going_away or connection is self._probed:
@@ -153,6 +173,7 @@ class Channel:
                     self._keep_retired(silent)
                     self.current, unused = made, silent
             unused.retire()
+            self._report_change()
 
         made.probe(ClientCall(made.next_id(), monotonic_s() + _PROBE_S, done))
         made.dial(self._times)

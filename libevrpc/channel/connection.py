@@ -33,6 +33,7 @@ from libevrpc.protocols.events import (
     Broken,
     Event,
     GoAway,
+    Headers,
     Hello,
     MessagesLost,
     Reply,
@@ -90,6 +91,8 @@ class Connection(ConnectionState):
 
     def start(self, call: ClientCall, frame: Sized | None) -> None:
         """See `ClientConnection`."""
+        if call.stream is not None:  # it is not repeated, so it must not miss a GOAWAY or the end
+            self._reader.read_arrived()
         if not self._start(call, frame):
             self.pending.post_done(call)
 
@@ -224,6 +227,10 @@ class Connection(ConnectionState):
             self.on_events(binding, binding.receive(data))
             self._reader.frames = None if engine.partial else engine.frames
             binding.transport.expect(*engine.expected_bytes())
+            if not self.answered and self.down is None:
+                self.answered = True
+                if self.on_answer is not None:
+                    self.on_answer()
         self._close_if_drained()
 
     def on_events(self, binding: Binding[ClientEngine], events: list[Event]) -> None:
@@ -231,6 +238,9 @@ class Connection(ConnectionState):
         for event in events:
             if type(event) is Reply:
                 self.pending.answer(event)
+            elif type(event) is Headers:
+                binding.take(event)
+                self.pending.note_headers(event)
             elif binding.take(event):
                 if type(event) is StreamOpened:
                     self._unanswered.keep_open_for(event.stream_id, self._close_if_drained)
@@ -400,6 +410,8 @@ class Connection(ConnectionState):
                 self.pending.settle(call, None)
         if self.down is not None:
             transport.close("closed while connecting")
+        elif self._options.silence_s_max:
+            self._heartbeats.begin(self._options.silence_s_max)
         else:
             self._heartbeats.check_soon()
         self._reader.hand_over()

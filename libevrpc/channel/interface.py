@@ -23,6 +23,8 @@ class ConnectionOptions:
         token: authenticates the client; empty: there is none.
         read_token: returns the token for a new connection, where it may change.
         on_stream_lost: gets the error of a raw stream that has failed after it was closed.
+        silence_s_max: heartbeats end a connection that is silent for this long; 0: they do so only
+            if the server asks for them.
     """
 
     limits: MessageLimits
@@ -33,6 +35,7 @@ class ConnectionOptions:
     keep_freed_bytes: int = 0
     stream_buffer_bytes_max: int = 64 * 2**20
     on_stream_lost: Callable[[RpcError], object] | None = field(default=None, repr=False)
+    silence_s_max: float = 0.0
 
     def renewed(self) -> ConnectionOptions:
         """Return the options for a new connection. Any thread."""
@@ -48,15 +51,19 @@ class ConnectionState:
         open: there is a socket, so that a request leaves at once.
         next_id: returns a number that no other call of this connection has.
         run: sends a frame and waits until its call is done, at the latest at its deadline.
+        answered: the server has sent something in the protocol. A socket alone proves little: a
+            proxy accepts one although its server is down.
+        on_answer: called when `answered` is set, on any thread.
     """
 
-    __slots__ = ("down", "going_away", "next_id", "open", "run")
+    __slots__ = ("answered", "down", "going_away", "next_id", "on_answer", "open", "run")
 
     run: Callable[[ClientCall, Any], None]
 
     def __init__(self) -> None:
         self.down: CallFailure | None = None
-        self.open = self.going_away = False
+        self.open = self.going_away = self.answered = False
+        self.on_answer: Callable[[], object] | None = None
         self.next_id: Callable[[], int] = itertools.count(1).__next__
 
 
@@ -70,6 +77,8 @@ class ClientConnection(Protocol):
     down: CallFailure | None
     going_away: bool
     open: bool
+    answered: bool
+    on_answer: Callable[[], object] | None
     next_id: Callable[[], int]
     run: Callable[[ClientCall, Any], None]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sized
+from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, field
 from enum import Enum
 from math import inf
@@ -17,7 +17,7 @@ from libevrpc.native import replaceable
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import UNSENT, Transport
-from libevrpc.protocols.events import Reply
+from libevrpc.protocols.events import Headers, Reply
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +102,8 @@ class ClientCall:
         wakeup: of a caller that waits: locked until `done` or `made_reader`.
         made_reader: the waiting caller now has to read the connection.
         stage: what the caller's thread is doing.
+        on_headers: gets the server's initial metadata, on the reader's thread.
+        has_headers: that metadata has arrived.
     """
 
     correlation_id: int
@@ -121,6 +123,8 @@ class ClientCall:
     wakeup: threading.Lock | None = None
     made_reader: bool = False
     stage: CallStage = CallStage.RUNNING
+    on_headers: Callable[[Mapping[str, str]], object] | None = None
+    has_headers: bool = False
 
 
 NEW_CALL = ClientCall(0, 0.0)
@@ -240,6 +244,13 @@ class PendingCalls(PendingCore):
             return True  # the connection has ended meanwhile: the thread that ended it fails this
         call.done = True
         return False
+
+    def note_headers(self, headers: Headers) -> None:
+        """Pass initial metadata to its call, unless that has ended."""
+        if (call := self.calls.get(headers.stream_id)) is not None:
+            call.has_headers = True
+            if call.on_headers is not None:
+                call.on_headers(headers.fields)
 
     def take(self, call: ClientCall) -> bool:
         """Remove a call; return False if another thread already did."""

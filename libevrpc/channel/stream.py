@@ -37,6 +37,14 @@ class ClientStream(Stream):
         # program has yet to give the next one.
         self._servers_turn_s = 0.0
 
+    @property
+    def completed(self) -> bool:
+        """True once it has ended without an error, and the program has taken all messages."""
+        if not self._ended:
+            return False
+        with self._changed:
+            return self._error is None and not self._inbox
+
     def close(self) -> None:
         """See `Stream.close`."""
         super().close()
@@ -61,6 +69,10 @@ class ClientStream(Stream):
     async def initial_metadata_async(self) -> Mapping[str, str]:
         """See `initial_metadata`."""
         return await self._when(self._has_begun, lambda: self._headers or {})
+
+    async def opened_async(self) -> bool:
+        """Wait until a connection carries the stream; return False if it has ended."""
+        return await self._when(self._is_open, lambda: not self._ended)
 
     # -- for connections and calls ------------------------------------------------------
 
@@ -108,6 +120,11 @@ class ClientStream(Stream):
 
     def _has_begun(self) -> bool:
         return self._headers is not None or self._ended
+
+    def _is_open(self) -> bool:
+        binding = self._binding
+        has_room = binding is not None and binding.has_room(self._id)
+        return has_room or self.connected or self._has_begun()
 
     def _begin_servers_turn(self) -> None:
         self._servers_turn_s = self._servers_turn_s or monotonic()

@@ -9,11 +9,12 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Sized
+from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint
-from libevrpc.balancing.retry import Retry
+from libevrpc.balancing.retry import FailureKind, Retry, kind_of
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
 from libevrpc.channel.stream import ClientStream
@@ -29,16 +30,27 @@ _EARLY_S = 0.01
 _INHERITED = (
     "; the deadline was inherited from the call that the handler serves (see libevrpc.detached)"
 )
+_READY_WAIT_S = 5.0
+"""A call waits for a ready server in steps of this length, since the timer of a wait holds the
+request, and the deadline may never come."""
+_WAITING_MAX = 100_000
+"""Futures and coroutines that wait so for one service; further ones fail."""
+_READY_RETRY_S = 0.05
+"""The pause of such a call after a server has refused it although one seemed ready."""
 _SENT = Reply(0, 0, "", b"")
 """The end of a one-way call."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Try again once this event of the router is set; `error` is that of the last try, if any."""
+    """Try again once this event of the router is set; at `until_s`, ask `Attempts.after_wait`.
+
+    `error` is that of the last try, if any.
+    """
 
     event: threading.Event
     error: RpcError | None = None
+    until_s: float = math.inf
 
 
 Step = Reply | RpcError | Retry | Wait
@@ -63,6 +75,7 @@ class Attempts:
     oneway = False
     _retries = 0
     _free_retries = 0  # after tries on unlisted endpoints; `retries_max` does not count them
+    _status_retries = 0  # by the method's own policy; `retries_max` does not count them either
     _idle_connection_met = False
     _tried: tuple[Endpoint, ...] = ()
     _extras: RequestExtras | None = None
@@ -102,7 +115,8 @@ class Attempts:
             self._payload = compress(compress_type, self._payload)
         if (size := len(self._payload) + len(attachment)) > settings.request_bytes_max:
             text = f"request of {size} bytes, limit {settings.request_bytes_max} (body_bytes_max)"
-            raise self.fail(RpcError.from_errno(Errno.BAD_REQUEST, text), now_s)
+            error = RpcError.from_errno(Errno.BAD_REQUEST, text)
+            raise self.fail(error.over_grpc(StatusCode.RESOURCE_EXHAUSTED), now_s)
         if attachment or compress_type or log_id or settings.checksum or self.oneway or self.stream:
             streams = None if self.stream is None else self.stream.streams
             self._extras = RequestExtras(
@@ -114,14 +128,27 @@ class Attempts:
     def route(self, now_s: float) -> tuple[Endpoint, Channel] | Wait | RpcError:
         """Choose the server of the next try."""
         router = self.options.router
+        if self.options.waits_for is not None and not router.ready.is_set():
+            if router.waiting >= _WAITING_MAX:
+                text = f"{_WAITING_MAX} calls wait for a server already"
+                return RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
+            self.options.waits_for.connect()
+            return self._wait(router.ready, None, now_s)
         try:
             picked = router.pick(self.options.key, self._tried, now_s)
         except RpcError as error:  # the client is closed, or every server is at its limit
             return error
         if picked is not None:
             return picked
-        wait = Wait(router.has_endpoints)  # it is set already if the balancer chooses none of them
-        return wait if now_s < self.deadline_s else self.wait_error(wait)
+        # The event is set already if the balancer chooses none of the endpoints.
+        wait = self._wait(router.has_endpoints, None, now_s)
+        return wait if now_s < wait.until_s else self.wait_error(wait)
+
+    def _wait(self, event: threading.Event, error: RpcError | None, now_s: float) -> Wait:
+        until_s = self.started_s + self.options.settings.server_wait_s
+        if self.options.waits_for is not None:
+            until_s = now_s + _READY_WAIT_S
+        return Wait(event, error, min(until_s, self.deadline_s))
 
     def request(self, call: ClientCall, endpoint: Endpoint, is_open: bool, now_s: float) -> Sized:
         """Complete the call of a try on a connection that `is_open` or not, and return its frame.
@@ -132,6 +159,7 @@ class Attempts:
         options, extras = self.options, self._extras
         call.endpoint = self._endpoint = endpoint
         call.started_s, call.dialled = now_s, not is_open
+        call.on_headers = options.on_headers
         timeout_ms = options.timeout_ms
         if now_s != self.started_s:
             timeout_ms = max(1, math.ceil((self.deadline_s - now_s) * 1000.0))
@@ -149,8 +177,10 @@ class Attempts:
             )
             if options.metadata and len(frame) > (limit := options.settings.frame_bytes_max):
                 text = f"request of {len(frame)} bytes, limit {limit}"
-                raise RpcError.from_errno(Errno.BAD_REQUEST, text)
-        except RpcError:
+                error = RpcError.from_errno(Errno.BAD_REQUEST, text)
+                raise error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)
+        except RpcError as error:
+            error.over_grpc(error.grpc_code or StatusCode.INTERNAL)
             self.abandon(call, now_s)
             raise
         return frame
@@ -198,6 +228,8 @@ class Attempts:
             self.abandon(call, now_s)
             return Retry(0.0)
         error = RpcError.from_errno(failure.errno, failure.text)
+        if failure.errno == Errno.BAD_RESPONSE:  # the peer does not keep to the protocol
+            error.over_grpc(StatusCode.UNAVAILABLE)
         broken = error.code is StatusCode.UNAVAILABLE
         return self._after_error(call, error, failure.sent, broken, now_s)
 
@@ -225,7 +257,7 @@ class Attempts:
             self._note_retry(endpoint, error)
             if router.has_untried(self._tried):
                 return Retry(0.0)
-            return Wait(router.registry_answered, error)
+            return self._wait(router.registry_answered, error, now_s)
         step = router.next_step(
             error,
             sent=sent,
@@ -234,10 +266,33 @@ class Attempts:
             now_s=now_s,
             deadline_s=self.deadline_s,
         )
-        if isinstance(step, Retry):
+        retry = step if isinstance(step, Retry) else None
+        unreached = not (options.settings.redials or sent or error.errno == Errno.STOPPING)
+        if unreached and call.dialled and not router.has_untried((*self._tried, endpoint)):
+            retry = None
+        retry = retry or self._further_retry(call, error, sent, now_s)
+        if retry is not None:
             self._note_retry(endpoint, error)
-            return step
+            return retry
         return _joined(error, router.registry_error() if broken and not sent else None)
+
+    def _further_retry(
+        self, call: ClientCall, error: RpcError, sent: bool, now_s: float
+    ) -> Retry | None:
+        """Return the retry that the call or its method asks for beyond the client's policy."""
+        options, delay_s = self.options, None
+        # gRPC commits a call to a server once that has sent initial metadata.
+        if options.router.closed or call.has_headers or (self.stream and self.stream.connected):
+            return None
+        if options.waits_for is not None and kind_of(error, sent) is FailureKind.NEVER_EXECUTED:
+            delay_s = _READY_RETRY_S
+        elif (policy := options.spec.status_retries) is not None and now_s < self.deadline_s:
+            delay_s = policy.delay_s(error, self._status_retries, options.router.random())
+            self._status_retries += 1
+        if delay_s is None:
+            return None
+        self._free_retries += 1
+        return Retry(min(delay_s, max(0.0, self.deadline_s - now_s)))
 
     def _is_cut_short(self, error: RpcError, now_s: float) -> bool:
         """Return True if an inherited deadline has ended the call, or cancelled its handler."""
@@ -261,12 +316,25 @@ class Attempts:
         self._avoid(self._endpoint)
         return self.options.router.may_hedge(self._tried, now_s)
 
+    def after_wait(self, wait: Wait) -> Retry | RpcError:
+        """Return what follows from a wait whose event has not come."""
+        if self.options.waits_for is None or wait.until_s >= self.deadline_s:
+            return self.wait_error(wait)
+        # A server of PRPC refuses a wrong token with the whole connection, which is never ready.
+        error = self.options.waits_for.last_error()
+        return copy(error) if error and error.code is StatusCode.UNAUTHENTICATED else Retry(0.0)
+
     def wait_error(self, wait: Wait) -> RpcError:
-        """Return the error of a call that has waited until its deadline."""
-        registry_error = self.options.router.registry_error()
-        if wait.error is None:
-            return registry_error or no_server_error(self.options)
-        return _joined(wait.error, registry_error)
+        """Return the error of a call that waits no longer."""
+        options, registry_error = self.options, self.options.router.registry_error()
+        last = wait.error or (options.waits_for and options.waits_for.last_error())
+        error = (
+            _joined(last, registry_error) if last else registry_error or no_server_error(options)
+        )
+        expired = wait.until_s >= self.deadline_s
+        return copy(error).over_grpc(
+            StatusCode.DEADLINE_EXCEEDED if expired else StatusCode.UNAVAILABLE
+        )
 
     # -- the end ------------------------------------------------------------------------
 
@@ -287,7 +355,8 @@ class Attempts:
                 payload = options.spec.convert_reply(payload, reply.content_type)
             response = options.spec.parse(payload)
         except RpcError as exc:
-            raise self.fail(RpcError.from_errno(Errno.BAD_RESPONSE, exc.text), now_s) from None
+            error = RpcError.from_errno(Errno.BAD_RESPONSE, exc.text)
+            raise self.fail(error.over_grpc(exc.grpc_code or error.code), now_s) from None
         if options.controller is not None or options.end is not None:
             self._note_end(reply, now_s)
         if self._log is not None:

@@ -69,6 +69,11 @@ _DRAIN_S = 1.0
 class ClientBase:
     """Settings, routes and connections, of `RpcClient` and of the client for asyncio."""
 
+    # A subclass may have other defaults, and sets the last two before it calls the constructor.
+    _settings_class = ClientSettings
+    _authority = ""  # see `open_protocol`
+    _silence_s_max = 0.0  # see `ConnectionOptions`
+
     def __init__(
         self,
         target: str,
@@ -89,7 +94,7 @@ class ClientBase:
             "timeout_s": timeout_s,
             **settings,
         }
-        self.settings = load_settings(ClientSettings, config=config, arguments=given)
+        self.settings = load_settings(self._settings_class, config=config, arguments=given)
         if not isinstance(target, str):
             raise ConfigError(
                 f"target is {with_article(type(target).__name__)}: write it as text, host:port"
@@ -103,7 +108,9 @@ class ClientBase:
         with self.settings.located():
             self._token = ShownToken(self.settings.token_file)
             self._secure = self._open_tls()
-        self.client_protocol = open_protocol(self.settings, self._target, self._secure is not None)
+        self.client_protocol = open_protocol(
+            self.settings, self._target, self._secure is not None, self._authority
+        )
         self._rng = Random()
         self.timeout_s = self.settings.timeout_s
         """Deadline of calls without one of their own, seconds."""
@@ -291,9 +298,11 @@ class ClientBase:
             router.registry_error = resolver.error_state
             router.refresh = resolver.refresh
             resolver.start(router.update)
-            route = router, CallSettings(self.settings, resources.loop, resources, self._chain)
-            self._routes[service] = route
+            route = self._routes[service] = router, self._call_settings(resources.loop, resources)
             return route
+
+    def _call_settings(self, loop: EventLoop, resources: object) -> CallSettings:
+        return CallSettings(self.settings, loop, resources, self._chain)
 
     def _lookup_name(self, lookup: str) -> str:
         """Return the name to ask the registry for: that of the target, if it names a service."""
@@ -317,6 +326,7 @@ class ClientBase:
             keep_freed_bytes=settings.keep_freed_bytes,
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             on_stream_lost=self._lost_streams.append,
+            silence_s_max=self._silence_s_max,
         )
         times = DialOptions(
             settings.resolve_timeout_s, settings.connect_timeout_s, secure=self._secure

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -73,8 +74,8 @@ def run_blocking(
             step, call = attempts.after(call, now_s := monotonic()), None
             if type(step) is Reply:
                 return attempts.finish(step, now_s)
-        if isinstance(step, Wait) and not step.event.wait(max(0.0, attempts.deadline_s - now_s)):
-            step = attempts.wait_error(step)
+        if isinstance(step, Wait) and not step.event.wait(max(0.0, step.until_s - now_s)):
+            step = attempts.after_wait(step)
         if isinstance(step, RpcError):
             raise attempts.fail(step, monotonic())
         if isinstance(step, Retry) and step.delay_s:
@@ -99,16 +100,19 @@ def send_oneway(options: CallOptions, payload: Any) -> None:
 
 
 def start_future(
-    options: CallOptions, payload: Any, stream: ClientStream | None = None
+    options: CallOptions,
+    payload: Any,
+    stream: ClientStream | None = None,
+    loop: CallLoop | None = None,
 ) -> CallFuture[Any]:
-    """Start a call on the background loop, and return its future."""
+    """Start a call and return its future. On `loop`, which then drives it; else on any thread."""
     future: CallFuture[Any] = CallFuture()
     try:
         attempts = Attempts(options, payload, monotonic(), stream)
     except RpcError as error:
         settle(future, None, error)
     else:
-        driver = LoopDriver(attempts, None, partial(settle, future))
+        driver = LoopDriver(attempts, loop, partial(settle, future))
         future.on_cancel = driver.cancel
         if stream is not None and stream.closed:  # the handler that makes the call is cancelled
             driver.cancel()
@@ -203,9 +207,12 @@ class LoopDriver:
             if not self._running and (on_end := self._claim()) is not None:
                 on_end(None, self.attempts.fail(step, now_s))
         elif isinstance(step, Wait):
-            self._retry_after(step)
+            after = self.attempts.after_wait
+            self._retry_at(step.event, step.until_s, lambda: self._go_on(after(step), monotonic()))
         elif isinstance(step, Retry) and step.delay_s:
-            self._call_at(now_s + step.delay_s, self._retry)
+            # The loop may stop with the client, and its timers with it.
+            closed = self.attempts.options.router.client_closed
+            self._retry_at(closed, now_s + step.delay_s, self._retry)
         else:
             self._retry()
 
@@ -220,21 +227,22 @@ class LoopDriver:
         if self._on_end and self._running and self.attempts.may_hedge(monotonic()):
             self._retry()
 
-    def _retry_after(self, wait: Wait) -> None:
+    def _retry_at(self, event: threading.Event, until_s: float, late: Callable[[], object]) -> None:
+        """Try again once an event of the router is set; call `late` if `until_s` comes first."""
         router = self.attempts.options.router
-        steps = [self._retry]  # taken by the event or by the deadline, whichever is first
+        steps = [self._retry]  # taken by the event or by the timer, whichever is first
 
         def on_event() -> None:
             self._loop.post(lambda: steps.pop()() if steps else None)
 
-        def on_deadline() -> None:
+        def on_timer() -> None:
             if steps:
                 steps.clear()
                 router.forget_callback(on_event)
-                self._go_on(self.attempts.wait_error(wait), monotonic())
+                late()
 
-        self._call_at(self.attempts.deadline_s, on_deadline)
-        router.call_when(wait.event, on_event)
+        self._call_at(until_s, on_timer)
+        router.call_when(event, on_event)
 
     def _finish(self, reply: Reply, now_s: float) -> None:
         if (on_end := self._claim()) is None:

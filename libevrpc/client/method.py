@@ -5,11 +5,11 @@ PRPC is the native protocol, and the only one that carries attachments and heart
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, replace
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError, EncodeError
@@ -17,10 +17,11 @@ from google.protobuf.message import DecodeError, EncodeError
 from libevrpc.balancing.endpoints import Endpoint, format_address
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionFactory, ConnectionOptions
+from libevrpc.client.status_retries import StatusRetries
 from libevrpc.config.settings import ClientSettings
 from libevrpc.encoding.protobufs import message_class, parse_text, parser_of
-from libevrpc.errors import ConfigError, Errno, ProtocolError, RpcError, UsageError, with_article
-from libevrpc.protocols.engine import ClientEngine, Features, RequestEncoder
+from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
+from libevrpc.protocols.engine import ClientEngine, Features, RequestEncoder, RequestExtras
 from libevrpc.protocols.events import UNARY, Streams
 from libevrpc.protocols.prpc import extensions
 from libevrpc.protocols.prpc.codec import PrpcEncoder
@@ -53,6 +54,7 @@ class MethodSpec:
         streams: which sides send a stream.
         parse_message: decodes one response of a stream.
         request_class, from_string: of protobuf, for `encode` and `parse` without their errors.
+        status_retries: the statuses after which it is called again, beside the client's retries.
     """
 
     service: str
@@ -69,6 +71,7 @@ class MethodSpec:
     parse_message: Callable[[bytes], Any] = bytes
     request_class: type | None = None
     from_string: Callable[[bytes], Any] | None = None
+    status_retries: StatusRetries | None = None
 
     def streaming(self, streams: Streams) -> MethodSpec:
         """Return the spec with streams. Such a call is never repeated."""
@@ -99,10 +102,15 @@ def split_method(name: Any) -> tuple[str, str]:
     return service, method
 
 
+def is_idempotent(descriptor: MethodDescriptor) -> bool:
+    """Return True if the .proto says that executing a method twice does no harm."""
+    options = descriptor.GetOptions()
+    return options.idempotency_level != options.IDEMPOTENCY_UNKNOWN
+
+
 def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
     """Return the spec of a protobuf method."""
     service = descriptor.containing_service.full_name
-    options = descriptor.GetOptions()
     from_string = parser_of(descriptor.output_type)
     name, label = descriptor.output_type.full_name, f"{service}.{descriptor.name}"
     request_class = message_class(descriptor.input_type)
@@ -135,7 +143,7 @@ def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
         encode,
         parse,
         PrpcEncoder(service, descriptor.name),
-        idempotent=options.idempotency_level != options.IDEMPOTENCY_UNKNOWN,
+        idempotent=is_idempotent(descriptor),
         convert_reply=convert_reply,
         request_class=request_class,
         from_string=from_string,
@@ -207,15 +215,32 @@ class ClientProtocol(Protocol):
         """
 
 
-def open_protocol(settings: ClientSettings, target: Target, encrypted: bool) -> ClientProtocol:
-    """Return the protocol that ``wire`` names, and import its libraries."""
+@runtime_checkable
+class BytesProtocol(Protocol):
+    """A protocol that can call methods whose messages the program itself makes bytes of."""
+
+    def bytes_spec(self, name: str, user_agent: str) -> MethodSpec:
+        """Return the spec of ``pkg.Service/Method``; its calls report their initial metadata.
+
+        Raises:
+            UsageError: the name has no service or no method.
+        """
+
+
+def open_protocol(
+    settings: ClientSettings, target: Target, encrypted: bool, authority: str = ""
+) -> ClientProtocol:
+    """Return the protocol that ``wire`` names, and import its libraries.
+
+    `authority` is the host that gRPC's requests name; empty: the one that is dialled.
+    """
     name = settings.wire
     # in this layout ZooKeeper has a node, and so a list of servers, for each method
     per_method = target.scheme == "zk" and target.query.get("layout") == "mprpc"
     if name == "prpc":
         return _Prpc(per_method)
     if name == "grpc":
-        return _Grpc(per_method, "https" if encrypted else "http")
+        return _Grpc(per_method, "https" if encrypted else "http", authority)
     if name.startswith("mprpc"):
         return _Mprpc(name, per_method)
     return _TinyRpc(settings)
@@ -238,6 +263,13 @@ class _Prpc:
     def object_spec(self, name: str, content_type: int, result: Any) -> MethodSpec:
         return self._completed(object_method(name, content_type, result), content_type)
 
+    def bytes_spec(self, name: str, user_agent: str) -> MethodSpec:
+        service, method = split_method(name)
+        label, encoder = f"{service}.{method}", PrpcEncoder(service, method)
+        return self._completed(
+            MethodSpec(service, method, label, service, bytes, bytes, encoder), 0
+        )
+
     def _completed(self, spec: MethodSpec, content_type: int) -> MethodSpec:
         # Every server offers the internal service.
         if not self._per_method or spec.service == extensions.INTERNAL_SERVICE:
@@ -248,25 +280,48 @@ class _Prpc:
 class _Grpc(_Prpc):
     """gRPC: the same bodies, over HTTP/2."""
 
-    def __init__(self, per_method: bool, scheme: str) -> None:
+    def __init__(self, per_method: bool, scheme: str, authority: str) -> None:
         super().__init__(per_method)
-        try:
-            from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
-        except ImportError:
-            raise ConfigError("wire = grpc needs h2: pip install 'libevrpc[grpc]'") from None
+        from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
 
         def make_engine(endpoint: Endpoint, options: ConnectionOptions) -> ClientEngine:
             address = format_address(endpoint.dns_name or endpoint.host, endpoint.port)
-            origin = scheme, "localhost" if endpoint.path else address
-            return GrpcClient(options.limits, origin, lambda: options.renewed().token, monotonic)
+            origin = scheme, authority or ("localhost" if endpoint.path else address)
+            read_token = options.read_token or (lambda: options.token)
+            return GrpcClient(options.limits, origin, read_token, monotonic)
 
         self.connections = partial(Connection, make_engine=make_engine)
         self._encoder, self._features = GrpcEncoder, GrpcClient.features
+
+    def bytes_spec(self, name: str, user_agent: str) -> MethodSpec:
+        spec = super().bytes_spec(name, user_agent)
+        return replace(spec, encoder=_ReportingEncoder(spec.encoder, user_agent))
 
     def _completed(self, spec: MethodSpec, content_type: int) -> MethodSpec:
         encoder = self._encoder(spec.service, spec.method, content_type)
         spec = super()._completed(spec, content_type)
         return replace(spec, encoder=encoder, features=self._features)
+
+
+class _ReportingEncoder:
+    """Names the caller in each request, and asks for the initial metadata of the reply."""
+
+    def __init__(self, encoder: RequestEncoder, user_agent: str) -> None:
+        self._encode = encoder.encode
+        self._usual = RequestExtras(reports_headers=True, user_agent=user_agent)
+
+    def encode(
+        self,
+        correlation_id: int,
+        payload: Any,
+        timeout_ms: int,
+        fields: Mapping[str, str] | None,
+        extras: RequestExtras | None,
+        /,
+    ) -> Sized:
+        if extras is not None:
+            extras = replace(extras, reports_headers=True, user_agent=self._usual.user_agent)
+        return self._encode(correlation_id, payload, timeout_ms, fields, extras or self._usual)
 
 
 class _Mprpc:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from math import inf
 from time import monotonic
 from typing import Any
 
 from libevrpc.call.interception import Chain
 from libevrpc.call.scope import CallScope
+from libevrpc.client.connectivity import Connectivity
 from libevrpc.client.controller import (
     TIMEOUT_S_MAX,
     ClientController,
@@ -44,6 +46,9 @@ class CallSettings:
         inflated_bytes_max: longest reply after decompression.
         request_bytes_max: longest request with its attachment, after compression.
         frame_bytes_max: the same with its metadata.
+        timeout_s_max: longest time-out of a call.
+        server_wait_s: how long a call waits for a server to be listed, at most.
+        redials: a server that could not be connected is retried, even if there is no other one.
     """
 
     __slots__ = ("__dict__", "frame_bytes_max", "intercepted", "request_bytes_max")
@@ -62,6 +67,7 @@ class CallSettings:
         self.inflated_bytes_max = settings.inflated_bytes_max
         self.request_bytes_max = settings.body_bytes_max - META_ROOM_BYTES
         self.frame_bytes_max = settings.body_bytes_max
+        self.timeout_s_max, self.server_wait_s, self.redials = TIMEOUT_S_MAX, inf, True
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -80,6 +86,8 @@ class CallOptions:
         deadline_s: as the interceptors were given it.
         end: with interceptors: the arguments of `ClientController.note_end`, since one of them may
             ask for a controller only after the call.
+        on_headers: gets the initial metadata of a call without a stream, if the spec reports it.
+        waits_for: the call is sent only once this is ready, and stays while no server takes it.
     """
 
     spec: MethodSpec
@@ -97,6 +105,8 @@ class CallOptions:
     scope: CallScope | None = None
     own_timeout_s: float = 0.0
     deadline_s: float = 0.0
+    on_headers: Callable[[Mapping[str, str]], object] | None = None
+    waits_for: Connectivity | None = None
 
     @classmethod
     def defaults(cls, spec: MethodSpec, router: Router, settings: CallSettings) -> CallOptions:
@@ -120,14 +130,14 @@ class CallOptions:
             UsageError: it is no number, or too long.
         """
         try:
-            fits = timeout_s + 0.0 <= TIMEOUT_S_MAX
+            fits = timeout_s + 0.0 <= self.settings.timeout_s_max
         except (TypeError, OverflowError):
             fits = False
         if not fits:
             raise wrong_timeout(timeout_s)
         self.timeout_s = timeout_s
         self.timeout_ms = int(timeout_s * 1000.0) if timeout_s > 0.001 else 1
-        self.plain = self.settings.plain and timeout_s > 0.0
+        self.plain = self.settings.plain and timeout_s > 0.0 and self.waits_for is None
         if (given := self.controller) and (given.attachment or given.log_id or given.compress_type):
             self.plain = False
 

@@ -35,8 +35,8 @@ _NEVER_S = float("inf")
 Picked = tuple[Endpoint, Channel] | None
 
 
-def _no_registry() -> None:
-    """Stand in for the functions of a registry where there is none."""
+def _do_nothing() -> None:
+    """Stand in for a function of a registry or a `Connectivity` where there is none."""
 
 
 def _log_balancer_error(balancer: str, exc: Exception) -> None:
@@ -103,6 +103,8 @@ class Router(RouterCore):
     Attributes:
         has_endpoints: set while there is an endpoint to call.
         registry_answered: set once the registry itself has sent a list, not only the cache.
+        ready: set while a server is connected, if the router has a `Connectivity`.
+        on_change: called on any thread when endpoints or connections have changed.
         client_closed: set when no call is started or retried any more, as `closed` is True then.
         lost_oneway: for the log of one-way calls that could not be sent.
         registry_error: returns why the registry has no endpoint; None: it reports no error.
@@ -125,11 +127,13 @@ class Router(RouterCore):
         balancer.on_error = partial(_log_balancer_error, type(balancer).__name__)
         self.has_endpoints = threading.Event()
         self.registry_answered = threading.Event()
+        self.ready = threading.Event()
+        self.on_change: Callable[[], object] = _do_nothing
         self.client_closed = threading.Event()
         self.closed = False
         self.retries_max = policy.retries_max
-        self.registry_error: Callable[[], RpcError | None] = _no_registry
-        self.refresh: Callable[[], object] = _no_registry
+        self.registry_error: Callable[[], RpcError | None] = _do_nothing
+        self.refresh: Callable[[], object] = _do_nothing
         self._service = service
         self._balancer = balancer
         self._budget, self._hedge_budget = budget, hedge_budget or RetryBudget(0.0)
@@ -194,6 +198,7 @@ class Router(RouterCore):
             channel.retire()
         for callback in callbacks:
             callback()
+        self.on_change()
         if self._balancer.prefer_tags:
             self._check_tags(endpoints)
 
@@ -213,6 +218,11 @@ class Router(RouterCore):
         """Return the endpoints that the registry listed last."""
         return self._endpoints
 
+    def channels(self) -> list[Channel]:
+        """Return the channels of the listed endpoints that have been called."""
+        with self._lock:
+            return list(self._channels.values())
+
     def is_listed(self, endpoint: Endpoint) -> bool:
         """Return whether the registry itself lists `endpoint`; True also after `close`."""
         if self._cached:
@@ -227,9 +237,9 @@ class Router(RouterCore):
     # -- waiting for endpoints ----------------------------------------------------------
 
     def call_when(self, event: threading.Event, callback: Callable[[], object]) -> None:
-        """Run `callback` once `has_endpoints` or `registry_answered` is set; at once if it is.
+        """Run `callback` once an event of this router is set; at once if it is.
 
-        One that is added for both events runs twice.
+        One that is added for two events runs twice.
         """
         with self._lock:
             if not event.is_set():
@@ -237,11 +247,28 @@ class Router(RouterCore):
                 return
         callback()
 
+    @property
+    def waiting(self) -> int:
+        """How many callbacks of `call_when` have yet to run."""
+        return len(self._callbacks)
+
     def forget_callback(self, callback: Callable[[], object]) -> None:
         """Remove a callback of `call_when`, if it has not run."""
         with self._lock:
-            for event in (self.has_endpoints, self.registry_answered):
+            for event in (
+                self.has_endpoints, self.registry_answered, self.ready, self.client_closed,
+            ):  # fmt: skip
                 self._callbacks.pop((callback, event), None)
+
+    def set_ready(self, ready: bool) -> None:
+        """Set or clear `ready`."""
+        with self._lock:
+            if self.closed or ready == self.ready.is_set():
+                return
+            (self.ready.set if ready else self.ready.clear)()
+            callbacks = self._due_callbacks()
+        for callback in callbacks:
+            callback()
 
     def _due_callbacks(self) -> list[Callable[[], object]]:
         """Remove the callbacks whose event is set, and return them. Under the lock."""
@@ -377,6 +404,10 @@ class Router(RouterCore):
                 deadline_s=deadline_s,
             )
 
+    def random(self) -> float:
+        """Return a number from 0 to 1, for a delay."""
+        return self._rng.random()
+
     def count_hedged(self, now_s: float) -> None:
         """Count a call that may be hedged."""
         with self._lock:
@@ -402,9 +433,11 @@ class Router(RouterCore):
             self.closed = True
             self.client_closed.set()
             self._cached = False
-            self.registry_error = self.refresh = _no_registry
+            self.registry_error = self.refresh = _do_nothing
             self.has_endpoints.set()  # ends the wait of calls, which then find `closed`
             self.registry_answered.set()
+            self.ready.set()
+            on_change, self.on_change = self.on_change, _do_nothing
             channels = [*self._channels.values(), *self._retired]
             self._channels.clear()
             self._retired = []
@@ -413,7 +446,7 @@ class Router(RouterCore):
             callbacks = self._due_callbacks()
         for channel in channels:
             channel.close(text)
-        for callback in callbacks:
+        for callback in (*callbacks, on_change):
             callback()
 
     def _channel(self, endpoint: Endpoint) -> Channel:
@@ -421,6 +454,7 @@ class Router(RouterCore):
         channel = self._channels.get(endpoint.address)
         if channel is None:
             channel = self._channels[endpoint.address] = self._open_channel(endpoint)
+            channel.on_change = lambda: self.on_change()
         return channel
 
     # -- probes: loop thread ------------------------------------------------------------

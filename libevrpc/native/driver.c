@@ -78,6 +78,7 @@ static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, 
   PUT(call, deadline_s, PyFloat_FromDouble(number(started) + number(GET(options, timeout_s))));
   if (call) SET(call, endpoint, endpoint);
   SET(call, started_s, started);
+  SET(call, on_headers, GET(options, on_headers));
   SET(call, dialled, IS(connection, open) ? Py_False : Py_True);
   PyObject *frame = request_of(options, payload, call), *run = GET(connection, run);
   if (frame) drop(call_function(run, call, frame));

@@ -140,7 +140,7 @@ def test_cached_servers_cost_no_retries_and_then_the_registry_is_awaited():
 def test_without_a_server_it_waits_for_one():
     play = Play(servers=())
     wait = play.attempts.route(START_S)
-    assert wait == Wait(play.router.has_endpoints)
+    assert wait == Wait(play.router.has_endpoints, None, START_S + 10.0)
     assert play.attempts.wait_error(wait).text == "no server of Foo is known"
     play.router.update(EndpointSet(SERVERS))
     assert play.end(SEVEN, 4.0) is SEVEN
