@@ -1,3 +1,256 @@
-"""Part of `libevrpc.grpc`."""
+"""`channel`: takes the place of the channels of `grpc.aio`. See docs/grpcio-channel.md."""
 
-__all__: list[str] = []
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, Unpack
+from weakref import WeakSet
+
+import grpc
+from grpc import aio
+
+from libevrpc.aio import to_thread
+from libevrpc.grpc.aio_channel_calls import Call, ManyRequests, ManyResponses, OneResponse
+from libevrpc.grpc.aio_channel_interceptors import Intercept, InterceptedCall
+from libevrpc.grpc.channel_calls import Arguments, Method, Methods
+from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
+from libevrpc.grpc.channel_credentials import ChannelCredentials
+from libevrpc.grpc.channel_options import Options
+from libevrpc.net.asyncio_bridge import Waiter
+from libevrpc.protocols.events import Streams
+
+if TYPE_CHECKING:
+    from libevrpc.grpc.channel_client import ChannelArguments
+
+__all__ = ["channel"]
+
+_CLOSED = "the channel is closed"
+
+
+def channel(
+    target: str,
+    credentials: ChannelCredentials | None = None,
+    *,
+    options: Options | None = None,
+    compression: grpc.Compression | None = None,
+    interceptors: Sequence[aio.ClientInterceptor] | None = None,
+    **settings: Unpack[ChannelArguments],
+) -> aio.Channel:
+    """Return a channel for grpcio's generated stubs, whose calls are made on the running loop.
+
+    The arguments are those of `libevrpc.grpc.channel`, but `interceptors` are those of `grpc.aio`.
+
+    Raises:
+        ConfigError: an argument is wrong; the text says what would be right.
+        ValueError: an interceptor is of none of the four kinds.
+    """
+    chains = _chains(interceptors or ())
+    return Channel(ChannelClient(target, credentials, options, compression, dict(settings)), chains)
+
+
+class _Kind(NamedTuple):
+    """One of the four kinds of calls: the classes of its calls, and of its interceptors."""
+
+    call: type[Call]
+    intercepted: type[InterceptedCall]
+    interceptor: type
+    intercept: str
+
+
+def _kind(name: str, intercept: str, *traits: type) -> _Kind:
+    """Make the classes of a kind, as subclasses of the one with this name in `grpc.aio`."""
+    bases = *traits, getattr(aio, f"{name}Call")
+    return _Kind(
+        type(f"{name}Call", (Call, *bases), {"__module__": __name__}),
+        type(f"Intercepted{name}Call", (InterceptedCall, *bases), {"__module__": __name__}),
+        getattr(aio, f"{name}ClientInterceptor"),
+        intercept,
+    )
+
+
+_KINDS: dict[Streams, _Kind] = {
+    (False, False): _kind("UnaryUnary", "intercept_unary_unary", OneResponse),
+    (False, True): _kind("UnaryStream", "intercept_unary_stream", ManyResponses),
+    (True, False): _kind("StreamUnary", "intercept_stream_unary", ManyRequests, OneResponse),
+    (True, True): _kind("StreamStream", "intercept_stream_stream", ManyRequests, ManyResponses),
+}
+
+
+def _chains(interceptors: Sequence[object]) -> dict[Streams, list[Intercept]]:
+    """Sort interceptors by kind. As with grpcio, one of several kinds serves only the first."""
+    chains: dict[Streams, list[Intercept]] = {streams: [] for streams in _KINDS}
+    for each in interceptors:
+        found = [streams for streams, kind in _KINDS.items() if isinstance(each, kind.interceptor)]
+        if not found:
+            raise ValueError(f"{each!r} is none of the four client interceptors of grpc.aio")
+        chains[found[0]].append(getattr(each, _KINDS[found[0]].intercept))
+    return chains
+
+
+class Channel(aio.Channel):
+    """See `channel`, and `grpc.aio.Channel` for the methods."""
+
+    def __init__(self, client: ChannelClient, chains: dict[Streams, list[Intercept]]) -> None:
+        self._client, self._methods = client, Methods(client)
+        self._calls: WeakSet[aio.Call] = WeakSet()
+        self._chains, self._closing = chains, False
+
+    def unary_unary(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method without streams."""
+        codec = request_serializer, response_deserializer
+        return _UnaryUnary(self, self._methods.get(method, (False, False), *codec))
+
+    def unary_stream(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method with a stream of responses."""
+        codec = request_serializer, response_deserializer
+        return _UnaryStream(self, self._methods.get(method, (False, True), *codec))
+
+    def stream_unary(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method with a stream of requests."""
+        codec = request_serializer, response_deserializer
+        return _StreamUnary(self, self._methods.get(method, (True, False), *codec))
+
+    def stream_stream(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method with streams both ways."""
+        codec = request_serializer, response_deserializer
+        return _StreamStream(self, self._methods.get(method, (True, True), *codec))
+
+    def start(self, method: Method, request: Any, arguments: Arguments) -> aio.Call:
+        """Start a call of a method of this channel.
+
+        Raises:
+            grpc.aio.UsageError: the channel is closed.
+        """
+        if self._closing:
+            raise aio.UsageError(_CLOSED)
+        streams = method.spec.streams
+        kind, chain = _KINDS[streams], self._chains[streams]
+
+        def behind_chain(details: Any, request: Any) -> aio.Call:
+            given = details.timeout, details.metadata, details.credentials, details.wait_for_ready
+            chosen = self._methods.get(details.method, streams, *method.codec)
+            return self._kept(kind.call(chosen, request, Arguments(*given, arguments.compression)))
+
+        if not chain:
+            return self._kept(kind.call(method, request, arguments))
+        timeout, metadata, credentials, wait_for_ready, _ = arguments
+        path: Any = method.path.encode()  # bytes, although grpcio's documentation has text
+        details = aio.ClientCallDetails(
+            path, timeout, aio.Metadata(*metadata or ()), credentials, wait_for_ready
+        )
+        return self._kept(kind.intercepted.started(chain, behind_chain, details, request))
+
+    def _kept(self, call: aio.Call) -> aio.Call:
+        self._calls.add(call)
+        return call
+
+    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
+        """Return the state; with `try_to_connect`, begin to connect afterwards."""
+        return self._client.state(try_to_connect)
+
+    async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
+        """Wait until the state is another one.
+
+        Raises:
+            grpc.aio.UsageError: the channel is closed, so that its state stays.
+        """
+        if self._client.closed:
+            raise aio.UsageError(_CLOSED)
+        while True:
+            waiter = Waiter()
+            self._client.watchers[waiter.wake] = None  # first, so that no change is missed
+            try:
+                if self._client.state() is not last_observed_state:
+                    return
+                await waiter
+            finally:
+                del self._client.watchers[waiter.wake]
+
+    async def channel_ready(self) -> None:
+        """Connect, and wait until a server has answered."""
+        while (state := self.get_state(True)) is not grpc.ChannelConnectivity.READY:
+            await self.wait_for_state_change(state)
+
+    async def close(self, grace: float | None = None) -> None:
+        """Take no more calls, cancel those that are not done in `grace` seconds, and close."""
+        if grace is not None and grace < 0:
+            raise ValueError(f"grace is {grace}: must not be negative")
+        self._closing = True
+        try:
+            if grace and (running := [each for each in self._calls if not each.done()]):
+                ends = asyncio.gather(*(each.code() for each in running))
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(ends, grace)
+        finally:
+            for each in list(self._calls):
+                each.cancel()
+            await to_thread(self._client.close)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+
+class _MultiCallable:
+    """A method of a stub. Its arguments are grpcio's: the request, then those of `Arguments`."""
+
+    def __init__(self, owner: Channel, method: Method) -> None:
+        self._channel, self._method = owner, method
+
+
+class _OneRequest(_MultiCallable):
+    def __call__(self, request: Any, **named: Any) -> aio.Call:
+        return self._channel.start(self._method, request, Arguments(**named))
+
+
+class _StreamOfRequests(_MultiCallable):
+    def __call__(self, request_iterator: Any = None, *given: Any, **named: Any) -> aio.Call:
+        return self._channel.start(self._method, request_iterator, Arguments(*given, **named))
+
+
+@aio.UnaryUnaryMultiCallable.register
+class _UnaryUnary(_OneRequest):
+    pass
+
+
+@aio.UnaryStreamMultiCallable.register
+class _UnaryStream(_OneRequest):
+    pass
+
+
+@aio.StreamUnaryMultiCallable.register
+class _StreamUnary(_StreamOfRequests):
+    pass
+
+
+@aio.StreamStreamMultiCallable.register
+class _StreamStream(_StreamOfRequests):
+    pass

@@ -1,3 +1,298 @@
-"""Part of `libevrpc.grpc`."""
+"""`channel`: takes the place of grpcio's channels for threads. See docs/grpcio-channel.md."""
 
-__all__: list[str] = []
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Self, Unpack
+
+import grpc
+
+from libevrpc.client.controller import ClientController
+from libevrpc.client.drivers import run_blocking
+from libevrpc.client.future import settle, waited
+from libevrpc.errors import RpcError, StatusCode
+from libevrpc.grpc.channel_calls import Arguments, CallState, Method, Methods
+from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
+from libevrpc.grpc.channel_credentials import (
+    ChannelCredentials,
+    access_token_call_credentials,
+    composite_call_credentials,
+    composite_channel_credentials,
+    local_channel_credentials,
+    metadata_call_credentials,
+    ssl_channel_credentials,
+)
+from libevrpc.grpc.channel_futures import Call, StreamCall
+from libevrpc.grpc.channel_options import Options
+from libevrpc.observe.failures import get_logger
+
+if TYPE_CHECKING:
+    from libevrpc.grpc.channel_client import ChannelArguments
+
+__all__ = [
+    "access_token_call_credentials",
+    "channel",
+    "composite_call_credentials",
+    "composite_channel_credentials",
+    "local_channel_credentials",
+    "metadata_call_credentials",
+    "ssl_channel_credentials",
+]
+
+log = get_logger(__name__)
+
+Subscriber = Callable[[grpc.ChannelConnectivity], object]
+
+
+def channel(
+    target: str,
+    credentials: ChannelCredentials | None = None,
+    *,
+    options: Options | None = None,
+    compression: grpc.Compression | None = None,
+    interceptors: Sequence[Any] | None = None,
+    **settings: Unpack[ChannelArguments],
+) -> grpc.Channel:
+    """Return a channel for grpcio's generated stubs. Thread-safe, fork-safe; close it.
+
+    Args:
+        target: as grpcio writes it, or any target of `RpcClient`.
+        credentials: from `ssl_channel_credentials` or its kin in this package. None: no TLS, unless
+            the settings ask for it.
+        options: grpcio's; those without an effect are named in a warning.
+        compression: of the requests of calls that choose none.
+        interceptors: grpcio's, as for `grpc.intercept_channel`.
+        settings: as for `RpcClient`; they take precedence over `options`. `wire` is grpc or prpc.
+
+    Raises:
+        ConfigError: an argument is wrong; the text says what would be right.
+    """
+    made = Channel(ChannelClient(target, credentials, options, compression, dict(settings)))
+    return grpc.intercept_channel(made, *interceptors or ())
+
+
+class Channel(grpc.Channel):
+    """See `channel`, and `grpc.Channel` for the methods."""
+
+    def __init__(self, client: ChannelClient) -> None:
+        self._client, self._methods = client, Methods(client)
+        self._subscribers: list[_Subscription] = []
+
+    def unary_unary(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method without streams."""
+        codec = request_serializer, response_deserializer
+        return _UnaryUnary(self._methods.get(method, (False, False), *codec))
+
+    def unary_stream(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method with a stream of responses."""
+        codec = request_serializer, response_deserializer
+        return _UnaryStream(self._methods.get(method, (False, True), *codec))
+
+    def stream_unary(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method with a stream of requests."""
+        codec = request_serializer, response_deserializer
+        return _StreamUnary(self._methods.get(method, (True, False), *codec))
+
+    def stream_stream(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method with streams both ways."""
+        codec = request_serializer, response_deserializer
+        return _StreamStream(self._methods.get(method, (True, True), *codec))
+
+    def subscribe(self, callback: Subscriber, try_to_connect: bool | None = False) -> None:
+        """Call `callback` with the state, and again after each change, on another thread."""
+        self._subscribers.append(_Subscription(callback, self._client.state(bool(try_to_connect))))
+        self._report_soon()
+
+    def unsubscribe(self, callback: Subscriber) -> None:
+        """End one subscription of `callback`."""
+        for each in list(self._subscribers):
+            if each.active and each.callback == callback:
+                each.active = False
+                break
+        self._report_soon()
+
+    def _report_soon(self) -> None:
+        if self._subscribers and not (thread := self._client.state_callbacks).waiting:
+            thread.run(self._report)
+
+    def _report(self) -> None:
+        """Report the state. Only this thread removes subscriptions, so they need no lock."""
+        self._client.watchers[self._report_soon] = None  # first, so that no change is missed
+        for each in list(self._subscribers):
+            each.report(self._client.state())
+            if not each.active:
+                self._subscribers.remove(each)
+        if not self._subscribers:  # the connections must not keep a dropped channel open
+            del self._client.watchers[self._report_soon]
+
+    def close(self) -> None:
+        """Close the connections; calls in flight end as CANCELLED. Any number of times."""
+        for each in list(self._subscribers):
+            each.active = False
+        self._client.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+class _Subscription:
+    """A callback of `Channel.subscribe`, which first gets the state in which it was added."""
+
+    def __init__(self, callback: Subscriber, first: grpc.ChannelConnectivity) -> None:
+        self.callback, self.active = callback, True
+        self._first = first
+        self._reported: grpc.ChannelConnectivity | None = None
+
+    def report(self, present: grpc.ChannelConnectivity) -> None:
+        for state in (self._reported or self._first, present):
+            if self.active and state is not self._reported:
+                self._reported = state
+                try:
+                    self.callback(state)
+                except Exception:
+                    log.exception("subscriber of a channel failed callback=%r", self.callback)
+
+
+class _MultiCallable:
+    """A method of a stub. Its arguments are grpcio's: the request, then those of `Arguments`."""
+
+    def __init__(self, method: Method) -> None:
+        self._method = method
+
+    def _start(self, request: Any, arguments: Arguments) -> Call:
+        state, streams = CallState(self._method), self._method.spec.streams
+        callbacks = self._method.client.call_callbacks
+        try:
+            state.start(request, arguments)
+        except RpcError as error:
+            state.end(None, error)
+            raise Call(state, callbacks) from error.__cause__
+        if streams[0] and state.exchange is not None:
+            state.exchange.send_on_thread(_requests(request))
+        return (StreamCall if streams[1] else Call)(state, callbacks)
+
+
+def _requests(source: Iterable[Any] | Iterator[Any]) -> Iterator[Any]:
+    """Yield the program's requests. Whatever it raises ends the call as UNKNOWN, as with grpcio."""
+    try:
+        # grpcio asks for nothing but `__next__`. A `for` would ask for `__iter__`.
+        step = getattr(source, "__next__", None) or iter(source).__next__
+        while True:
+            yield step()
+    except (StopIteration, GeneratorExit):
+        return
+    except BaseException as exc:
+        log.exception("iterator of a call's requests failed")
+        raise RpcError(StatusCode.UNKNOWN, f"cannot iterate the requests: {exc!r}") from exc
+
+
+@grpc.UnaryUnaryMultiCallable.register
+class _UnaryUnary(_MultiCallable):
+    def __call__(
+        self,
+        request: Any,
+        timeout: float | None = None,
+        metadata: Any = None,
+        credentials: grpc.CallCredentials | None = None,
+        wait_for_ready: bool | None = None,
+        compression: grpc.Compression | None = None,
+    ) -> Any:
+        given = timeout, metadata, credentials, wait_for_ready, compression
+        return self._run(request, given, None, {})
+
+    def with_call(self, request: Any, *given: Any, **named: Any) -> tuple[Any, Call]:
+        arguments, controller, started_s = (
+            Arguments(*given, **named),
+            ClientController(),
+            monotonic(),
+        )
+        headers: dict[str, str] = {}
+        response = self._run(request, arguments, controller, headers)
+        state = CallState(self._method, controller)
+        state.set_deadline(arguments.timeout, started_s)
+        return response, self._ended(state, headers, response, None)
+
+    def future(self, request: Any, *given: Any, **named: Any) -> Call:
+        return self._start(request, Arguments(*given, **named))
+
+    def _run(
+        self,
+        request: Any,
+        given: tuple[Any, Any, Any, Any, Any],
+        controller: ClientController | None,
+        headers: dict[str, str],
+    ) -> Any:
+        """Make the call on this thread, and add its initial metadata to `headers`."""
+        method = self._method
+        try:
+            options, plugins = method.options(*given, controller, True)
+            payload, options.on_headers = method.spec.encode(request), headers.update
+            if plugins:
+                waited(method.authenticate(options, plugins))
+            return run_blocking(options, payload)
+        except RpcError as error:
+            state = CallState(method, controller)
+            raise self._ended(state, headers, None, error.with_traceback(None)) from error.__cause__
+
+    def _ended(
+        self, state: CallState, headers: dict[str, str], response: Any, error: RpcError | None
+    ) -> Call:
+        settle(state.headers, headers, None)
+        state.end(response, error)
+        return Call(state, self._method.client.call_callbacks)
+
+
+@grpc.UnaryStreamMultiCallable.register
+class _UnaryStream(_MultiCallable):
+    def __call__(self, request: Any, *given: Any, **named: Any) -> Call:
+        return self._start(request, Arguments(*given, **named))
+
+
+@grpc.StreamUnaryMultiCallable.register
+class _StreamUnary(_MultiCallable):
+    def __call__(self, request_iterator: Any, *given: Any, **named: Any) -> Any:
+        return self.with_call(request_iterator, *given, **named)[0]
+
+    def with_call(self, request_iterator: Any, *given: Any, **named: Any) -> tuple[Any, Call]:
+        call = self.future(request_iterator, *given, **named)
+        try:
+            return call.result(), call
+        finally:
+            call.cancel()  # after Ctrl-C
+
+    def future(self, request_iterator: Any, *given: Any, **named: Any) -> Call:
+        return self._start(request_iterator, Arguments(*given, **named))
+
+
+@grpc.StreamStreamMultiCallable.register
+class _StreamStream(_MultiCallable):
+    def __call__(self, request_iterator: Any, *given: Any, **named: Any) -> Call:
+        return self._start(request_iterator, Arguments(*given, **named))

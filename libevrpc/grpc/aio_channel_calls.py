@@ -1,0 +1,299 @@
+"""What a coroutine holds of a call of a channel."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import abstractmethod
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterable,
+    AsyncIterator,
+    Callable,
+    Generator,
+    Iterable,
+)
+from contextlib import aclosing
+from functools import partial
+from typing import Any
+
+import grpc
+from grpc import aio
+
+from libevrpc.aio import send_all
+from libevrpc.client.future import CallFuture, cancel_error
+from libevrpc.client.streaming import Exchange, StreamHandle
+from libevrpc.errors import RpcError
+from libevrpc.grpc.channel_calls import END, NO_CALL_CREDENTIALS, Arguments, CallState, Method
+from libevrpc.grpc.channel_metadata import received_pairs
+from libevrpc.net.asyncio_bridge import running_loop
+from libevrpc.observe.failures import get_logger
+
+log = get_logger(__name__)
+
+Requests = Iterable[Any] | AsyncIterable[Any]
+
+ENDED = "the call has ended"
+ALL_WRITTEN = "done_writing has been called"
+ONE_STYLE = "use either an iterator, or read and write, for one direction of a call"
+
+
+class BaseCall(aio.Call):
+    """What the four kinds of calls need, with interceptors and without. On its loop."""
+
+    @abstractmethod
+    async def _response(self) -> Any:
+        """Return the only response."""
+
+    @abstractmethod
+    async def _read(self) -> Any:
+        """Return the next response, or `aio.EOF` if the call has ended well."""
+
+    @abstractmethod
+    async def _write(self, request: Any) -> None:
+        """Send a request; `END` is the end of the requests."""
+
+    @abstractmethod
+    async def debug_error_string(self) -> str:
+        """Return the error with its number, and the server that was called last."""
+
+
+class OneResponse(BaseCall):
+    """A call that is awaited."""
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._response().__await__()
+
+
+class ManyResponses(BaseCall):
+    """A call that is read."""
+
+    _iterates = _reads = False
+
+    def __aiter__(self) -> AsyncIterator[Any]:
+        if self._reads:
+            raise aio.UsageError(ONE_STYLE)
+        self._iterates = True
+        return _Responses(self._read)
+
+    async def read(self) -> Any:
+        """Return the next response; `grpc.aio.EOF` after the last one."""
+        if self._iterates and not self.done():
+            raise aio.UsageError(ONE_STYLE)
+        self._reads = True
+        return await self._read()
+
+
+class _Responses:
+    """Iterates a call. A generator would outlive a loop that is left, and so delay the cancel."""
+
+    def __init__(self, read: Callable[[], Any]) -> None:
+        self._read = read
+
+    def __aiter__(self) -> _Responses:
+        return self
+
+    async def __anext__(self) -> Any:
+        if (response := await self._read()) is aio.EOF:
+            raise StopAsyncIteration
+        return response
+
+
+class ManyRequests(BaseCall):
+    """A call that is written, unless it has an iterator of requests."""
+
+    async def write(self, request: Any) -> None:
+        """Send a request; wait while the server has not consumed enough of the earlier ones."""
+        await self._write(request)
+
+    async def done_writing(self) -> None:
+        """End the stream of requests. Any number of times."""
+        await self._write(END)
+
+
+class Call(BaseCall):
+    """A call that has started when it is made; see `grpc.aio.Call` for the methods.
+
+    Cancelling a task that waits for a response, or that writes, cancels the call.
+
+    Args:
+        request: the only one, or an iterator of them; None: the program calls `write`.
+    """
+
+    _all_written = False
+
+    def __init__(self, method: Method, request: Any, arguments: Arguments) -> None:
+        if arguments.credentials is not None and not method.client.secure:
+            raise aio.UsageError(NO_CALL_CREDENTIALS)
+        self._loop, self._state = running_loop(), CallState(method)
+        state, streams = self._state, method.spec.streams
+        self._has_iterator = streams[0] and request is not None
+        try:
+            state.start(request, arguments, self._loop)
+        except RpcError as error:
+            state.end(None, error)
+        if (exchange := state.exchange) is None:
+            return
+        if streams[1] or request is None:
+            self._handle = StreamHandle(exchange, request)
+        if self._has_iterator:
+            # The callback keeps the task alive: its loop has only a weak reference.
+            sending, loop = asyncio.create_task(_send(exchange, request)), self._loop
+            state.outcome.add_done_callback(lambda _: loop.post(sending.cancel))
+
+    def cancelled(self) -> bool:
+        """Return True if the call has ended as CANCELLED, by either side."""
+        return self.done() and self._state.code() is grpc.StatusCode.CANCELLED
+
+    def done(self) -> bool:
+        """Return True once the call has its status."""
+        return self._state.outcome.done()
+
+    def cancel(self) -> bool:
+        """Cancel the call, at the server too; return False if it is done already."""
+        return self._state.cancel()
+
+    def time_remaining(self) -> float | None:
+        """Return the seconds until the deadline; None: there is none."""
+        return self._state.time_remaining()
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        """Call `callback` with this object on its loop at the end; at once if that is over."""
+        if self.done():
+            callback(self)
+        else:
+            loop, job = self._loop, partial(self._loop.loop.call_soon, callback, self)
+            self._state.outcome.add_done_callback(
+                lambda _: job() if loop.on_loop() else loop.post(job)
+            )
+
+    async def initial_metadata(self) -> aio.Metadata:
+        """Wait for what the server sends before its first response."""
+        if (exchange := self._state.exchange) is not None:
+            fields = await exchange.stream.initial_metadata_async()
+        else:
+            await self._wait(self._state.headers)
+            fields = self._state.headers.result()
+        return aio.Metadata(*received_pairs(fields))
+
+    async def trailing_metadata(self) -> aio.Metadata:
+        """Wait for what the server sends with the status."""
+        return aio.Metadata(*(await self._ended()).trailers())
+
+    async def code(self) -> grpc.StatusCode:
+        """Wait for the status."""
+        return (await self._ended()).code()
+
+    async def details(self) -> str:
+        """Wait for the text of the status."""
+        return (await self._ended()).details()
+
+    async def debug_error_string(self) -> str:
+        """See `BaseCall`."""
+        return (await self._ended()).debug_text()
+
+    async def wait_for_connection(self) -> None:
+        """Wait until the stream is open, or a call without one is done; raise if it has failed."""
+        if (exchange := self._state.exchange) is None or not await exchange.stream.opened_async():
+            await self._ended()
+        if self.done():
+            await self._raise_error()
+
+    async def _response(self) -> Any:
+        try:
+            await self._wait(self._state.outcome)
+        except asyncio.CancelledError:
+            self.cancel()
+            raise
+        await self._raise_error()
+        return self._state.outcome.result()
+
+    async def _read(self) -> Any:
+        try:
+            response = END if self._state.exchange is None else await self._state.read_async()
+        except asyncio.CancelledError:
+            self.cancel()
+            raise
+        if response is not END:
+            return response
+        await self._raise_error()
+        return aio.EOF
+
+    async def _write(self, request: Any) -> None:
+        exchange = self._state.exchange
+        if self._has_iterator:
+            raise aio.UsageError(ONE_STYLE)
+        if request is END:
+            self._all_written = True
+            if exchange is not None:
+                exchange.stream.half_close()
+            return
+        if exchange is None or self.done() or self._all_written:
+            raise asyncio.InvalidStateError(ENDED if self.done() else ALL_WRITTEN)
+        try:
+            await exchange.stream.send_async(exchange.encode(request))
+        except asyncio.CancelledError:
+            self.cancel()
+            raise
+        except RpcError as error:
+            exchange.sending_failed(error)
+            await self._ended()
+            await self._raise_error()
+            raise asyncio.InvalidStateError(ENDED) from None
+
+    async def _raise_error(self) -> None:
+        """Raise how a call that is done has failed, if it has."""
+        state = self._state
+        if state.outcome.cancelled():
+            raise asyncio.CancelledError
+        if state.error is not None:
+            raise aio.AioRpcError(
+                state.code(),
+                await self.initial_metadata(),
+                aio.Metadata(*state.trailers()),
+                state.details(),
+                state.debug_text(),
+            ) from state.error.__cause__
+
+    async def _ended(self) -> CallState:
+        self._state.expect_no_reader()
+        await self._wait(self._state.outcome)
+        return self._state
+
+    async def _wait(self, future: CallFuture[Any]) -> None:
+        if future.done():
+            return
+        woken = self._loop.loop.create_future()
+
+        def wake(_: object = None) -> None:
+            if not self._loop.on_loop():
+                self._loop.post(wake)
+            elif not woken.done():
+                woken.set_result(None)
+
+        future.add_done_callback(wake)
+        try:
+            await woken
+        finally:
+            future.remove_done_callback(wake)
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._state!r}>"
+
+
+async def _send(exchange: Exchange, requests: Requests) -> None:
+    """Send the program's requests. An error of their iterator cancels the call, as with grpcio."""
+
+    async def guarded() -> AsyncGenerator[Any, None]:
+        try:
+            if isinstance(requests, AsyncIterable):
+                async for request in requests:
+                    yield request
+            else:
+                for request in requests:
+                    yield request
+        except Exception:
+            log.exception("iterator of a call's requests failed")
+            raise cancel_error() from None
+
+    async with aclosing(guarded()) as each:
+        await send_all(exchange, each)

@@ -1,0 +1,344 @@
+"""The methods and calls of a channel, as far as they are the same for threads and tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from time import monotonic
+from typing import Any, NamedTuple
+
+import grpc
+
+from libevrpc.channel.pending import CallLoop
+from libevrpc.client.controller import ClientController
+from libevrpc.client.drivers import start_future
+from libevrpc.client.future import CallFuture, cancel_error, is_orphaned, settle
+from libevrpc.client.options import CallOptions
+from libevrpc.client.streaming import Exchange
+from libevrpc.encoding.compress import CompressType
+from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
+from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
+from libevrpc.grpc.channel_credentials import (
+    Plugin,
+    PluginContext,
+    ask_plugins,
+    composite_call_credentials,
+)
+from libevrpc.grpc.channel_metadata import checked_fields, merged, received_pairs
+from libevrpc.protocols.engine import NO_DEADLINE_S
+from libevrpc.protocols.events import UNARY, Streams
+from libevrpc.protocols.metadata import Metadatum
+
+_METHODS_KEPT_MAX = 1024
+_COMPRESS_TYPES: Mapping[int, int] = {
+    grpc.Compression.Deflate: CompressType.ZLIB,
+    grpc.Compression.Gzip: CompressType.GZIP,
+}
+NO_CALL_CREDENTIALS = "credentials of calls need a channel with credentials or TLS"
+END = object()
+"""Follows the last response of a stream."""
+
+
+class Arguments(NamedTuple):
+    """What a program passes beside a request."""
+
+    timeout: float | None = None
+    metadata: Any = None
+    credentials: grpc.CallCredentials | None = None
+    wait_for_ready: bool | None = None
+    compression: grpc.Compression | None = None
+
+
+class Method:
+    """One method of a channel. Immutable, any thread."""
+
+    def __init__(
+        self,
+        client: ChannelClient,
+        path: str,
+        streams: Streams,
+        serializer: Serializer,
+        deserializer: Deserializer,
+    ) -> None:
+        self.client, self.path, self.codec = client, path, (serializer, deserializer)
+        self.spec = client.spec(path, streams, serializer, deserializer)
+        self._config = client.options.method(self.spec.service, self.spec.method)
+
+    def options(
+        self,
+        timeout: float | None,
+        metadata: Any,
+        credentials: object,
+        wait_for_ready: bool | None,
+        compression: int | None,
+        controller: ClientController | None,
+        waits: bool = False,
+    ) -> tuple[CallOptions, tuple[Plugin, ...]]:
+        """Return the options of one call, and the plugins that have yet to add their metadata.
+
+        Raises:
+            ValueError: the channel is closed, or the metadata is invalid.
+            UsageError: the credentials are not ours, or the call `waits` on a loop.
+            RpcError: UNAUTHENTICATED, the channel must not carry credentials.
+        """
+        client, config = self.client, self._config
+        plugins: tuple[Plugin, ...] = ()
+        if client.closed:
+            raise ValueError("the channel is closed")
+        if credentials is not None or client.call_credentials is not None:
+            metadata, plugins = self._authenticated(metadata, credentials)
+        if config.timeout_s is not None:
+            timeout = config.timeout_s if timeout is None else min(timeout, config.timeout_s)
+        if compression := client.compression if compression is None else compression:
+            controller = controller or ClientController()
+            controller.compress_type = _compress_type(compression)
+        options = client.call_options(
+            self.spec,
+            None if timeout is None else min(timeout, NO_DEADLINE_S),
+            controller,
+            None,
+            self.spec.idempotent,  # with any argument, the options are not shared with other calls
+            waits,
+            checked_fields(metadata) if metadata else None,
+        )
+        if config.wait_for_ready if wait_for_ready is None else wait_for_ready:
+            options.waits_for = client.connectivity(options.router, options.settings.loop)
+            options.set_timeout(options.timeout_s)
+        return options, plugins
+
+    def _authenticated(self, metadata: Any, given: Any) -> tuple[Any, tuple[Plugin, ...]]:
+        parts = self.client.call_credentials, given
+        both = composite_call_credentials(*(each for each in parts if each is not None))
+        if not self.client.secure:
+            raise RpcError(StatusCode.UNAUTHENTICATED, NO_CALL_CREDENTIALS)
+        return (*(metadata or ()), *both.pairs), both.plugins
+
+    def authenticate(self, options: CallOptions, plugins: tuple[Plugin, ...]) -> CallFuture[Any]:
+        """Ask the plugins; if the future succeeds, the options have their metadata."""
+        spec, deadline_s = self.spec, monotonic() + options.timeout_s
+        context = PluginContext(self.client.service_url(spec.service), spec.method)
+        asked, ready = ask_plugins(plugins, context, options), CallFuture[None]()
+
+        def add(_: object) -> None:
+            if (error := asked.exception()) is None:
+                options.metadata = merged(options.metadata or {}, asked.result())
+                options.set_timeout(deadline_s - monotonic())
+            settle(ready, None, error)
+
+        ready.on_cancel = asked.cancel
+        asked.add_done_callback(add)
+        return ready
+
+
+class Methods:
+    """Keeps the methods of a channel: interceptors ask for theirs again with each call."""
+
+    def __init__(self, client: ChannelClient) -> None:
+        self._client = client
+        self._kept: dict[tuple[object, ...], Method] = {}
+
+    def get(
+        self,
+        path: str | bytes,
+        streams: Streams,
+        serializer: Serializer,
+        deserializer: Deserializer,
+    ) -> Method:
+        """Return a method. Any thread."""
+        key = path.decode() if isinstance(path, bytes) else path, streams, serializer, deserializer
+        try:
+            method = self._kept.get(key)
+        except TypeError:  # a serializer has no hash
+            return Method(self._client, *key)
+        if method is None:
+            if len(self._kept) >= _METHODS_KEPT_MAX:
+                self._kept.clear()
+            method = self._kept[key] = Method(self._client, *key)
+        return method
+
+
+def _compress_type(compression: int) -> int:
+    if compression not in _COMPRESS_TYPES:
+        raise UsageError(f"compression is {compression!r}: must be a grpc.Compression")
+    return _COMPRESS_TYPES[compression]
+
+
+class CallState:
+    """One call, from its start until the program has dropped it. Thread-safe.
+
+    Attributes:
+        outcome: has the only response, or the `RpcError`. A stream of responses that has ended
+            well is done once they are read, so that a program may read until it is `done`.
+        headers: has the initial metadata of a call without a stream; empty if none has come.
+        exchange: of a call with a stream.
+    """
+
+    def __init__(self, method: Method, controller: ClientController | None = None) -> None:
+        self.outcome: CallFuture[Any] = CallFuture()
+        self.headers: CallFuture[Mapping[str, str]] = CallFuture()
+        self.exchange: Exchange | None = None
+        self._method, self._controller = method, controller or ClientController()
+        self._deadline_s: float | None = None
+        self._running: CallFuture[Any] | None = None  # the plugins, then a call without a stream
+        self._stream_ended: CallFuture[None] | None = None  # of a stream of responses
+        self._read_error: RpcError | None = None
+
+    def start(self, request: Any, arguments: Arguments, loop: CallLoop | None = None) -> None:
+        """Start the call. One without a stream runs on `loop`, if this is its thread.
+
+        Raises:
+            Exception: as `Method.options`; an `RpcError` also if the request cannot be serialized.
+        """
+        method, spec = self._method, self._method.spec
+        options, plugins = method.options(*arguments, self._controller)
+        payload = b"" if spec.streams[0] else spec.encode(request)
+        self.set_deadline(options.timeout_s, monotonic())
+        if spec.streams == UNARY:
+            options.on_headers = partial(settle, self.headers, error=None)
+        else:
+            self._open(options)
+        if not plugins:
+            self._send(options, payload, loop)
+            return
+
+        def go_on(asked: CallFuture[Any]) -> None:
+            send = partial(self._send, options, payload, loop)
+            if isinstance(error := asked.exception(), RpcError):
+                self.abort(error)
+            elif loop is None:
+                send()
+            else:
+                loop.post(send)
+
+        self._running = method.authenticate(options, plugins)
+        self._running.add_done_callback(go_on)
+
+    def set_deadline(self, timeout_s: float | None, started_s: float) -> None:
+        """Note the deadline, if there is one."""
+        if timeout_s is not None and timeout_s < NO_DEADLINE_S:
+            self._deadline_s = started_s + timeout_s
+
+    def _open(self, options: CallOptions) -> None:
+        exchange = self.exchange = Exchange(options, None)
+        stream, self.outcome = exchange.stream, exchange.ended
+        stream.compress_type = self._controller.compress_type or options.settings.compress_type
+
+        def on_end(error: RpcError | None) -> None:
+            if error is not None or stream.completed:
+                settle(exchange.ended, None, error)
+            settle(ended, None, None)
+
+        if stream.streams[1]:
+            ended = self._stream_ended = CallFuture()
+            stream.on_end.append(on_end)
+
+    def _send(self, options: CallOptions, payload: bytes, loop: CallLoop | None) -> None:
+        if self.exchange is not None:
+            self.exchange.start(options, payload)
+        elif not self.outcome.done():
+            running = self._running = start_future(options, payload, loop=loop)
+            running.add_done_callback(self._on_response)
+            if self.outcome.done():  # `abort` may have come before there was this future
+                running.cancel()
+
+    def _on_response(self, running: CallFuture[Any]) -> None:
+        error = running.exception()
+        self.end(None if error else running.result(), error)
+
+    def end(self, response: Any, error: Exception | None) -> None:
+        """Set the outcome of a call without a stream; the first one counts."""
+        settle(self.headers, {}, None)
+        settle(self.outcome, response, error)
+
+    def abort(self, error: RpcError) -> None:
+        """End the call at both ends, unless it has ended."""
+        if self.exchange is None:
+            self.end(None, error)
+        else:
+            self.exchange.finish(error)
+        if self._running is not None:
+            self._running.cancel()
+
+    def cancel(self) -> bool:
+        """Cancel the call; return False if it is done already."""
+        if self.outcome.done() or is_orphaned(self.outcome):
+            return False
+        self.abort(cancel_error())
+        return self.outcome.cancelled()
+
+    def time_remaining(self) -> float | None:
+        """Return the seconds until the deadline; None: there is none."""
+        return None if self._deadline_s is None else max(0.0, self._deadline_s - monotonic())
+
+    # -- a stream of responses ----------------------------------------------------------
+
+    def read(self) -> Any:
+        """Wait for the next response. After the last one, the call is done and this is `END`."""
+        assert self.exchange is not None
+        try:
+            return self._decoded(self.exchange, self.exchange.stream.receive())
+        except RpcError as error:
+            return self._stop_reading(error)
+
+    async def read_async(self) -> Any:
+        """See `read`."""
+        assert self.exchange is not None
+        try:
+            return self._decoded(self.exchange, await self.exchange.stream.receive_async())
+        except RpcError as error:
+            return self._stop_reading(error)
+
+    def _decoded(self, exchange: Exchange, data: bytes | None) -> Any:
+        response = END if data is None else exchange.decode(data)
+        if data is None or exchange.stream.completed:
+            exchange.finish(None)
+        return response
+
+    def _stop_reading(self, error: RpcError) -> object:
+        self.abort(error.with_traceback(None))
+        if self.error is None:  # the server had ended the call well, but a response is invalid
+            self._read_error = error
+        return END
+
+    def expect_no_reader(self) -> None:
+        """Let the call be done once its stream has ended, since the program waits for the end."""
+        if self._stream_ended is not None:
+            outcome = self.outcome
+            self._stream_ended.add_done_callback(lambda _: settle(outcome, None, None))
+
+    # -- once it is done ----------------------------------------------------------------
+
+    @property
+    def error(self) -> RpcError | None:
+        """Why the call has failed."""
+        error = self._read_error or self.outcome.exception()
+        assert error is None or isinstance(error, RpcError)
+        return error
+
+    def code(self) -> grpc.StatusCode:
+        """Return the status that gRPC prescribes."""
+        if (error := self.error) is None:
+            return grpc.StatusCode.OK
+        if error.errno == Errno.CLOSED and self._method.client.closed:
+            return grpc.StatusCode.CANCELLED
+        return grpc.StatusCode[(error.grpc_code or error.code).name]
+
+    def details(self) -> str:
+        """Return the text of the status."""
+        return "" if self.error is None else self.error.text
+
+    def debug_text(self) -> str:
+        """Return the error with its number, and the server that was called last."""
+        peer = self._controller.peer
+        return "" if self.error is None else f"{self.error}" + f" peer={peer}" * bool(peer)
+
+    def trailers(self) -> tuple[Metadatum, ...]:
+        """Return the trailing metadata."""
+        if self.error is not None:
+            return received_pairs(self.error.details)
+        return received_pairs(self._controller.response_metadata)
+
+    def __repr__(self) -> str:
+        if not self.outcome.done():
+            return f"{self._method.path} running"
+        return f"{self._method.path} {self.code()}: {self.details()}".removesuffix(": ")

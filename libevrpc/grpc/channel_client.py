@@ -1,0 +1,279 @@
+"""The client behind a channel: grpcio's defaults, the specs of its methods, and its state."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import grpc
+from google.protobuf import descriptor_pool
+
+from libevrpc.client.client import ClientBase
+from libevrpc.client.connectivity import Connectivity, State
+from libevrpc.client.method import BytesProtocol, MethodSpec, is_idempotent
+from libevrpc.client.options import CallSettings
+from libevrpc.client.router import Router
+from libevrpc.config import rules
+from libevrpc.config.settings import ClientSettings
+from libevrpc.errors import ConfigError, RpcError, StatusCode, UsageError
+from libevrpc.grpc.channel_credentials import ChannelCredentials, require_ours
+from libevrpc.grpc.channel_options import ChannelOptions, Options, our_target
+from libevrpc.net.dialer import Secure
+from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.listener import is_loopback
+from libevrpc.net.serial_thread import SerialThread
+from libevrpc.protocols.engine import NO_DEADLINE_S
+from libevrpc.protocols.events import Streams
+from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
+
+if TYPE_CHECKING:
+    import ssl
+    from pathlib import Path
+
+    from libevrpc.balancing.balancers import Balancer
+    from libevrpc.gen.arguments import ClientArguments
+
+    class ChannelArguments(ClientArguments, total=False):
+        """The keyword arguments of `RpcClient`, without its interceptors."""
+
+        wire: str | None
+        balancer: str | type[Balancer] | None
+        timeout_s: float | None
+        config: str | Path | None
+        ssl_context: ssl.SSLContext | None
+
+
+log = logging.getLogger(__name__)
+
+Serializer = Callable[[Any], bytes] | None
+Deserializer = Callable[[bytes], Any] | None
+
+_RECEIVE_BYTES_MAX = 4 * rules.MIB
+"""The default of grpc.max_receive_message_length."""
+_SAME_FOR_ALL = ("direct", "list", "dns", "lars")
+"""Kinds of targets whose servers do not depend on the service."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChannelSettings(ClientSettings):
+    """The settings of a client, with the defaults that grpcio's programs rely on."""
+
+    wire: str = rules.setting("grpc", "protocol of the servers", choices=("grpc", "prpc"))
+    timeout_s: float = rules.setting(NO_DEADLINE_S, "no deadline", 0.001, NO_DEADLINE_S)
+    stream_timeout_s: float = rules.setting(NO_DEADLINE_S, "no deadline", 0.001, NO_DEADLINE_S)
+    pass_deadline: bool = rules.setting(False, "a handler's calls have deadlines of their own")
+    calls_per_connection_max: int = rules.count(100_000, "calls wait for the server's streams")
+
+
+class ChannelClient(ClientBase):
+    """What the channels for threads and for asyncio have in common; see `channel`. Thread-safe.
+
+    Attributes:
+        secure: the connections may carry credentials of calls.
+        call_credentials, compression: of calls.
+        watchers: called on any thread when the state may have changed.
+        call_callbacks, state_callbacks: run the program's callbacks. They hold one job for each
+            callback that it has added, and one for all changes of the state.
+    """
+
+    _settings_class = ChannelSettings
+
+    def __init__(
+        self,
+        target: str,
+        credentials: ChannelCredentials | None,
+        options: Options | None,
+        compression: grpc.Compression | None,
+        settings: dict[str, Any],
+    ) -> None:
+        if credentials is not None:
+            require_ours(credentials, ChannelCredentials)
+        self._credentials = None if credentials is None or credentials.local else credentials
+        self.options = read = ChannelOptions(options, self._credentials is not None)
+        self._authority, self._silence_s_max = read.authority, read.silence_s_max
+        given = {name: value for name, value in settings.items() if value is not None}
+        settings = read.settings | self._read_limits(given) | given
+        if isinstance(target, str):
+            target = our_target(target, settings.get("balancer") is not None)
+        super().__init__(target, **settings)
+        if credentials is not None and credentials.local:
+            self._require_local()
+        self.secure = credentials is not None or self._secure is not None
+        self.call_credentials = None if credentials is None else credentials.call
+        self.compression = read.compression if compression is None else compression
+        self.watchers: dict[Callable[[], object], None] = {}
+        self._services: dict[str, None] = {}  # what the methods made so far are looked up by
+        self._one_lookup = self._target.service
+        if self._target.scheme in _SAME_FOR_ALL:
+            self._one_lookup = self._target.text
+        if read.ignored:
+            log.warning("channel options that have no effect: %s", "; ".join(read.ignored))
+
+    def _read_limits(self, settings: dict[str, Any]) -> dict[str, int]:
+        """Note the limits of messages, and return the settings that let such messages pass."""
+        send, receive = self.options.send_bytes_max, self.options.receive_bytes_max
+        if receive is None:
+            receive = settings.get("body_bytes_max") or _RECEIVE_BYTES_MAX
+        self._send_bytes_max, self._receive_bytes_max = (
+            rules.FRAME_BYTES_MAX if each is None or each < 0 else each for each in (send, receive)
+        )
+        longest = max(self._receive_bytes_max, 0 if send is None else self._send_bytes_max)
+        body_bytes = min(longest + META_ROOM_BYTES, rules.FRAME_BYTES_MAX)
+        if body_bytes <= ClientSettings().body_bytes_max:
+            return {}
+        return {"body_bytes_max": body_bytes, "inflated_bytes_max": body_bytes}
+
+    def _open_tls(self) -> Secure | None:
+        if self._credentials is not None:
+            if self._ssl_context is not None or self.settings.tls == "off":
+                raise ConfigError("credentials ask for TLS: leave out ssl_context and tls = off")
+            self._ssl_context = self._credentials.ssl_context()
+            if self.settings.wire == "grpc":
+                self._ssl_context.set_alpn_protocols(["h2"])
+        return super()._open_tls()
+
+    def _require_local(self) -> None:
+        hosts = [each.host for each in self._target.endpoints if each.host != "localhost"]
+        with contextlib.suppress(ValueError):  # a name
+            if self._target.scheme in ("direct", "list") and all(map(is_loopback, hosts)):
+                return
+        raise ConfigError(
+            f"target {self._target.text}: local credentials need a loopback address or a unix"
+            " socket; use ssl_channel_credentials"
+        )
+
+    def _call_settings(self, loop: EventLoop, resources: object) -> CallSettings:
+        made = super()._call_settings(loop, resources)
+        made.timeout_s_max, made.server_wait_s = NO_DEADLINE_S, self.settings.resolve_timeout_s
+        made.redials = False  # gRPC's doc/wait-for-ready.md: other calls "fail fast"
+        return made
+
+    def after_fork(self) -> None:
+        """See `ClientBase`."""
+        super().after_fork()
+        self._watch_lock = threading.Lock()
+        self._watched: dict[Router, Connectivity] = {}
+        # Callbacks may block, as with grpcio. One of a call may wait for the channel's state.
+        self.call_callbacks = SerialThread("libevrpc-callbacks")
+        self.state_callbacks = SerialThread("libevrpc-state")
+
+    @property
+    def closed(self) -> bool:
+        """True after `close`."""
+        return self._closed
+
+    def close(self) -> None:
+        """Close the connections; calls in flight fail."""
+        self._close()
+        _call_all(self.watchers)  # without a router, nothing else would call them
+
+    # -- methods ------------------------------------------------------------------------
+
+    def spec(
+        self, path: str, streams: Streams, serializer: Serializer, deserializer: Deserializer
+    ) -> MethodSpec:
+        """Return the spec of the method ``/pkg.Service/Method``.
+
+        Raises:
+            UsageError: the path has another form.
+        """
+        assert isinstance(self.client_protocol, BytesProtocol)
+        spec = self.client_protocol.bytes_spec(path.removeprefix("/"), self.options.user_agent)
+        self._services[lookup := self._one_lookup or spec.lookup] = None
+        idempotent = False
+        with contextlib.suppress(KeyError):  # the messages need not be protobuf's
+            idempotent = is_idempotent(descriptor_pool.Default().FindMethodByName(spec.label))
+        return replace(
+            spec,
+            lookup=lookup,
+            encode=_encoding(serializer, self._send_bytes_max),
+            parse=_parsing(deserializer, self._receive_bytes_max),
+            idempotent=idempotent,
+            status_retries=self.options.method(spec.service, spec.method).retries,
+        ).streaming(streams)
+
+    def service_url(self, service: str) -> str:
+        """Return how the plugins of credentials are told which service is called."""
+        endpoints = self._target.endpoints
+        host = self._authority or (endpoints[0].address if endpoints else "")
+        return f"https://{host.removesuffix(':443')}/{service}"
+
+    # -- the state ----------------------------------------------------------------------
+
+    def connectivity(self, router: Router, loop: EventLoop) -> Connectivity:
+        """Return what watches the connections of a router."""
+        on_change = partial(_call_all, self.watchers)  # a router must not keep its client alive
+        with self._watch_lock:
+            if router not in self._watched:
+                self._watched[router] = Connectivity(router, loop, self.options.backoff, on_change)
+            return self._watched[router]
+
+    def state(self, connect: bool = False) -> grpc.ChannelConnectivity:
+        """Return the best state of the channel's services; then begin to `connect` to them.
+
+        Raises:
+            UsageError: there is nothing to connect to, since no service is known.
+        """
+        services = [self._one_lookup] if self._one_lookup else list(self._services)
+        if connect and not services and not self._closed:
+            raise UsageError(
+                f"target {self._target.text} has servers for each service: make the stub before"
+                " you wait for the channel"
+            )
+        try:
+            routes = [self.route(each) for each in services]
+        except UsageError:
+            if not self._closed:
+                raise
+        if self._closed:
+            return grpc.ChannelConnectivity.SHUTDOWN
+        watched = [self.connectivity(router, settings.loop) for router, settings in routes]
+        best = min((each.state() for each in watched), default=State.IDLE)
+        for each in watched if connect else ():
+            each.connect()
+        return grpc.ChannelConnectivity[best.name]
+
+
+def _call_all(watchers: Iterable[Callable[[], object]]) -> None:
+    for watcher in list(watchers):
+        watcher()
+
+
+# The statuses below are those of gRPC's doc/statuscodes.md.
+
+
+def _encoding(serializer: Serializer, bytes_max: int) -> Callable[[Any], bytes]:
+    def encode(request: Any) -> bytes:
+        try:
+            data = request if serializer is None else serializer(request)
+            if not isinstance(data, bytes):
+                raise TypeError(f"it is {type(data).__name__}, not bytes")
+        except Exception as exc:
+            raise RpcError(StatusCode.INTERNAL, f"cannot serialize the request: {exc!r}") from exc
+        if len(data) > bytes_max:
+            raise _too_long("request", len(data), bytes_max, "send")
+        return data
+
+    return encode
+
+
+def _parsing(deserializer: Deserializer, bytes_max: int) -> Callable[[bytes], Any]:
+    def parse(data: bytes) -> Any:
+        if len(data) > bytes_max:
+            raise _too_long("response", len(data), bytes_max, "receive")
+        try:
+            return data if deserializer is None else deserializer(data)
+        except Exception as exc:
+            raise RpcError(StatusCode.INTERNAL, f"cannot parse the response: {exc!r}") from exc
+
+    return parse
+
+
+def _too_long(what: str, size: int, bytes_max: int, direction: str) -> RpcError:
+    text = f"{what} of {size} bytes, limit {bytes_max} (grpc.max_{direction}_message_length)"
+    return RpcError(StatusCode.RESOURCE_EXHAUSTED, text).over_grpc(StatusCode.RESOURCE_EXHAUSTED)

@@ -1,0 +1,214 @@
+"""The credentials of channels and calls. They replace grpcio's, whose objects hide their keys."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import os
+import ssl
+import threading
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, replace
+from functools import partial
+from time import monotonic
+from typing import Any, NamedTuple, TypeVar
+
+import grpc
+
+from libevrpc.client.future import CallFuture, settle
+from libevrpc.client.options import CallOptions
+from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, with_article
+from libevrpc.grpc.channel_metadata import checked_fields
+
+Plugin = Callable[[Any, Any], object]
+"""A `grpc.AuthMetadataPlugin`: it gets a context, and a callback for its metadata or error."""
+_Kind = TypeVar("_Kind")
+
+
+class CallCredentials(grpc.CallCredentials):
+    """Adds metadata to each call. Immutable.
+
+    Attributes:
+        pairs: the metadata that is known in advance.
+        plugins: are asked for further metadata before each call.
+    """
+
+    def __init__(
+        self, pairs: tuple[tuple[str, str], ...] = (), plugins: tuple[Plugin, ...] = ()
+    ) -> None:
+        self.pairs, self.plugins = pairs, plugins
+
+
+@dataclass(frozen=True)
+class ChannelCredentials(grpc.ChannelCredentials):
+    """How a channel protects its connections; see `ssl_channel_credentials`.
+
+    Attributes:
+        local: there is no TLS, and the servers must be on this machine.
+        call: for every call of the channel.
+    """
+
+    root_certificates: bytes | None = field(default=None, repr=False)
+    private_key: bytes | None = field(default=None, repr=False)
+    certificate_chain: bytes | None = field(default=None, repr=False)
+    local: bool = False
+    call: CallCredentials | None = None
+
+    def ssl_context(self) -> ssl.SSLContext:
+        """Return a new context with these certificates.
+
+        Raises:
+            ConfigError: one of them is invalid.
+        """
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.options |= ssl.OP_NO_RENEGOTIATION
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as for `tls_ca_file`
+        place = "root_certificates"
+        try:
+            if self.root_certificates is not None:
+                with _as_file(self.root_certificates) as path:
+                    context.load_verify_locations(path)
+            elif path := os.environ.get(place := "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", ""):
+                context.load_verify_locations(path)
+            else:
+                context.load_default_certs()
+            place = "private_key and certificate_chain"
+            if self.private_key or self.certificate_chain:
+                both = b"\n".join((self.private_key or b"", self.certificate_chain or b""))
+                with _as_file(both) as path:
+                    context.load_cert_chain(path, password="")  # never ask at the terminal
+        except OSError as exc:
+            raise ConfigError(f"{place}: must be PEM, without a password: {exc}") from None
+        return context
+
+
+def ssl_channel_credentials(
+    root_certificates: bytes | None = None,
+    private_key: bytes | None = None,
+    certificate_chain: bytes | None = None,
+) -> ChannelCredentials:
+    """Return credentials for TLS. All three are PEM; without roots, those of the system count.
+
+    Raises:
+        TypeError: one is not bytes.
+    """
+    for each in (root_certificates, private_key, certificate_chain):
+        if not isinstance(each, bytes | None):
+            raise TypeError(f"certificates and keys must be bytes, not {type(each).__name__}")
+    return ChannelCredentials(root_certificates, private_key, certificate_chain)
+
+
+def local_channel_credentials(local_connect_type: object = None) -> ChannelCredentials:
+    """Return credentials without TLS, for loopback addresses and unix sockets alike."""
+    return ChannelCredentials(local=True)
+
+
+def access_token_call_credentials(access_token: str) -> CallCredentials:
+    """Return credentials that send ``authorization: Bearer TOKEN``."""
+    return CallCredentials(pairs=(("authorization", f"Bearer {access_token}"),))
+
+
+def metadata_call_credentials(metadata_plugin: Plugin, name: str | None = None) -> CallCredentials:
+    """Return credentials that ask a `grpc.AuthMetadataPlugin` before each call, on a new thread.
+
+    As with grpcio, it sees the context variables of the caller of this function.
+    """
+    context = contextvars.copy_context()
+    return CallCredentials(plugins=(lambda *given: context.copy().run(metadata_plugin, *given),))
+
+
+def composite_call_credentials(*call_credentials: CallCredentials) -> CallCredentials:
+    """Return credentials that send the metadata of all of these."""
+    parts = [require_ours(each, CallCredentials) for each in call_credentials]
+    pairs = tuple(pair for each in parts for pair in each.pairs)
+    return CallCredentials(pairs, tuple(plugin for each in parts for plugin in each.plugins))
+
+
+def composite_channel_credentials(
+    channel_credentials: ChannelCredentials, *call_credentials: CallCredentials
+) -> ChannelCredentials:
+    """Return a channel's credentials with those of all its calls."""
+    given = require_ours(channel_credentials, ChannelCredentials)
+    earlier = () if given.call is None else (given.call,)
+    return replace(given, call=composite_call_credentials(*earlier, *call_credentials))
+
+
+def require_ours(credentials: object, kind: type[_Kind]) -> _Kind:
+    """Return credentials of this kind.
+
+    Raises:
+        ConfigError: they are grpcio's, or something else.
+    """
+    if isinstance(credentials, kind):
+        return credentials
+    makers = "ssl_channel_credentials or local_channel_credentials"
+    if kind is CallCredentials:
+        makers = "access_token_call_credentials or metadata_call_credentials"
+    found = with_article(f"{type(credentials).__module__}.{type(credentials).__name__}")
+    raise ConfigError(
+        f"credentials are {found}: make them with libevrpc.grpc.{makers}, since grpcio's own"
+        " objects hide what they hold"
+    )
+
+
+class PluginContext(NamedTuple):
+    """The `grpc.AuthMetadataContext` of a call."""
+
+    service_url: str
+    method_name: str
+
+
+def ask_plugins(
+    plugins: tuple[Plugin, ...], context: PluginContext, options: CallOptions
+) -> CallFuture[dict[str, str]]:
+    """Return the future of the plugins' metadata. The call's deadline ends it, or the client's end.
+
+    The plugins run on a thread of their own, since they may block while they renew a token.
+    """
+    fields: CallFuture[dict[str, str]] = CallFuture()
+    router, loop = options.router, options.settings.loop
+
+    def ask(left: tuple[Plugin, ...], pairs: tuple[Any, ...]) -> None:
+        def answer(metadata: Any, error: object) -> None:
+            if error is None:
+                ask(left[1:], (*pairs, *(metadata or ())))
+            else:
+                refuse(error)
+
+        try:
+            if left:
+                left[0](context, answer)
+            else:
+                settle(fields, checked_fields(pairs), None)
+        except Exception as exc:  # noqa: BLE001 - the caller gets it
+            refuse(exc)
+
+    def refuse(cause: object) -> None:
+        # UNAUTHENTICATED by gRPC's doc/statuscodes.md.
+        text = f"the credentials have given no metadata: {cause}"
+        settle(fields, None, RpcError(StatusCode.UNAUTHENTICATED, text))
+
+    def give_up(errno: Errno) -> None:
+        settle(fields, None, RpcError.from_errno(errno, "the credentials have not answered"))
+
+    def arm() -> None:
+        timer = loop.call_at(deadline_s, partial(give_up, Errno.TIMED_OUT))
+        fields.add_done_callback(lambda _: loop.post(partial(loop.cancel, timer)))
+
+    deadline_s, on_close = monotonic() + options.timeout_s, partial(give_up, Errno.CLOSED)
+    loop.post(arm)
+    router.call_when(router.client_closed, on_close)
+    fields.add_done_callback(lambda _: router.forget_callback(on_close))
+    fields.on_cancel = partial(give_up, Errno.CANCELLED)
+    work = partial(ask, plugins, ())
+    threading.Thread(target=work, name="libevrpc-credentials", daemon=True).start()
+    return fields
+
+
+@contextlib.contextmanager
+def _as_file(data: bytes) -> Iterator[str]:
+    """Give the path of a file in memory: `ssl` reads keys only from files."""
+    with open(os.memfd_create("pem"), "wb") as file:
+        file.write(data)
+        file.flush()
+        yield f"/proc/self/fd/{file.fileno()}"

@@ -1,0 +1,160 @@
+"""`Call`: what a thread holds of a call of a channel."""
+
+from __future__ import annotations
+
+import contextvars
+from collections.abc import Callable
+from functools import partial
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+import grpc
+
+from libevrpc.client.streaming import StreamHandle
+from libevrpc.grpc.channel_calls import END, CallState
+from libevrpc.grpc.channel_metadata import received_pairs
+from libevrpc.net.serial_thread import SerialThread
+
+if TYPE_CHECKING:
+    _Future = grpc.Future[Any]
+else:
+    _Future = grpc.Future  # only its stub is generic
+
+
+class Call(grpc.RpcError, grpc.Call, _Future):
+    """A call, its future and its error in one object, as grpcio's programs expect. Thread-safe.
+
+    The methods are those of the three base classes. Those for status and metadata wait for them.
+
+    Args:
+        callbacks: runs the program's callbacks.
+    """
+
+    def __init__(self, state: CallState, callbacks: SerialThread) -> None:
+        super().__init__()
+        self._state, self._callbacks = state, callbacks
+
+    def is_active(self) -> bool:
+        """Return True until the call is done."""
+        return not self._state.outcome.done()
+
+    running = is_active
+
+    def done(self) -> bool:
+        """Return True once the call has its status."""
+        return self._state.outcome.done()
+
+    def cancel(self) -> bool:
+        """Cancel the call, at the server too; return False if it is done already."""
+        return self._state.cancel()
+
+    def cancelled(self) -> bool:
+        """Return True if the call ended by `cancel`."""
+        return self._state.outcome.cancelled()
+
+    def time_remaining(self) -> Any:
+        """Return the seconds until the deadline; None: there is none."""
+        return self._state.time_remaining()
+
+    def add_callback(self, callback: Callable[[], object]) -> bool:
+        """Run `callback` at the end of the call; return False, and do not, if that is over."""
+        if self.done():
+            return False
+        self._run_at_end(callback)
+        return True
+
+    def add_done_callback(self, fn: Callable[[Any], object]) -> None:
+        """Call `fn` with this object at the end of the call; at once if that is over."""
+        if self.done():
+            fn(self)
+        else:
+            self._run_at_end(partial(fn, self))
+
+    def _run_at_end(self, callback: Callable[[], object]) -> None:
+        callbacks = self._callbacks
+        job = partial(contextvars.Context().run, callback)
+        self._state.outcome.add_done_callback(lambda _: callbacks.run(job))
+
+    def initial_metadata(self) -> Any:
+        """Return what the server has sent before its first response."""
+        if (exchange := self._state.exchange) is not None:
+            return received_pairs(exchange.stream.initial_metadata(None))
+        return received_pairs(self._state.headers.result())
+
+    def trailing_metadata(self) -> Any:
+        """Return what the server has sent with the status."""
+        return self._ended().trailers()
+
+    def code(self) -> grpc.StatusCode:
+        """Return the status."""
+        return self._ended().code()
+
+    def details(self) -> str:
+        """Return the text of the status."""
+        return self._ended().details()
+
+    def debug_error_string(self) -> str:
+        """Return the error with its number, and the server that was called last."""
+        return self._ended().debug_text()
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Return the response. Raises this object if the call has failed; else as `exception`."""
+        if self.exception(timeout) is not None:
+            raise self
+        return self._state.outcome.result()
+
+    def exception(self, timeout: float | None = None) -> Self | None:
+        """Return this object if the call has failed.
+
+        Raises:
+            grpc.FutureTimeoutError: it is not done within `timeout` seconds; it goes on.
+            grpc.FutureCancelledError: it was cancelled.
+        """
+        state = self._ended(timeout)
+        if self.cancelled():
+            raise grpc.FutureCancelledError
+        return None if state.error is None else self
+
+    def traceback(self, timeout: float | None = None) -> TracebackType | None:
+        """Return a traceback if the call has failed. Raises as `exception`."""
+        try:
+            self.result(timeout)
+        except Call:
+            return self.__traceback__
+        return None
+
+    def _ended(self, timeout_s: float | None = None) -> CallState:
+        state = self._state
+        if not state.outcome.done():
+            state.expect_no_reader()
+            try:
+                state.outcome.exception(timeout_s)
+            except TimeoutError:
+                raise grpc.FutureTimeoutError from None
+        return state
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._state!r}>"
+
+    __str__ = __repr__
+
+
+class StreamCall(Call):
+    """A call with a stream of responses, and their iterator. Dropping it cancels the call."""
+
+    def __init__(self, state: CallState, callbacks: SerialThread) -> None:
+        super().__init__(state, callbacks)
+        assert state.exchange is not None
+        self._handle = StreamHandle(state.exchange, ())
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        if (response := self._state.read()) is not END:
+            return response
+        if self._state.error is not None:
+            raise self
+        raise StopIteration
+
+    next = __next__
