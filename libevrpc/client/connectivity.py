@@ -23,9 +23,9 @@ as ready if it answers later."""
 
 
 class State(IntEnum):
-    """The states of gRPC's doc/connectivity-semantics-and-api.md.
+    """The states of a channel, as in gRPC's "connectivity-semantics-and-api".
 
-    Of several states the lowest counts, which is the order in its doc/load-balancing.md.
+    Of several states the lowest counts, which is the order in its "load-balancing".
     """
 
     READY = 0

@@ -150,7 +150,7 @@ class ChannelClient(ClientBase):
     def _call_settings(self, loop: EventLoop, resources: object) -> CallSettings:
         made = super()._call_settings(loop, resources)
         made.timeout_s_max, made.server_wait_s = NO_DEADLINE_S, self.settings.resolve_timeout_s
-        made.redials = False  # gRPC's doc/wait-for-ready.md: other calls "fail fast"
+        made.redials = False  # gRPC's "wait-for-ready": other calls "fail fast"
         return made
 
     def after_fork(self) -> None:
@@ -244,7 +244,7 @@ def _call_all(watchers: Iterable[Callable[[], object]]) -> None:
         watcher()
 
 
-# The statuses below are those of gRPC's doc/statuscodes.md.
+# The statuses below are those of gRPC's "statuscodes".
 
 
 def _encoding(serializer: Serializer, bytes_max: int) -> Callable[[Any], bytes]:

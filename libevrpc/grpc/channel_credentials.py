@@ -184,7 +184,7 @@ def ask_plugins(
             refuse(exc)
 
     def refuse(cause: object) -> None:
-        # UNAUTHENTICATED by gRPC's doc/statuscodes.md.
+        # UNAUTHENTICATED by gRPC's "statuscodes".
         text = f"the credentials have given no metadata: {cause}"
         settle(fields, None, RpcError(StatusCode.UNAUTHENTICATED, text))
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from libevrpc.protocols.metadata import Metadatum, fields_of, joined, pairs_of, values_of
 
-# "Custom-Metadata" in gRPC's doc/PROTOCOL-HTTP2.md.
+# "Custom-Metadata" in gRPC's "PROTOCOL-HTTP2".
 _KEY = re.compile(r"[0-9a-z_.-]+")
 _TEXT = re.compile(r"[ -~]*")
 _OF_TRANSPORT = frozenset(

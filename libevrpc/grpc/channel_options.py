@@ -31,7 +31,7 @@ _ALWAYS_SO = {
 
 
 def our_target(target: str, balances: bool) -> str:
-    """Return a target of gRPC's doc/naming.md as we write it; ours stay as they are.
+    """Return a target of gRPC's "naming" as we write it; ours stay as they are.
 
     Args:
         balances: the calls are spread over all addresses of a name. Otherwise they go to the first
@@ -104,12 +104,12 @@ class ChannelOptions:
         self.authority = self._text("default_authority") or override
         checked_name = override or re.sub(r":\d+$", "", self.authority)
         interval_s = self._seconds("keepalive_time_ms")
-        timeout_s = self._seconds("keepalive_timeout_ms") or 20.0  # gRPC's doc/keepalive.md
+        timeout_s = self._seconds("keepalive_timeout_ms") or 20.0  # gRPC's "keepalive"
         self.silence_s_max = interval_s + timeout_s if interval_s else 0.0
         self.settings: dict[str, Any] = {
             "tls_server_name": checked_name if secure and checked_name else None,
             "header_bytes_max": self._number("max_metadata_size"),
-            # gRPC's doc/connection-backoff.md calls it MIN_CONNECT_TIMEOUT.
+            # gRPC's "connection-backoff" calls it MIN_CONNECT_TIMEOUT.
             "connect_timeout_s": self._seconds("min_reconnect_backoff_ms"),
         }
         self.backoff = self._read_backoff()
@@ -154,7 +154,7 @@ class ChannelOptions:
             self.ignored.append(f"{place} {', '.join(names)}")
 
     def _read_service_config(self, retries: bool) -> None:
-        """Read the parts of gRPC's doc/service_config.md that we honour."""
+        """Read the parts of gRPC's "service_config" that we honour."""
         text = self._text("service_config")
         try:
             config = json.loads(text or "{}")
