@@ -218,5 +218,24 @@ def test_our_servers_by_their_center_with_a_token(rpc_serve, tmp_path, wire):
             server.stop(0)
 
 
+def test_compression_of_the_channel_and_of_a_call(rpc_serve):
+    address = rpc_serve(Kinds(), body_bytes_max=20_000).address  # only compressed requests fit
+    gzip = [("grpc.default_compression_algorithm", grpc.Compression.Gzip)]
+    with libevrpc.grpc.channel(address, options=gzip) as channel:
+        long, plain = message(bytes(30_000)), grpc.Compression.NoCompression
+        for method, request in (
+            (channel.unary_unary("/kinds.Kinds/Up", *CODEC), long),
+            (channel.stream_unary("/kinds.Kinds/Up", *CODEC), [long]),
+        ):
+            assert method(request) == message(b"30000")
+            with fails_with("RESOURCE_EXHAUSTED"):
+                method(request, compression=plain)
+
+
+def test_our_server_gives_the_channel_the_statuses_of_grpc(rpc_serve):
+    with libevrpc.grpc.channel(rpc_serve(Kinds()).address) as channel, fails_with("INTERNAL"):
+        channel.unary_unary("/kinds.Kinds/One")(b"\xff")
+
+
 def test_invalid_base64_of_a_server_is_left_out():
     assert received_pairs({"a-bin": "x", "b": "x", "grpc-status": "5"}) == (("b", "x"),)

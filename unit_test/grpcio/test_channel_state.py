@@ -8,9 +8,12 @@ import threading
 
 import grpc
 import pytest
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc import ChannelConnectivity as State
 
 import libevrpc.grpc
+from libevrpc.channel import heartbeats
 from libevrpc.client import attempts
 from unit_test.support.grpcio_channels import BOTH, ONE, fails_with, grpcio_server, run
 from unit_test.support.grpcio_channels import no_leak as no_leak
@@ -108,6 +111,43 @@ def test_a_proxy_without_its_server_is_not_ready_and_is_dialled_rarely():
         assert not any(each.done() for each in futures)
         channel.close()
         assert {each.code() for each in futures} == {grpc.StatusCode.CANCELLED}
+
+
+def test_a_stream_notices_that_its_server_has_just_gone(later, monkeypatch):
+    monkeypatch.setattr(heartbeats, "IDLE_S", WAIT_S)  # so no thread reads the idle connection
+    with libevrpc.grpc.channel(later) as channel:
+        with grpcio_server(later):
+            for _ in range(3):
+                channel.unary_unary(ONE)(b"")
+        with grpcio_server(later):
+            assert list(channel.stream_stream(BOTH)([b"a"])) == [b"a"]
+
+
+def test_only_an_idempotent_method_is_repeated_after_its_connection_broke():
+    types = dict.fromkeys(("input_type", "output_type"), ".repeats.Nothing")
+    read = {"name": "Read", "options": {"idempotency_level": "IDEMPOTENT"}, **types}
+    file = FileDescriptorProto(
+        name="repeats.proto",
+        package="repeats",
+        message_type=[{"name": "Nothing"}],
+        service=[{"name": "Store", "method": [read, {"name": "Write", **types}]}],
+    )
+    descriptor_pool.Default().AddSerializedFile(file.SerializeToString())
+    for name, tries in (("Write", 1), ("Read", 2)):
+        with peer(b"") as (address, accepted):
+            with libevrpc.grpc.channel(address, retries_max=1) as ours, fails_with("UNAVAILABLE"):
+                ours.unary_unary(f"/repeats.Store/{name}")(b"")
+            assert len(accepted) == tries
+
+
+def test_requests_name_the_authority_of_the_options():
+    options, received = [("grpc.default_authority", "other.example.org")], b""
+    with peer() as (address, accepted), libevrpc.grpc.channel(address, options=options) as channel:
+        channel.unary_unary(ONE).future(b"last bytes")
+        wait_until(lambda: accepted)
+        while b"last bytes" not in received:
+            received += accepted[0].recv(4096)
+    assert b"other.example.org" in received
 
 
 def test_only_so_many_calls_wait(monkeypatch):
