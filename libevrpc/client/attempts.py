@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint
-from libevrpc.balancing.retry import FailureKind, Retry, kind_of
+from libevrpc.balancing.retry import FailureKind, GiveUp, Retry, kind_of
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
 from libevrpc.channel.stream import ClientStream
@@ -34,9 +34,9 @@ _READY_WAIT_S = 5.0
 """A call waits for a ready server in steps of this length, since the timer of a wait holds the
 request, and the deadline may never come."""
 _WAITING_MAX = 100_000
-"""Futures and coroutines that wait so for one service; further ones fail."""
+"""Futures and coroutines that may wait for one service to be ready; further ones fail."""
 _READY_RETRY_S = 0.05
-"""The pause of such a call after a server has refused it although one seemed ready."""
+"""The pause of a call that waits for a ready server, after a try that no server has taken."""
 _SENT = Reply(0, 0, "", b"")
 """The end of a one-way call."""
 
@@ -266,15 +266,19 @@ class Attempts:
             now_s=now_s,
             deadline_s=self.deadline_s,
         )
-        retry = step if isinstance(step, Retry) else None
-        unreached = not (options.settings.redials or sent or error.errno == Errno.STOPPING)
-        if unreached and call.dialled and not router.has_untried((*self._tried, endpoint)):
-            retry = None
-        retry = retry or self._further_retry(call, error, sent, now_s)
-        if retry is not None:
+        if not isinstance(step, Retry) or self._fails_fast(call, error, sent):
+            step = self._further_retry(call, error, sent, now_s) or GiveUp("no further retry")
+        if isinstance(step, Retry):
             self._note_retry(endpoint, error)
-            return retry
+            return step
         return _joined(error, router.registry_error() if broken and not sent else None)
+
+    def _fails_fast(self, call: ClientCall, error: RpcError, sent: bool) -> bool:
+        """Return True if the call is to end because the last server could not be connected."""
+        options = self.options
+        unreached = call.dialled and not sent and error.errno != Errno.STOPPING
+        tried = (*self._tried, call.endpoint)
+        return options.settings.fails_fast and unreached and not options.router.has_untried(tried)
 
     def _further_retry(
         self, call: ClientCall, error: RpcError, sent: bool, now_s: float
@@ -327,14 +331,15 @@ class Attempts:
     def wait_error(self, wait: Wait) -> RpcError:
         """Return the error of a call that waits no longer."""
         options, registry_error = self.options, self.options.router.registry_error()
-        last = wait.error or (options.waits_for and options.waits_for.last_error())
-        error = (
-            _joined(last, registry_error) if last else registry_error or no_server_error(options)
-        )
+        if last := wait.error or (options.waits_for and options.waits_for.last_error()):
+            error = _joined(last, registry_error)
+        else:
+            error = registry_error or no_server_error(options)
+        if not options.settings.fails_fast:
+            return error
         expired = wait.until_s >= self.deadline_s
-        return copy(error).over_grpc(
-            StatusCode.DEADLINE_EXCEEDED if expired else StatusCode.UNAVAILABLE
-        )
+        code = StatusCode.DEADLINE_EXCEEDED if expired else StatusCode.UNAVAILABLE
+        return copy(error).over_grpc(code)  # other calls may have the same error
 
     # -- the end ------------------------------------------------------------------------
 

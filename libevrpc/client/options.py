@@ -48,7 +48,8 @@ class CallSettings:
         frame_bytes_max: the same with its metadata.
         timeout_s_max: longest time-out of a call.
         server_wait_s: how long a call waits for a server to be listed, at most.
-        redials: a server that could not be connected is retried, even if there is no other one.
+        fails_fast: a call ends once it has failed to connect to each server, as in gRPC's
+            "wait-for-ready".
     """
 
     __slots__ = ("__dict__", "frame_bytes_max", "intercepted", "request_bytes_max")
@@ -67,7 +68,7 @@ class CallSettings:
         self.inflated_bytes_max = settings.inflated_bytes_max
         self.request_bytes_max = settings.body_bytes_max - META_ROOM_BYTES
         self.frame_bytes_max = settings.body_bytes_max
-        self.timeout_s_max, self.server_wait_s, self.redials = TIMEOUT_S_MAX, inf, True
+        self.timeout_s_max, self.server_wait_s, self.fails_fast = TIMEOUT_S_MAX, inf, False
 
 
 @dataclass(slots=True, eq=False, repr=False)

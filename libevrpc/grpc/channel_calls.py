@@ -197,21 +197,22 @@ class CallState:
             options.on_headers = partial(settle, self.headers, error=None)
         else:
             self._open(options)
-        if not plugins:
-            self._send(options, payload, loop)
-            return
+        send = partial(self._send, options, payload, loop)
+        send_soon = send if loop is None else partial(loop.post, send)
 
         def go_on(asked: CallFuture[Any]) -> None:
-            send = partial(self._send, options, payload, loop)
             if isinstance(error := asked.exception(), RpcError):
                 self.abort(error)
-            elif loop is None:
-                send()
             else:
-                loop.post(send)
+                send_soon()
 
-        self._running = method.authenticate(options, plugins)
-        self._running.add_done_callback(go_on)
+        if plugins:
+            self._running = method.authenticate(options, plugins)
+            self._running.add_done_callback(go_on)
+        elif self.exchange is None:
+            send()
+        else:  # other threads end a stream, but a coroutine must not find it ended before it waits
+            send_soon()
 
     def set_deadline(self, timeout_s: float | None, started_s: float) -> None:
         """Note the deadline, if there is one."""

@@ -150,7 +150,7 @@ class ChannelClient(ClientBase):
     def _call_settings(self, loop: EventLoop, resources: object) -> CallSettings:
         made = super()._call_settings(loop, resources)
         made.timeout_s_max, made.server_wait_s = NO_DEADLINE_S, self.settings.resolve_timeout_s
-        made.redials = False  # gRPC's "wait-for-ready": other calls "fail fast"
+        made.fails_fast = True
         return made
 
     def after_fork(self) -> None:
