@@ -134,6 +134,8 @@ class Attempts:
                 return RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
             self.options.waits_for.connect()
             return self._wait(router.ready, None, now_s)
+        if self._status_retries and now_s >= self.deadline_s:
+            return RpcError.from_errno(Errno.TIMED_OUT, "deadline reached before the next retry")
         try:
             picked = router.pick(self.options.key, self._tried, now_s)
         except RpcError as error:  # the client is closed, or every server is at its limit

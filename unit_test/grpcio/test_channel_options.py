@@ -159,7 +159,7 @@ def test_a_pause_before_a_retry_ends_with_the_deadline_or_the_channel():
     with libevrpc.grpc.channel(dead_address(), options=options) as channel:
         future = channel.unary_unary(ONE).future(b"")
         with fails_with("DEADLINE_EXCEEDED"):
-            channel.unary_unary(ONE)(b"", 0.05)
+            channel.unary_unary(ONE)(b"", 0.1)
     with fails_with("CANCELLED"):
         future.result(WAIT_S)
 

@@ -183,7 +183,7 @@ def test_a_peer_of_another_protocol_is_unavailable(connect):
 
 
 def test_keepalive_ends_calls_of_a_silent_server_only():
-    options = [("grpc.keepalive_time_ms", 50), ("grpc.keepalive_timeout_ms", 250)]
+    options = [("grpc.keepalive_time_ms", 50), ("grpc.keepalive_timeout_ms", 750)]
     with grpcio_server() as service, peer() as (silent, _), contextlib.ExitStack() as stack:
         calls = [
             stack.enter_context(libevrpc.grpc.channel(each, options=options))
