@@ -52,6 +52,8 @@ class Host(RpcServer):
             raise UsageError("argument listen: use add_insecure_port or add_secure_port")
         theirs, ours = _sorted(interceptors or (), on_loop)
         calls, defaults = translate(pool, options, compression, on_loop)
+        if theirs:  # they may authenticate callers, and would not guard addresses and error texts
+            defaults["monitor_pages"] = False
         super().__init__(interceptors=ours, **beneath(defaults, settings))
         tls = self._threads.tls
         authenticates = bool(self.settings.token_file or (tls and tls.authenticates))

@@ -606,6 +606,7 @@ class Transport(TransportCore):
         if self._wanted:
             self.loop.unwatch(self.sock.fileno())
             self._wanted = 0
+        self._finishing = None  # it refers to this transport, which makes a cycle
         if self.owner is None:
             self.release()
         else:
@@ -642,4 +643,5 @@ class _Finisher:
         """Pass the end on to the owner."""
         if self._timer is not None:
             self._transport.loop.cancel(self._timer)
+            self._timer = None
         self._owner.on_shut(reason)

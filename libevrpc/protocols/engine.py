@@ -322,10 +322,11 @@ class ServerEngine(Engine):
     def announce_close(self) -> None:
         """Tell the peer which requests were taken: the server closes the connection next."""
 
-    def expire_requests(self, now_s: float, limit_s: float) -> None:
-        """Refuse each request that has been arriving for `limit_s`, since a call of this step.
+    def expire_streams(self, now_s: float, arrival_s: float, stall_s: float) -> None:
+        """End each call whose request has been arriving, or whose reply has not moved, for so long.
 
-        For protocols whose requests arrive side by side; a `partial` one ends its connection.
+        The times count from a call of this step. It is for protocols whose messages travel side by
+        side; in the others, such a message ends its connection.
         """
 
     def on_closed(self) -> None:

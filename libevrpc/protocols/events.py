@@ -266,10 +266,12 @@ class Broken:
 
     Attributes:
         notified: the engine has sent the reason, which the peer should be able to read.
+        by_peer: the peer has reported the error, and closes the connection.
     """
 
     error: ProtocolError
     notified: bool = False
+    by_peer: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,8 +76,12 @@ class Lifetime:
         self._calls.free_memory()
         if transport.paused:
             timers.skip_pause(now_s)
-        elif (binding := self._engines.current) and settings.half_request_timeout_s:
-            binding.act(binding.engine.expire_requests, now_s, settings.half_request_timeout_s)
+        elif (binding := self._engines.current) is not None:
+            spans_s = (
+                settings.half_request_timeout_s or inf,
+                settings.stalled_write_timeout_s or inf,
+            )
+            binding.act(binding.engine.expire_streams, now_s, *spans_s)
         # A peer is only asked to replace an old connection. Closing it could cut off a request, and
         # brpc's clients then fail all calls until their health check (Socket::OnFailed).
         if now_s >= timers.old_at_s:

@@ -17,10 +17,11 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio, inline
+from unit_test.support.http2 import Peer
 from unit_test.support.rpc import WAIT_S, echo_pb2, request, wait_until
 
-PROTOCOLS = ("prpc", "grpc", "http", "tinyrpc", "mprpc")
-WITH_STATUS = ("prpc", "grpc", "http")
+PROTOCOLS = ("prpc", "grpc", "http", "http2", "tinyrpc", "mprpc")
+WITH_STATUS = ("prpc", "grpc", "http", "http2")
 """The protocols that carry a status and a deadline."""
 WITH_STREAMS = ("prpc", "grpc")
 """The protocols that carry streams and cancellation."""
@@ -148,15 +149,21 @@ class Site(contextlib.ExitStack):
     def async_client(self, protocol):
         return aio.RpcClient(self.server.address, wire=protocol, codec="json", **self._settings)
 
-    def post(self, path, text, timeout_s):
+    def post(self, protocol, path, text, timeout_s):
         if self.trust:
             link = http.client.HTTPSConnection(self.server.address, timeout=30, context=self.trust)
         else:
             link = http.client.HTTPConnection(self.server.address, timeout=30)
-        headers = {"Content-Type": "application/json", "grpc-timeout": f"{timeout_s * 1000:.0f}m"}
+        headers = {"content-type": "application/json", "grpc-timeout": f"{timeout_s * 1000:.0f}m"}
+        body = json.dumps({"request": text}).encode()
         with contextlib.closing(link):
-            link.request("POST", path, json.dumps({"request": text}), headers)
-            answer = json.load(link.getresponse())
+            if protocol == "http":
+                link.request("POST", path, body, headers)
+                answer = json.load(link.getresponse())
+            else:
+                link.connect()
+                (peer := Peer(link.sock)).begin("POST", path, headers, body)
+                answer = json.loads(peer.answer()[2])
         if "error" in answer:
             raise RpcError(StatusCode[answer["error"]["code"]], answer["error"]["text"])
         return answer.get("response", "")
@@ -188,8 +195,10 @@ class Way:
         return getattr(self.site.client(self.protocol).stub(MESSAGES), self.handler)
 
     def call(self, text="hi", timeout_s=WAIT_S):
-        if self.protocol == "http":
-            return self.site.post(f"/contract.Messages/{self.handler}", text, timeout_s)
+        if self.protocol in ("http", "http2"):
+            return self.site.post(
+                self.protocol, f"/contract.Messages/{self.handler}", text, timeout_s
+            )
         if self.protocol == "tinyrpc":
             client = self.site.client(self.protocol)
             return client.call(f"Values.{self.handler}", text, timeout_s=timeout_s)

@@ -31,7 +31,18 @@ END = "(end of a command)"
 
 
 @pytest.mark.parametrize(
-    "page", ["async", "grpc", "guide", "interceptors", "lars", "migrating", "streaming", "testing"]
+    "page",
+    [
+        "async",
+        "grpc",
+        "grpcio-server",
+        "guide",
+        "interceptors",
+        "lars",
+        "migrating",
+        "streaming",
+        "testing",
+    ],
 )
 def test_python_blocks_are_one_program(page: str, tmp_path: Path) -> None:
     text = (ROOT / "docs" / f"{page}.md").read_text()

@@ -52,6 +52,28 @@ class Peer(H2Connection):
             found += self.receive_data(data)
         return found
 
+    def begin(self, method, path, headers=None, body=b"", end=True):
+        """Send a request of plain HTTP; return its stream."""
+        number = self.get_next_available_stream_id()
+        head = {":method": method, ":scheme": "http", ":authority": "a", ":path": path}
+        self.send_headers(number, (head | (headers or {})).items(), end_stream=end and not body)
+        while body:
+            if not (room := min(self.local_flow_control_window(number), 2**14)):
+                self.until(events.WindowUpdated)
+                continue
+            piece, body = body[:room], body[room:]
+            self.send_data(number, piece, end_stream=end and not body)
+        return number
+
+    def answer(self):
+        """Return status, headers and body of the next response."""
+        self.increment_flow_control_window(2**24)
+        self.update_settings({frames.INITIAL_WINDOW_SIZE: 2**24})
+        found = self.until(events.StreamEnded)
+        headers = dict(pair for each in found for pair in getattr(each, "headers", ()))
+        body = b"".join(each.data for each in found if isinstance(each, events.DataReceived))
+        return int(headers.pop(":status")), headers, body
+
     def status(self):
         found = self.until(events.StreamEnded)
         return headers.read_status(dict(h for each in found for h in getattr(each, "headers", ())))

@@ -24,6 +24,7 @@ from libevrpc.gen.reflection_pb2 import Answer, Query
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.events import Event, Later
 from libevrpc.protocols.grpc.messages import Compressed, exhausted
+from libevrpc.protocols.http2.sending import WINDOW_BYTES
 
 HEALTH = "grpc.health.v1.Health"
 CHECK, WATCH = f"/{HEALTH}/Check", f"/{HEALTH}/Watch"
@@ -45,8 +46,8 @@ class Carrier(Protocol):
     def report(self, event: Event) -> None:
         """Add an event."""
 
-    def has_room_for(self, stream_id: int, size: int) -> bool:
-        """Return whether a response of this size may wait for its window."""
+    def has_room_for(self, stream_id: int, size: int, own_bytes: int) -> bool:
+        """Return whether a response may wait; up to `own_bytes` a stream always may."""
 
     def send_message(self, stream_id: int, data: bytes) -> None:
         """Send a response."""
@@ -105,7 +106,7 @@ class Builtins:
         if isinstance(message, Compressed):
             message = decompress(message.encoding, message, REQUEST_BYTES_MAX)
         response = respond(self._context, path, message)
-        if not self._carrier.has_room_for(stream_id, len(response)):
+        if not self._carrier.has_room_for(stream_id, len(response), WINDOW_BYTES):
             raise exhausted("too many responses wait (unsent_bytes_max)")
         return response
 

@@ -8,11 +8,13 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from urllib.parse import quote
 
-from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
+from libevrpc.errors import STATUS_ERRNO_BASE, Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.net.pieces import Frame
+from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.engine import NO_DEADLINE_S, STOPPING, ClientEngine, RequestExtras, Sender
 from libevrpc.protocols.events import (
     UNARY,
+    Broken,
     GoAway,
     Headers,
     MessageLimits,
@@ -31,7 +33,14 @@ from libevrpc.protocols.grpc.headers import (
     read_status,
     write_metadata,
 )
-from libevrpc.protocols.grpc.messages import ENCODINGS, Compressed, GrpcCall, GrpcEngine, marked
+from libevrpc.protocols.grpc.messages import (
+    ENCODINGS,
+    USUAL_BLOCK_BYTES,
+    Compressed,
+    GrpcCall,
+    GrpcEngine,
+    marked,
+)
 from libevrpc.protocols.http.call_mapping import compression_of
 from libevrpc.protocols.http2.fields import Section, malformation
 from libevrpc.protocols.http2.frames import NUMBER_MAX, SETTINGS, ErrorCode, frame
@@ -173,7 +182,9 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         prepared.sender, prepared.key = call, call.correlation_id
         prepared.message_bytes_max = self.limits.body_bytes_max
         self._by_key[prepared.key] = prepared
-        if self._waiting or len(self._streams) >= self._peer_streams_max or self._broken:
+        # Whether the server takes long metadata is known only from its settings.
+        early = not self._has_settings and len(prepared.metadata) > USUAL_BLOCK_BYTES
+        if self._waiting or early or len(self._streams) >= self._peer_streams_max or self._broken:
             self._waiting[prepared] = None
             self.unsent_bytes += len(prepared)
         else:
@@ -188,7 +199,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         return output
 
     def _open_waiting(self) -> None:
-        while self._waiting and len(self._streams) < self._peer_streams_max and not self._broken:
+        streams_max = self._peer_streams_max if self._has_settings and not self._broken else 0
+        while self._waiting and len(self._streams) < streams_max:
             request, _ = self._waiting.popitem(last=False)
             self.unsent_bytes -= len(request)
             self._open(request)
@@ -203,11 +215,14 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
             block += b"%b%c%b" % (_TIMEOUT_NAME, len(timeout), timeout)  # at most 8 digits
         if token := self._read_token():
             block += encode_fields([("authorization", f"Bearer {token.decode('latin-1')}")])
+        if error := self._unsendable(block := block + request.metadata):
+            self._end(request, error)
+            return
         # The messages of a stream cannot be sent again, so it counts as sent.
         request.sender.offset = -1 if request.streams else self._bytes_out
         request.id = self._last_id = (self._last_id + 1) | 1
         self._streams[request.id] = request
-        self._send_headers(request, block + request.metadata)
+        self._send_headers(request, block)
         body, request.body = request.body, None
         if body is not None:
             self._send_message(request, body, b"")
@@ -260,7 +275,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         section = Section.RESPONSE if call.headers is None else Section.TRAILERS
         if text := malformation(section, fields, self._decoder.decoded_bytes):
             self._fault(call, ErrorCode.PROTOCOL_ERROR, text)
-        elif error := self._headers_error():
+        elif error := self._headers_error(fields):
             self._fail(call, error)
         elif call.headers is None or call.fields is None:
             self._on_response(call, fields)
@@ -324,7 +339,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         self._events += [Reply(call_id, 0, "", b"") for call_id in self._probes]
         self._probes.clear()
 
-    def _on_goaway(self, last_id: int, debug_data: bytes) -> None:
+    def _on_goaway(self, last_id: int, code: int, debug_data: bytes) -> None:
         self._goaway = GoAway(stale=debug_data != STOPPING.encode())
         self._events.append(self._goaway)
         for request in [each for each in self._by_key.values() if not 0 < each.id <= last_id]:
@@ -334,6 +349,10 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
             else:
                 self._events.append(Returned(request.key))
                 self._drop(request)
+        if code:  # RFC 9113, 5.4.1: it closes the connection next
+            reason = one_line(debug_data[:200].decode(errors="replace"))
+            text = f"the server ends the connection with HTTP/2 error {code}: {reason}"
+            self._events.append(Broken(ProtocolError(text), by_peer=True))
 
     def _fail(self, call: _Request, error: RpcError) -> None:
         self._end(call, error)

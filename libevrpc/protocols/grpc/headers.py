@@ -39,7 +39,7 @@ USUAL = frozenset(
     (":method", ":scheme", ":path", ":authority", ":status", "te", "content-type", "user-agent")
 ) | {"grpc-timeout", "grpc-accept-encoding", "grpc-status"}
 """Headers of most calls, which are known without `_KEY` not to be metadata."""
-_BASE64 = re.compile(r"([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}(==)?|[A-Za-z0-9+/]{3}=?)?")
+_BASE64 = re.compile(r"[A-Za-z0-9+/]*={0,2}")
 _PRINTABLE = bytes(range(0x20, 0x7F)).decode()
 _CODES = {str(int(code)): code for code in StatusCode}
 _CODE_OF_HTTP = {
@@ -52,6 +52,12 @@ _CODE_OF_HTTP = {
 """For the answers of proxies ("http-grpc-status-mapping")."""
 
 
+def _is_base64(text: str) -> bool:
+    """Return True for base64 with its whole padding or none."""
+    rest = len(text) % 4
+    return _BASE64.fullmatch(text) is not None and (not rest if "=" in text else rest != 1)
+
+
 def read_metadata(fields: Iterable[Field]) -> dict[str, str]:
     """Return the headers that are the application's; base64 with its padding, and only if valid."""
     found: list[Field] = []
@@ -59,7 +65,7 @@ def read_metadata(fields: Iterable[Field]) -> dict[str, str]:
         if name in USUAL or not _KEY.fullmatch(name):
             continue
         if name.endswith("-bin"):  # a proxy may have joined several
-            parts = filter(_BASE64.fullmatch, map(str.strip, value.split(",")))
+            parts = filter(_is_base64, map(str.strip, value.split(",")))
             found += [(name, each + "=" * (-len(each) % 4)) for each in parts]
         else:
             found.append((name, value.strip(" \t")))
@@ -84,7 +90,7 @@ def write_metadata(fields: Mapping[str, str]) -> list[Field]:
         for each in values_of(name, value) if _KEY.fullmatch(name) else ():
             if not name.endswith("-bin"):
                 headers.append((name, header_value(each)))
-            elif _BASE64.fullmatch(each):
+            elif _is_base64(each):
                 headers.append((name, each))
     return headers
 

@@ -13,14 +13,17 @@ from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.errors import STATUS_ERRNO_BASE, RpcError, StatusCode
 from libevrpc.protocols.engine import Features, Oneway
 from libevrpc.protocols.events import Message, MessageLimits, Writable
-from libevrpc.protocols.http2.connection import CONNECTION_WINDOW_BYTES, Http2Engine
+from libevrpc.protocols.http2.connection import Http2Engine
+from libevrpc.protocols.http2.hpack import Field, decoded_size
 from libevrpc.protocols.http2.sending import WINDOW_BYTES, Http2Stream
 
 PREFIX = struct.Struct(">BI")
 """Before each message: whether it is compressed, and its length."""
 LONG_MESSAGES_MAX = 4
 """The long messages that arrive on a connection at a time may have `body_bytes_max` so many times
-together; further ones wait for their window."""
+together, beside the oldest; further ones wait for their window."""
+USUAL_BLOCK_BYTES = 1024
+"""No limit on header blocks is lower, so shorter ones are not checked."""
 ENCODINGS = {0: "identity", CompressType.GZIP: "gzip", CompressType.ZLIB: "deflate"}
 FEATURES = Features(
     metadata=True,
@@ -30,6 +33,7 @@ FEATURES = Features(
     oneway=Oneway.AWAITED_REPLY,
     call_buffer_bytes=WINDOW_BYTES,  # each call has its own buffer, apart from slow streams
 )
+_FIRST_ROOM_BYTES = 2**20
 _GRANT_BYTES = WINDOW_BYTES // 4
 """A stream's window is opened again once so much of it is used."""
 
@@ -67,12 +71,14 @@ class GrpcCall(Http2Stream):
         prefix: the first bytes of a prefix that is not whole.
         buffer, size, missing_bytes, is_compressed: of a message that is not whole.
         reserved_bytes: of the connection's room for long messages.
+        arriving_s: when a server's check first found its request or its long message incomplete.
     """
 
     key = encoding = sent_encoding = unread = message_bytes_max = 0
     size = missing_bytes = reserved_bytes = 0
     streams = receives_many = discards = is_compressed = False
     prefix = b""
+    arriving_s: float | None = None
     buffer: BytesIO | None = None
     message: bytes | None = None
 
@@ -89,6 +95,7 @@ class GrpcEngine(Http2Engine[CallT]):
         super().__init__(limits, streams_max, clock)
         self._by_key: dict[int, CallT] = {} if self._is_client else self._streams
         self._room_bytes = LONG_MESSAGES_MAX * limits.body_bytes_max
+        self._long: OrderedDict[CallT, None] = OrderedDict()  # have a long message; oldest first
         self._waiting_for_room: OrderedDict[CallT, None] = OrderedDict()
 
     # -- receiving ----------------------------------------------------------------------
@@ -105,10 +112,26 @@ class GrpcEngine(Http2Engine[CallT]):
             return message
         return decompress(message.encoding, message, self.limits.inflated_bytes_max)
 
-    def _headers_error(self) -> RpcError | None:
-        """Return the error of a call whose last header block was too long."""
-        size, limit = self._decoder.decoded_bytes, self.limits.header_bytes_max
+    def _headers_error(self, fields: list[Field]) -> RpcError | None:
+        """Return the error of a call whose header block, the last one decoded, is too long."""
+        size = self._decoder.decoded_bytes
+        if size <= USUAL_BLOCK_BYTES:
+            return None
+        # Each value of a binary key is read by itself, so it counts as a header.
+        size += 32 * sum(value.count(",") for name, value in fields if name.endswith("-bin"))
+        limit = min(self.limits.header_bytes_max, self._decoder.plausible_bytes)
         return exhausted(f"metadata of {size} bytes, limit {limit}") if size > limit else None
+
+    def _unsendable(self, block: bytes) -> RpcError | None:
+        """Return the error of a call for whose header block the peer might end the connection."""
+        if len(block) <= USUAL_BLOCK_BYTES:
+            return None
+        size, limit = decoded_size(block), self._peer_header_bytes_max
+        return (
+            exhausted(f"metadata of {size} bytes, the peer's limit {limit}")
+            if size > limit
+            else None
+        )
 
     def _on_data(self, call: CallT, data: bytes, start: int, end: int) -> None:
         try:
@@ -154,7 +177,10 @@ class GrpcEngine(Http2Engine[CallT]):
         taken = buffer.write(memoryview(data)[start : min(end, start + call.missing_bytes)])
         call.missing_bytes -= taken
         if not call.missing_bytes:
-            self._drop_buffer(call)
+            call.buffer = None
+            self._waiting_for_room.pop(call, None)
+            if call.receives_many and call in self._long:  # a single one stays here until the end
+                self._release(call)
             # CPython hands the buffer's own memory over, so the message is copied once in all.
             self._on_message(call, marked(buffer.getvalue(), call.is_compressed * call.encoding))
         return start + taken
@@ -173,37 +199,50 @@ class GrpcEngine(Http2Engine[CallT]):
         if call.owed_bytes < _GRANT_BYTES or call.unread or call.received_all or not call.id:
             return
         granted = call.owed_bytes
-        if call.size > WINDOW_BYTES // 2:
-            if not (call.reserved_bytes or self._reserve(call)):
+        if call.buffer is not None and call.size > WINDOW_BYTES // 2:
+            # A window for twice what has arrived: an upload that stalls keeps little from others.
+            arrived = call.buffer.tell()
+            wanted = min(call.size, arrived + max(arrived, _FIRST_ROOM_BYTES))
+            if not self._reserve(call, wanted - call.reserved_bytes):
                 return
-            granted += min(call.missing_bytes, CONNECTION_WINDOW_BYTES)
+            granted += wanted - arrived
         self._open_window(call.id, granted)
         call.owed_bytes -= granted
 
-    def _reserve(self, call: CallT) -> bool:
-        """Take room for the long message of a call, or queue the call for it."""
-        waiting = self._waiting_for_room
-        if call.size > self._room_bytes or next(iter(waiting), call) is not call:
+    def _reserve(self, call: CallT, size: int) -> bool:
+        """Take more room for the long message of a call, or queue the call for it.
+
+        The oldest message always gets room. Otherwise all of them could wait for each other.
+        """
+        waiting, self._long[call] = self._waiting_for_room, None
+        fits = size <= self._room_bytes and next(iter(waiting), call) is call
+        if not fits and next(iter(self._long)) is not call:
             waiting[call] = None
             return False
         waiting.pop(call, None)
-        call.reserved_bytes = call.size
-        self._room_bytes -= call.size
+        call.reserved_bytes += size
+        self._room_bytes -= size
         return True
 
-    def _drop_buffer(self, call: CallT) -> None:
+    def _release(self, call: CallT) -> None:
+        """Give the room of a call's long message to those that wait."""
         waiting = self._waiting_for_room
         waiting.pop(call, None)
+        del self._long[call]
         self._room_bytes += call.reserved_bytes
-        call.buffer, call.size, call.reserved_bytes = None, 0, 0
-        while waiting and self._reserve(first := next(iter(waiting))):
-            self._grant(first)
+        call.reserved_bytes, call.arriving_s = 0, None
+        if waiting and (oldest := next(iter(self._long))) in waiting:
+            self._grant(oldest)
+        while waiting:
+            self._grant(first := next(iter(waiting)))
+            if first in waiting:
+                break
 
     def _discard(self, call: CallT) -> None:
         """Take no more messages of a call."""
-        call.discards, call.message = True, None
-        if call.buffer is not None:
-            self._drop_buffer(call)
+        call.discards, call.message, call.buffer = True, None, None
+        if call in self._long:
+            self._release(call)
 
     @abstractmethod
     def _fail(self, call: CallT, error: RpcError) -> None:

@@ -54,7 +54,6 @@ from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, time
 from libevrpc.protocols.http2.fields import Section, malformation
 from libevrpc.protocols.http2.frames import NUMBER_MAX, PING, ErrorCode, frame
 from libevrpc.protocols.http2.hpack import Field, encode_fields
-from libevrpc.protocols.http2.sending import WINDOW_BYTES
 from libevrpc.protocols.metadata import joined
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
 
@@ -75,6 +74,16 @@ def _head(content_type: int, status: str = "200") -> bytes:
 _HEADS = {kind: _head(kind) for kind in MEDIA_TYPES}
 
 
+def _path_instead(path: str, entry: Callee, name: tuple[str, str]) -> str:
+    """Return the one path of a protobuf method if `path` is another spelling; else nothing.
+
+    Proxies of gRPC match their deny rules against the path, so another spelling would pass them.
+    """
+    service, method = name if entry.method == ANY_METHOD else (entry.service, entry.method)
+    exact = f"/{service}/{method}"
+    return exact if entry.shape is None and path != exact else ""
+
+
 class _Call(GrpcCall):
     """One stream of a client.
 
@@ -84,8 +93,9 @@ class _Call(GrpcCall):
         passed_on: its request was an event, and is not answered yet.
         builtin: its path, if it is for health or reflection and the engine itself answers.
         exchange: set if it is no call of gRPC, but a page or a call of plain HTTP.
-        reset_code: for a stream whose request is still open when the response ends (RFC 9113, 8.1).
-        arriving_s: when a check first found its request incomplete.
+        reset_code: for a stream whose request is still open when the response ends (RFC 9113, 8.1);
+            None: the rest of the request is read and discarded.
+        progress: its unsent bytes at the last check, and since when they are so many.
     """
 
     headers: dict[str, str]
@@ -93,8 +103,8 @@ class _Call(GrpcCall):
     responded = passed_on = False
     builtin = ""
     exchange: Exchange | None = None
-    reset_code = ErrorCode.NO_ERROR
-    arriving_s: float | None = None
+    reset_code: ErrorCode | None = ErrorCode.NO_ERROR
+    progress = 0, 0.0
 
 
 class GrpcServer(GrpcEngine[_Call], ServerEngine):
@@ -157,9 +167,9 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             self._reject(call, RpcError.from_errno(Errno.LIMIT, text))
             self._reset(call, ErrorCode.REFUSED_STREAM)
         elif text := malformation(section, fields, self._decoder.decoded_bytes):
-            # RFC 9113, 8.1.1. A response may come before the reset; it tells a caller the reason.
-            call.head, call.reset_code = _head(0, "400"), ErrorCode.PROTOCOL_ERROR
-            self._fail(call, RpcError(StatusCode.INTERNAL, f"malformed request: {text}"))
+            self._refuse_malformed(
+                call, RpcError(StatusCode.INTERNAL, f"malformed request: {text}")
+            )
         else:
             if "content-length" in headers:
                 call.body_bytes_left = int(headers["content-length"])
@@ -167,9 +177,20 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
                 self._fail(call, error)
         return call
 
+    def _refuse_malformed(self, call: _Call, error: RpcError) -> None:
+        """Reset a stream (RFC 9113, 8.1.1); behind a response with the reason, if it stays open."""
+        if call.received_all:
+            self._reject(call, error)
+            self._fault(call, ErrorCode.PROTOCOL_ERROR, error.text)
+        else:
+            call.head, call.reset_code = _head(0, "400"), ErrorCode.PROTOCOL_ERROR
+            self._fail(call, error)
+
     def _new_request(self, call: _Call, content_type: int = 0) -> Request:
         path = call.headers.get(":path", "")
-        service, _, method = (unquote(path) if "%" in path else path)[1:].rpartition("/")
+        service, _, method = (
+            (unquote(path) if "%" in path else path).removeprefix("/").rpartition("/")
+        )
         request = Request(self, Head(service, method, content_type), call.key)
         request.state = call
         if "authorization" in call.headers:
@@ -189,8 +210,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             call.head = _head(0, "415" if kind is None else "405")
             return RpcError(StatusCode.INTERNAL, "gRPC takes a POST of application/grpc")
         call.head = _HEADS[kind]
-        if self._decoder.decoded_bytes > self.limits.header_bytes_max:
-            return self._headers_error()
+        if error := self._headers_error(fields):
+            return error
         if "grpc-encoding" in headers:
             if (encoding := compression_of(headers["grpc-encoding"])) is None:
                 return RpcError(StatusCode.UNIMPLEMENTED, "grpc-encoding must be gzip or deflate")
@@ -199,11 +220,9 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             return RpcError(StatusCode.INTERNAL, "grpc-timeout must be like 1500m")
         request = self._new_request(call, kind)
         request.timeout_ms, request.oneway = timeout_ms, ONEWAY_FIELD in headers
-        if not USUAL.issuperset(headers):
-            request.user_fields = read_metadata(fields)
-        return self._route(call, request)
+        return self._route(call, request, fields)
 
-    def _route(self, call: _Call, request: Request) -> RpcError | None:
+    def _route(self, call: _Call, request: Request, fields: list[Field]) -> RpcError | None:
         context, path = self._context, call.headers[":path"]
         entry = context.find_method(*request.head.name)
         allowed = context.token_fits(request.token or b"")
@@ -216,8 +235,6 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
                 self._arriving[call] = None
             self._events.append(Handshake(request.token))
             return None
-        if request.user_fields and not context.token_fits(b""):
-            request.user_fields.pop("authorization", None)  # handlers may log or pass on metadata
         call.message_bytes_max = self.limits.body_bytes_max
         if isinstance(entry, MissingMethod) or not allowed:
             # The server answers it at once. It names a missing token before any other reason.
@@ -225,11 +242,13 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             reason = entry if isinstance(entry, MissingMethod) else _NO_TOKEN
             self._events.append(Rejected(request, RpcError.from_errno(reason.errno, reason.text)))
             return None
-        # Proxies match their deny rules against the path, so another spelling would pass them.
-        names = request.head.name if entry.method == ANY_METHOD else (entry.service, entry.method)
-        if entry.shape is None and path != (exact := f"/{names[0]}/{names[1]}"):
+        if exact := _path_instead(path, entry, request.head.name):
             text = f"over gRPC, the path of this method is exactly {exact}"
             return RpcError.from_errno(Errno.NO_METHOD, text)
+        if not USUAL.issuperset(call.headers):
+            request.user_fields = read_metadata(fields)
+            if not context.token_fits(b""):  # handlers may log or pass on their metadata
+                request.user_fields.pop("authorization", None)
         if True in entry.streams:
             request.streams, request.stream_id = entry.streams, call.key
             call.streams, call.receives_many = True, entry.streams[0]
@@ -257,9 +276,13 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             super()._on_message(call, message)
 
     def _on_end(self, call: _Call) -> None:
-        if call.discards:
-            return
         request, message = self._arriving.pop(call, None), call.message
+        if call.discards:
+            if call.sent_all:
+                self._close(call)
+            return
+        if call in self._long:
+            self._release(call)
         if call.exchange is not None and call.buffer is not None and self._pages:
             body = call.buffer.getvalue()
             self._discard(call)
@@ -286,17 +309,33 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         """See `Engine`. These are the requests that are still arriving."""
         return len(self._arriving), 0
 
-    def expire_requests(self, now_s: float, limit_s: float) -> None:
-        """See `ServerEngine`. The time in which a request waits for our window does not count."""
+    def expire_streams(self, now_s: float, arrival_s: float, stall_s: float) -> None:
+        """See `ServerEngine`. The time in which a request waits for our window does not count.
+
+        The messages of a stream may take their time, unless others wait for their room.
+        """
         late = []
-        for call in self._arriving:
+        for call in self._arriving | (self._long if self._waiting_for_room else {}):
             if call.arriving_s is None or call in self._waiting_for_room:
                 call.arriving_s = now_s
-            elif now_s - call.arriving_s >= limit_s:
+            elif now_s - call.arriving_s >= arrival_s:
                 late.append(call)
+        text = "the request took too long to arrive (half_request_timeout_s)"
         for call in late:  # only now: the end of one may open the window of another
-            text = "the request took too long to arrive (half_request_timeout_s)"
-            self._fail(call, RpcError.from_errno(Errno.TIMED_OUT, text))
+            error = RpcError.from_errno(Errno.TIMED_OUT, text)
+            if call.ending is not None:  # see `_on_sent_all`
+                self._abandon(call, ErrorCode.NO_ERROR)
+            elif call.passed_on:
+                self._send_error(call, error)
+            else:
+                self._fail(call, error)
+        for call in [*self._blocked, *self._sendable]:
+            if call.progress[0] != call.unsent_bytes:
+                call.progress = call.unsent_bytes, now_s
+            elif (
+                call.ending is not None and not call.streams and now_s - call.progress[1] >= stall_s
+            ):
+                self._abandon(call, ErrorCode.CANCEL)
 
     # -- the end of a call --------------------------------------------------------------
 
@@ -308,14 +347,24 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             self._pages.fail(call.exchange, error)
             return
         if call.passed_on:
+            self._resets.count(self._frames_sent)  # it costs as much as a call that is reset
             self._withdrawn[call.key] = error
         elif not call.builtin:
             self._reject(call, error)
-        self._finish(call, encode_fields(write_status(error)), error)
+        self._send_error(call, error)
+
+    def _send_error(self, call: _Call, error: RpcError) -> None:
+        trailers = encode_fields(write_status(error))
+        if too_long := self._unsendable(trailers):
+            trailers = encode_fields(write_status(too_long))
+        self._finish(call, trailers, error)
 
     def _on_fault(self, call: _Call, code: ErrorCode, text: str) -> None:
-        if call in self._arriving and not (call.builtin or call.exchange):
+        if call in self._arriving and not (call.builtin or call.reset_code is None):
             self._reject(call, RpcError(StatusCode.INTERNAL, f"HTTP/2: {text}"))
+        self._abandon(call, code)
+
+    def _abandon(self, call: _Call, code: ErrorCode) -> None:
         self._reset(call, code)
         self._on_reset(call, code)
 
@@ -324,6 +373,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             self._withdrawn.setdefault(call.key, None)
         if call.ending is None:
             self._stop_receiving(call, RpcError(StatusCode.CANCELLED, "cancelled by the caller"))
+        else:
+            self._arriving.pop(call, None)
 
     def _finish(self, call: _Call, trailers: bytes, error: RpcError | None = None) -> None:
         self._stop_receiving(call, error)
@@ -345,6 +396,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
     def _on_sent_all(self, call: _Call) -> None:
         if call.received_all:
             self._close(call)
+        elif call.reset_code is None:  # curl 7.88 loses a response behind which a reset follows
+            self._arriving[call] = None
         else:
             self._reset(call, call.reset_code)
 
@@ -370,9 +423,12 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         if not call.id or call.ending is not None:
             return
         if isinstance(outcome, RpcError):
-            self._finish(call, encode_fields(write_status(outcome)), outcome)
+            self._send_error(call, outcome)
             return
         body, trailers = outcome.data if isinstance(outcome, Response) else (outcome, _OK)
+        if trailers is not _OK and (error := self._unsendable(trailers)):
+            self._send_error(call, error)
+            return
         if request.streams is not None and request.streams[1]:
             self._finish(call, trailers)
             return
@@ -384,7 +440,10 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         """See `ServerEngine`."""
         call, block = request.state, encode_fields(write_metadata(fields))
         if call.id and call.ending is None and not call.responded:
-            self._begin_response(call, self._encoding_for(call, compress_type), block)
+            if error := self._unsendable(block):
+                self._send_error(call, error)
+            else:
+                self._begin_response(call, self._encoding_for(call, compress_type), block)
         return True
 
     def user_agent(self, request: Request) -> str:
@@ -460,11 +519,11 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         """Add an event."""
         self._events.append(event)
 
-    def has_room_for(self, stream_id: int, size: int) -> bool:
+    def has_room_for(self, stream_id: int, size: int, own_bytes: int) -> bool:
         """Return whether a response of this size may wait; see `Binding.has_room_for`."""
-        own_bytes = self._streams[stream_id].unsent_bytes if stream_id in self._streams else 0
+        own_bytes -= self._streams[stream_id].unsent_bytes if stream_id in self._streams else 0
         room_bytes = self._context.unsent_bytes_max - self.unsent_bytes
-        return not self.unsent_bytes or size <= max(room_bytes, WINDOW_BYTES - own_bytes)
+        return not self.unsent_bytes or size <= max(room_bytes, own_bytes)
 
     def end_call(self, stream_id: int, error: RpcError | None) -> None:
         """Send the status of a call to health or reflection."""
@@ -489,10 +548,19 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
             self._pages = Http2Pages(self._context, routes, self)
         length, limit = call.body_bytes_left, self.limits.body_bytes_max
-        exchange = self._pages.begin(call.key, fields, self._headers_error(), length)
+        call.reset_code = None
+        exchange = self._pages.begin(call.key, fields, self._headers_error(fields), length)
         if exchange is None:
             call.discards = True
             return
+        if name := exchange.method_name:
+            entry, path = self._context.find_method(*name), call.headers[":path"].partition("?")[0]
+            if not isinstance(entry, MissingMethod) and _path_instead(path, entry, name):
+                # HTTP/1.1 takes short names. curl and browsers repeat the request there; proxies
+                # of gRPC, which pass this request on too, do not.
+                self._resets.count(self._frames_sent)
+                self._reset(call, ErrorCode.HTTP_1_1_REQUIRED)
+                return
         if exchange.head.waits and not call.received_all:
             self._send_headers(call, encode_fields([(":status", "100")]))
         # The body is read as a message that is whole only if it is too long.

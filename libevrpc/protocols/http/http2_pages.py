@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
@@ -24,7 +25,10 @@ from libevrpc.protocols.http.routes import (
 )
 from libevrpc.protocols.http2.fields import CONNECTION_HEADERS
 from libevrpc.protocols.http2.hpack import Field
-from libevrpc.protocols.http2.sending import WINDOW_BYTES
+from libevrpc.protocols.http2.sending import SHORT_BYTES, WINDOW_BYTES
+
+_CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
+_TARGET = re.compile(r"\*|/[!-~]*")
 
 
 class Carrier(Protocol):
@@ -33,8 +37,8 @@ class Carrier(Protocol):
     def report(self, event: Event) -> None:
         """Add an event."""
 
-    def has_room_for(self, stream_id: int, size: int) -> bool:
-        """Return whether a response of this size may wait for its window."""
+    def has_room_for(self, stream_id: int, size: int, own_bytes: int) -> bool:
+        """Return whether a response may wait; up to `own_bytes` a stream always may."""
 
     def send_reply(self, stream_id: int, fields: list[Field], body: bytes) -> None:
         """Send the whole answer to a request, unless its stream has ended."""
@@ -47,6 +51,13 @@ class Exchange:
     stream_id: int
     head: HttpHead
     target: Target
+
+    @property
+    def method_name(self) -> tuple[str, str] | None:
+        """The service and the method that its path names; None for a page."""
+        if isinstance(self.target, HttpCall) and self.target.page is None:
+            return self.target.service, self.target.method
+        return None
 
 
 class Http2Pages(ServerEngine):
@@ -84,6 +95,8 @@ class Http2Pages(ServerEngine):
         target = self._routes.find(head)
         if overlong is not None:
             target = refusal(Errno.BAD_REQUEST, overlong.text, status=431)
+        elif text := _fault_of(fields):
+            target = refusal(Errno.BAD_REQUEST, text)
         elif (length or 0) > limit:
             target = refusal(
                 Errno.BAD_REQUEST, f"body of {length} bytes, limit {limit}", status=413
@@ -129,7 +142,7 @@ class Http2Pages(ServerEngine):
 
     def _answer_page(self, exchange: Exchange, token: bytes | None, reply: HttpReply) -> None:
         self.carrier.report(Handshake(token))
-        if not self.carrier.has_room_for(exchange.stream_id, len(reply.body)):
+        if not self.carrier.has_room_for(exchange.stream_id, len(reply.body), SHORT_BYTES):
             reply = refusal(Errno.OVERCROWDED, "too many responses wait (unsent_bytes_max)")
         self._send(exchange.stream_id, exchange.head, reply)
 
@@ -153,6 +166,16 @@ class Http2Pages(ServerEngine):
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`."""
         self._send(request.correlation_id, request.state[1].head, reply_of_outcome(outcome))
+
+
+def _fault_of(fields: list[Field]) -> str:
+    """Return why HTTP/1.1 would refuse a request that HTTP/2 can carry; empty: it would not."""
+    if any(_CONTROL.search(value) for _, value in fields):
+        return "a header has a control character in its value"
+    if not _TARGET.fullmatch(dict(fields).get(":path", "/")):
+        return "the path must begin with a slash, and be ASCII without spaces"
+    hosts = {value.lower() for name, value in fields if name in (":authority", "host")}
+    return "" if len(hosts) == 1 else "send :authority or Host; both must be the same"
 
 
 def _head_of(fields: list[Field]) -> HttpHead:

@@ -61,6 +61,7 @@ class Http2Engine(Http2Sender[StreamT]):
         self._is_client, self._clock = not streams_max, clock
         self._last_id = 0  # of the newest stream; a server opens none
         self._peer_streams_max = 1  # until its settings are known
+        self._peer_header_bytes_max = NUMBER_MAX
         self._preface = b"" if self._is_client else PREFACE  # what has yet to come of it
         self._begun = self._has_settings = self._table_emptied = self._broken = False
         self._rest, self._needed_bytes = bytearray(), 0  # a frame that is not whole
@@ -306,7 +307,8 @@ class Http2Engine(Http2Sender[StreamT]):
         if kind == frames.GOAWAY:
             if len(payload) < 8:
                 raise _wrong_size(kind, payload)
-            self._on_goaway(int.from_bytes(payload[:4]) & NUMBER_MAX, payload[8:])
+            last_id, code = int.from_bytes(payload[:4]), int.from_bytes(payload[4:8])
+            self._on_goaway(last_id & NUMBER_MAX, code, payload[8:])
         elif kind == frames.PRIORITY and not stream_id:
             raise Http2Error("PRIORITY names no stream")
         elif kind == frames.PRIORITY and len(payload) != 5:
@@ -362,6 +364,8 @@ class Http2Engine(Http2Sender[StreamT]):
             self._frame_bytes_max = value
         elif key == frames.MAX_CONCURRENT_STREAMS:
             self._peer_streams_max = value
+        elif key == frames.MAX_HEADER_LIST_SIZE:
+            self._peer_header_bytes_max = value
         elif key == frames.ENABLE_PUSH and value > (not self._is_client):
             raise Http2Error(f"SETTINGS_ENABLE_PUSH is {value}")
         elif key == frames.HEADER_TABLE_SIZE and value < TABLE_BYTES and not self._table_emptied:
@@ -393,7 +397,7 @@ class Http2Engine(Http2Sender[StreamT]):
     def _on_fault(self, stream: StreamT, code: ErrorCode, text: str) -> None:
         """Reset a stream with this code, and fail its call."""
 
-    def _on_goaway(self, last_id: int, debug_data: bytes) -> None:
+    def _on_goaway(self, last_id: int, code: int, debug_data: bytes) -> None:
         """Note that the peer serves no stream of ours above `last_id`."""
 
     def _on_pong(self, payload: bytes) -> None:

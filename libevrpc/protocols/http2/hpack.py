@@ -50,12 +50,21 @@ class HeaderDecoder:
 
     Attributes:
         decoded_bytes: of the last block, counted as for SETTINGS_MAX_HEADER_LIST_SIZE.
+        plausible_bytes: a block of its length decodes to more only if it repeats long entries.
     """
 
-    __slots__ = ("_bytes_max", "_capacity", "_fields", "_sizes", "_used", "decoded_bytes")
+    __slots__ = (
+        "_bytes_max",
+        "_capacity",
+        "_fields",
+        "_sizes",
+        "_used",
+        "decoded_bytes",
+        "plausible_bytes",
+    )
 
     def __init__(self, bytes_max: int) -> None:
-        self._bytes_max, self.decoded_bytes = bytes_max, 0
+        self._bytes_max, self.decoded_bytes, self.plausible_bytes = bytes_max, 0, 0
         self._fields, self._sizes = list(_STATIC), _STATIC_SIZES.copy()  # both tables, by index - 1
         self._capacity, self._used = TABLE_BYTES, 0
 
@@ -91,7 +100,7 @@ class HeaderDecoder:
         if total > self._bytes_max:
             text = f"a header block expands to over {self._bytes_max} bytes"
             raise Http2Error(text, ErrorCode.ENHANCE_YOUR_CALM)
-        self.decoded_bytes = total
+        self.decoded_bytes, self.plausible_bytes = total, 2 * TABLE_BYTES + 64 * end
         return fields
 
     def _read_field(self, block: bytes, position: int, first: int) -> tuple[Field, int]:
@@ -122,6 +131,13 @@ class HeaderDecoder:
         while self._used > self._capacity:
             self._used -= self._sizes.pop()
             self._fields.pop()
+
+
+def decoded_size(block: bytes) -> int:
+    """Return how much a block of `encode_fields` counts for the peer's limit."""
+    decoder = HeaderDecoder(64 * len(block))
+    decoder.decode(block)
+    return decoder.decoded_bytes
 
 
 def _invalid(reason: str) -> Http2Error:

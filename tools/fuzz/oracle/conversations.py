@@ -34,14 +34,18 @@ _SIZES = (0, 1, 30, 30, 30, 4091, 4092, 20_000, 70_000, 400_000)
 _BLOB = Random(0).randbytes(500_000)
 
 
-def server_engine(calls_max: int = 100, clock: Callable[[], float] | None = None) -> GrpcServer:
-    """Return a server that has every method; those named Many stream in both directions."""
+def server_engine(
+    calls_max: int = 100,
+    clock: Callable[[], float] | None = None,
+    limits: ours.MessageLimits = LIMITS,
+) -> GrpcServer:
+    """Return a server that has every method; those named Many or Both stream in both directions."""
 
     def find(service: str, method: str) -> Any:
-        streams = (method == "Many",) * 2
+        streams = (method in ("Many", "Both"),) * 2
         return SimpleNamespace(service=service, method=method, shape=None, streams=streams)
 
-    context = AdapterContext(LIMITS, find, str, bool, lambda _: True, calls_max=calls_max)
+    context = AdapterContext(limits, find, str, bool, lambda _: True, calls_max=calls_max)
     return GrpcServer(context, None, clock or count().__next__)  # so fast, nothing is a flood
 
 

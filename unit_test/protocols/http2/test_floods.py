@@ -30,6 +30,7 @@ from unit_test.support.rpc import WAIT_S, Raw
 from unit_test.support.streams import KINDS, Kinds, message
 
 COUNT = 30_000
+MANY = {":path": "/kinds.Kinds/Both"}
 OPEN = request_frames(1, data=None, end=False)
 
 
@@ -48,6 +49,7 @@ def renumbered(data):
 FLOODS = {
     "resets": each_stream(renumbered(request_frames(1) + frame(RST_STREAM, 0, 1, bytes(4)))),
     "provoked resets": each_stream(renumbered(OPEN + frame(WINDOW_UPDATE, 0, 1, bytes(4)))),
+    "bad messages": each_stream(renumbered(request_frames(1, MANY, b"\2" + bytes(4), False))),
     "streams": each_stream(renumbered(OPEN)),
     "PING": lambda: frame(PING, 0, 0, bytes(8)) * COUNT,
     "SETTINGS": lambda: frame(SETTINGS, 0, 0) * COUNT,

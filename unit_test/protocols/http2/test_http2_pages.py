@@ -20,26 +20,6 @@ JSON = {"content-type": "application/json"}
 TOKEN = "t" * 32
 
 
-def begin(peer, method, path, headers=None, body=b"", end=True):
-    number = peer.get_next_available_stream_id()
-    head = {":method": method, ":scheme": "http", ":authority": "a", ":path": path}
-    peer.send_headers(number, (head | (headers or {})).items(), end_stream=end and not body)
-    while body:
-        if not (room := min(peer.local_flow_control_window(number), 2**14)):
-            peer.until(events.WindowUpdated)
-            continue
-        piece, body = body[:room], body[room:]
-        peer.send_data(number, piece, end_stream=end and not body)
-    return number
-
-
-def answer(peer):
-    found = peer.until(events.StreamEnded)
-    headers = dict(pair for each in found for pair in getattr(each, "headers", ()))
-    body = b"".join(each.data for each in found if isinstance(each, events.DataReceived))
-    return int(headers.pop(":status")), headers, body
-
-
 def over_http1(address, method, path, headers=None, body=b""):
     with closing(http.client.HTTPConnection(address, timeout=WAIT_S)) as link:
         link.request(method, path, body, {"host": "a", **(headers or {})})
@@ -103,8 +83,8 @@ def test_both_versions_answer_alike(served, peer, status, method, path, headers,
     headers = {"authorization": f"Bearer {TOKEN}", **headers}
     expected = over_http1(served.address, method, path, headers, body)
     once = served.server.statistics()
-    begin(peer, method, path, headers, body)
-    assert answer(peer) == expected
+    peer.begin(method, path, headers, body)
+    assert peer.answer() == expected
     assert expected[0] == status
     twice = served.server.statistics()
     assert (twice.calls, twice.refused) == (2 * once.calls, 2 * once.refused)
@@ -112,14 +92,51 @@ def test_both_versions_answer_alike(served, peer, status, method, path, headers,
 
 def test_a_page_a_call_and_grpc_share_a_connection(rpc_serve):
     with closing(Peer(Raw(rpc_serve(service := Kinds()).address).sock)) as peer:
-        waiting = begin(peer, "POST", "/kinds.Kinds/One", JSON, b'"d2FpdA=="')
-        begin(peer, "GET", "/status", {"accept": "application/json"})
-        assert json.loads(answer(peer)[2])
+        waiting = peer.begin("POST", "/kinds.Kinds/One", JSON, b'"d2FpdA=="')
+        peer.begin("GET", "/status", {"accept": "application/json"})
+        assert json.loads(peer.answer()[2])
         assert service.entered.wait(WAIT_S)
         peer.reset_stream(waiting)
         peer.call(EMPTY)
         assert peer.status() is None
         assert service.ended.get(timeout=WAIT_S) is True  # the reset has cancelled the handler
+
+
+@pytest.mark.parametrize("path", ["/Kinds/One", "/kinds.Kinds/%4fne"])
+def test_another_spelling_of_a_path_does_not_pass_the_deny_rule_of_a_proxy(rpc_serve, path):
+    with closing(Peer(Raw(rpc_serve(service := Kinds()).address).sock)) as peer:
+        peer.begin("POST", path, JSON, b'""')
+        assert peer.until(events.StreamReset)[-1].error_code.name == "HTTP_1_1_REQUIRED"
+        assert not service.entered.is_set()
+        peer.begin("POST", "/kinds.Kinds/One?a=b", JSON, b'""')
+        assert peer.answer()[0] == 200
+
+
+@pytest.mark.parametrize(
+    ("path", "headers"),
+    [
+        ("/Foo/add", {"x-meta-a": "\x1b"}),
+        ("/Foo/add ?", {}),
+        ("xFoo/add", {}),
+        ("/health", {"host": "b"}),
+    ],
+)
+def test_what_http1_refuses_is_refused(rpc_serve, path, headers):
+    with closing(Peer(Raw(rpc_serve(Foo()).address).sock)) as peer:
+        peer.config.validate_outbound_headers = False
+        peer.begin("POST", path, JSON | headers, b"[1]")
+        assert peer.answer()[0] == 400
+
+
+def test_the_body_of_a_refused_request_is_read_until_its_time_is_over(rpc_serve):
+    served = rpc_serve(Foo(), half_request_timeout_s=1, calls_per_connection_max=1)
+    with closing(Peer(Raw(served.address).sock)) as peer:
+        number = peer.begin("POST", "/Foo/add", end=False)
+        assert peer.answer()[0] == 415
+        peer.send_data(number, b"late", end_stream=True)  # h2 would refuse that after a reset
+        number = peer.begin("POST", "/Foo/add", end=False)
+        reset = peer.until(events.StreamReset)[-1]
+        assert (reset.stream_id, reset.error_code) == (number, 0)
 
 
 def test_split_cookies_and_bytes_that_are_no_ascii(rpc_serve):
@@ -130,7 +147,7 @@ def test_split_cookies_and_bytes_that_are_no_ascii(rpc_serve):
         more = [("cookie", "a=1"), ("cookie", "b=2"), ("u", "\u00fc".encode()), ("l", b"\xfc")]
         peer.send_headers(1, head + more, end_stream=True)
         expected = {"host": "h", "cookie": "a=1; b=2", "u": "\u00fc", "l": "\u00fc"}
-        assert json.loads(answer(peer)[2]) == expected
+        assert json.loads(peer.answer()[2]) == expected
 
 
 @pytest.mark.parametrize(
@@ -146,19 +163,19 @@ def test_limits_refuse_one_request(rpc_serve, status, headers, body):
     limits = {"body_bytes_max": 8192, "header_bytes_max": 2048, "half_request_timeout_s": 0.4}
     served = rpc_serve(Foo(), **limits)
     with closing(Peer(Raw(served.address).sock)) as peer:
-        begin(peer, "POST", "/Foo/add", JSON | headers, body, end=False)
-        assert answer(peer)[0] == status
-        begin(peer, "GET", "/health")
-        assert answer(peer)[0] == 200
+        peer.begin("POST", "/Foo/add", JSON | headers, body, end=False)
+        assert peer.answer()[0] == status
+        peer.begin("GET", "/health")
+        assert peer.answer()[0] == 200
     wait_until(lambda: served.server.statistics().refused == 1)
 
 
 def test_a_client_that_waits_is_asked_for_its_body(rpc_serve):
     with closing(Peer(Raw(rpc_serve(Foo()).address).sock)) as peer:
-        number = begin(peer, "POST", "/Foo/add", {**JSON, "expect": "100-continue"}, end=False)
+        number = peer.begin("POST", "/Foo/add", {**JSON, "expect": "100-continue"}, end=False)
         peer.until(events.InformationalResponseReceived)
         peer.send_data(number, b"[1, 2]", end_stream=True)
-        assert json.loads(answer(peer)[2]) == 3
+        assert json.loads(peer.answer()[2]) == 3
 
 
 def test_pages_that_are_not_read_do_not_pile_up(rpc_serve):
@@ -168,7 +185,7 @@ def test_pages_that_are_not_read_do_not_pile_up(rpc_serve):
     with closing(Peer(Raw(served.address).sock)) as peer:
         statuses = []
         for _ in range(2):
-            begin(peer, "GET", "/long")
+            peer.begin("GET", "/long")
             found = peer.until(events.ResponseReceived)
             statuses += [e.headers[0][1] for e in found if isinstance(e, events.ResponseReceived)]
         assert statuses == ["200", "503"]
@@ -176,17 +193,20 @@ def test_pages_that_are_not_read_do_not_pile_up(rpc_serve):
 
 def test_without_the_protocol_http_there_are_no_pages(rpc_serve):
     with closing(Peer(Raw(rpc_serve(wires=["grpc"]).address).sock)) as peer:
-        begin(peer, "GET", "/health")
-        assert answer(peer)[0] == 415
+        peer.begin("GET", "/health")
+        assert peer.answer()[0] == 415
 
 
 @pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
-@pytest.mark.parametrize(("wires", "version"), [(["all"], "2"), (["http"], "1.1")])
-def test_alpn_prefers_http2_where_it_is_served(rpc_serve, tmp_path, wires, version):
+@pytest.mark.parametrize(
+    ("wires", "service", "version"),
+    [("all", "kinds.Kinds", "2"), ("all", "Kinds", "1.1"), ("http", "kinds.Kinds", "1.1")],
+)
+def test_alpn_prefers_http2_where_it_is_served(rpc_serve, tmp_path, wires, service, version):
     issuer = trustme.CA()
     issuer.cert_pem.write_to_path(tmp_path / "ca")
     issuer.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "pem")
-    address = rpc_serve(Foo(), tls_cert_file=tmp_path / "pem", wires=wires).address
+    address = rpc_serve(Kinds(), tls_cert_file=tmp_path / "pem", wires=[wires]).address
     words = [
         "curl",
         "-qsS",
@@ -197,5 +217,11 @@ def test_alpn_prefers_http2_where_it_is_served(rpc_serve, tmp_path, wires, versi
         "-w",
         " %{http_version}",
     ]
-    words += ["-H", "Content-Type: application/json", "-d", "[1, 2]", f"https://{address}/Foo/add"]
-    assert subprocess.check_output(words, text=True, timeout=WAIT_S).split() == ["3", version]
+    words += [
+        "-H",
+        "Content-Type: application/json",
+        "-d",
+        '"YQ=="',
+        f"https://{address}/{service}/One",
+    ]
+    assert subprocess.check_output(words, text=True, timeout=WAIT_S).split() == ['"YQ=="', version]

@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import hpack
 import pytest
 from fuzz.oracle.conversations import LIMITS, server_engine
 
@@ -13,9 +14,12 @@ from libevrpc.protocols.events import (
     Cancelled,
     Headers,
     Message,
+    MessageLimits,
     Rejected,
     Reply,
     Request,
+    Returned,
+    StreamClosed,
     Writable,
 )
 from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
@@ -288,35 +292,106 @@ def test_a_window_opens_only_for_messages_that_the_program_has_taken(wire):
     assert wire.step(wire.engine.consumed, 1, 0).of(WINDOW_UPDATE) == [(1, (80_010).to_bytes(4))]
 
 
+def upload(number, size=LIMITS.body_bytes_max, more=None):
+    return request_frames(number, more, PREFIX.pack(0, size) + bytes(100_000), False)
+
+
+def opened(wire):
+    return [number for number, _ in wire.of(WINDOW_UPDATE)]
+
+
 def test_long_messages_share_a_limited_room(wire):
-    def begin(number, size):
-        return request_frames(number, None, PREFIX.pack(0, size) + bytes(100_000), False)
-
-    def opened():
-        return [number for number, _ in wire.of(WINDOW_UPDATE)]
-
     size, numbers = LIMITS.body_bytes_max, range(1, 4 * LONG_MESSAGES_MAX, 2)
     wire.feed(
-        *(begin(number, size // 2) for number in numbers), begin(101, size), begin(103, size // 2)
+        *(upload(number, size // 2) for number in numbers), upload(101), upload(103, size // 2)
     )
-    assert opened() == list(numbers)
-    wire.feed(frame(DATA, END_STREAM, 1, bytes(size // 2 - 100_000)))
-    assert not opened()  # the later message would fit, but it must not pass the longer one for ever
+    assert opened(wire) == list(numbers)
     wire.feed(frame(RST_STREAM, 0, 3, bytes(4)))
-    assert opened() == [101]
+    assert not opened(wire)  # the later message would fit, but must not pass the longer one
+    wire.feed(frame(DATA, 0, 1, bytes(size // 2 - 100_000)))
+    assert 101 not in opened(wire)  # a whole message keeps its room until its request ends
+    assert opened(wire.feed(frame(DATA, END_STREAM, 1))) == [101]
     for now_s in (0, 9):  # the time in which a request waits for us is not its own
-        wire.step(wire.engine.expire_requests, now_s, 9)
+        wire.step(wire.engine.expire_streams, now_s, 9, 9)
     assert sorted(wire.errors()) == [*numbers[2:], 101]
-    assert opened() == [103]
+    assert opened(wire) == [103]
+
+
+def test_an_upload_that_stalls_keeps_little_room():
+    wire = Wire(server_engine(limits=MessageLimits()))
+    assert len(opened(wire.feed(*(upload(number, 2**26) for number in range(1, 200, 2))))) == 100
+
+
+def test_the_oldest_long_message_always_gets_room():
+    wire = Wire(server_engine(limits=MessageLimits(2**22)))
+    wire.feed(*(upload(number, 2**22) for number in range(1, 40, 2)))
+    assert 39 not in opened(wire)
+    further = [frame(DATA, 0, number, bytes(2**20)) for number in (1, 3)]
+    further += [frame(DATA, 0, number, bytes(2**17)) for number in (1, 3)]
+    assert opened(wire.feed(*further)) == [1]
+    assert opened(wire.feed(frame(RST_STREAM, 0, 1, bytes(4))))[0] == 3
+
+
+def test_the_message_of_a_stream_may_be_slow_unless_others_wait(wire):
+    wire.feed(*(upload(number, more=MANY) for number in range(1, 2 * LONG_MESSAGES_MAX, 2)))
+    for now_s in (0, 9):
+        assert not wire.step(wire.engine.expire_streams, now_s, 9, 9).sent
+    wire.feed(upload(99, more=MANY))
+    for now_s in (10, 19):
+        wire.step(wire.engine.expire_streams, now_s, 9, 9)
+    assert (len(wire.of(StreamClosed)), opened(wire)) == (LONG_MESSAGES_MAX, [99])
+    assert wire.feed(*[frame(DATA, 0, 99, bytes(150_000))] * 2).of(Message)
+
+
+def test_a_response_that_gets_no_window_is_given_up_but_not_that_of_a_stream(wire):
+    wire.feed(
+        settings(INITIAL_WINDOW_SIZE=0), *map(request_frames, (1, 3)), request_frames(5, MANY)
+    )
+    for request in wire.of(Request):
+        wire.engine.send_message(5, b"a")
+        wire.step(wire.engine.respond, request, b"a")
+    wire.step(wire.engine.expire_streams, 0, 9, 9).feed(update(3, 1))
+    assert wire.step(wire.engine.expire_streams, 9, 9, 9).errors() == {1: "CANCEL"}
+
+
+@pytest.mark.parametrize("where", ["result", "error", "headers"])
+def test_metadata_beyond_the_peers_limit_fails_its_call_here(wire, where):
+    [request] = wire.feed(settings(MAX_HEADER_LIST_SIZE=8000), request_frames(1)).events
+    fields, engine = {f"k{number}": "" for number in range(300)}, wire.engine
+    if where == "headers":
+        wire.step(engine.send_headers, request, fields, 0)
+    elif where == "error":
+        wire.step(engine.respond, request, RpcError(3, "", details=fields))
+    else:
+        entry = SimpleNamespace(encode=lambda *_: b"")
+        extras = SimpleNamespace(response_fields=fields, compress_type=0)
+        wire.step(engine.respond, request, engine.encode(entry, request, None, extras))
+    assert (wire.headers(1)["grpc-status"], len(wire.sent)) == ("8", 1)
+
+
+@pytest.mark.parametrize(
+    "fields", [[("a-bin", "," * 3800)], [("a", "b" * 3000)] * 4], ids=["values", "repeats"]
+)
+def test_metadata_that_is_cheap_to_send_and_costly_to_read_is_refused(wire, fields):
+    encoder = hpack.Encoder()
+    first, second = (encoder.encode([*HEAD.items(), *fields]) for _ in range(2))
+    wire.feed(frame(HEADERS, END_HEADERS, 1, first)).feed(frame(HEADERS, END_HEADERS, 3, second))
+    assert "metadata of" in wire.headers(3)["grpc-message"]
+
+
+def test_a_malformed_request_that_has_ended_is_only_reset(wire):
+    wire.feed(block(1, END_STREAM, *HEAD.items(), ("Upper", "a")))
+    assert (wire.errors(), len(wire.sent)) == ({1: "PROTOCOL_ERROR"}, 1)
+    assert [type(each) for each in wire.events] == [Rejected]
 
 
 def test_a_slow_request_fails_alone(wire):
     wire.feed(request_frames(1, None, EMPTY[:2], False))
-    assert not wire.step(wire.engine.expire_requests, 100, 30).sent
+    assert not wire.step(wire.engine.expire_streams, 100, 30, 30).sent
     wire.feed(request_frames(3, None, None, False))
     assert wire.engine.stream_counts() == (2, 0)
-    assert not wire.step(wire.engine.expire_requests, 129, 30).sent
-    [rejected] = wire.step(wire.engine.expire_requests, 130, 30).events
+    assert not wire.step(wire.engine.expire_streams, 129, 30, 30).sent
+    [rejected] = wire.step(wire.engine.expire_streams, 130, 30, 30).events
     assert rejected.error.code is StatusCode.DEADLINE_EXCEEDED
     assert wire.feed(frame(DATA, 0, 1, b"late"), frame(DATA, END_STREAM, 3, EMPTY)).of(Request)
 
@@ -408,3 +483,21 @@ def test_initial_metadata_can_be_told_from_trailing():
     assert wire.events == [Headers(1, {"a": "1"})]
     [reply] = wire.feed(block(1, END_STREAM, OK, ("a", "2"), ("a", "3"))).of(Reply)
     assert reply.user_fields["a"].values == ("2", "3")
+
+
+def test_long_metadata_waits_for_the_servers_limit():
+    wire = Wire(GrpcClient(LIMITS, ("http", "a"), bytes, float), b"")
+    for number, size in ((1, 9000), (2, 2000)):
+        prepared = GrpcEncoder("a.B", "C", 0).encode(number, b"", 0, {"a": "b" * size}, None)
+        sender = SimpleNamespace(correlation_id=number, deadline_s=9)
+        assert not wire.step(wire.engine.request, sender, prepared).sent
+    [reply] = wire.feed(settings(MAX_HEADER_LIST_SIZE=8000)).events
+    assert (reply.correlation_id, "limit 8000" in reply.error_text) == (1, True)
+    assert len(wire.headers(1)["a"]) == 2000
+
+
+def test_the_reason_of_a_goaway_reaches_the_callers():
+    wire = client().feed(frame(GOAWAY, 0, 0, (1).to_bytes(4) + (11).to_bytes(4) + b"too\nmany"))
+    assert wire.events[-2] == Returned(3)
+    assert wire.events[-1].by_peer
+    assert "error 11: too" in str(wire.events[-1].error)
