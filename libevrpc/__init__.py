@@ -125,6 +125,8 @@ the client, and a client never the server."""
 
 def __getattr__(name: str) -> Any:
     """Import a public name at its first use. Any thread."""
+    if name == "grpc":  # it is not in `__all__`, since it needs an extra
+        return import_module(f"{__name__}.grpc")
     module = _MODULES.get(name)
     if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -263,8 +263,9 @@ class Connection(ConnectionState):
                 self._unanswered.report_loss(reason)
             case Unauthenticated(text):
                 self.end(CallFailure(Errno.UNAUTHENTICATED, f"{self.peer}: {text}", sent=False))
-            case Broken(error):
-                self.end(CallFailure(Errno.BAD_RESPONSE, f"{self.peer}: {error}", sent=True))
+            case Broken(error, by_peer=by_peer):
+                errno = Errno.FAILED_SOCKET if by_peer else Errno.BAD_RESPONSE
+                self.end(CallFailure(errno, f"{self.peer}: {error}", sent=True))
 
     def on_eof(self) -> None:
         """End the connection: the server has closed it."""

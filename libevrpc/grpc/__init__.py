@@ -1,5 +1,55 @@
 """Servers and channels that take the place of grpcio's. Only this package needs grpcio."""
 
-from libevrpc.grpc import aio as aio
-from libevrpc.grpc.channels import *  # noqa: F403
-from libevrpc.grpc.servers import *  # noqa: F403
+from importlib.util import find_spec
+
+if find_spec("grpc") is None:
+    raise ModuleNotFoundError(
+        "libevrpc.grpc needs grpcio: pip install 'libevrpc[grpcio]'", name="grpc"
+    )
+
+from libevrpc.grpc import aio
+from libevrpc.grpc.channel_credentials import (
+    CallCredentials,
+    ChannelCredentials,
+    access_token_call_credentials,
+    composite_call_credentials,
+    composite_channel_credentials,
+    local_channel_credentials,
+    metadata_call_credentials,
+    ssl_channel_credentials,
+)
+from libevrpc.grpc.channels import channel
+from libevrpc.grpc.server_contexts import ServicerContext
+from libevrpc.grpc.server_credentials import (
+    ServerCertificateConfiguration,
+    ServerCredentials,
+    dynamic_ssl_server_credentials,
+    insecure_server_credentials,
+    local_server_credentials,
+    ssl_server_certificate_configuration,
+    ssl_server_credentials,
+)
+from libevrpc.grpc.servers import Server, server
+
+__all__ = [
+    "CallCredentials",
+    "ChannelCredentials",
+    "Server",
+    "ServerCertificateConfiguration",
+    "ServerCredentials",
+    "ServicerContext",
+    "access_token_call_credentials",
+    "aio",
+    "channel",
+    "composite_call_credentials",
+    "composite_channel_credentials",
+    "dynamic_ssl_server_credentials",
+    "insecure_server_credentials",
+    "local_channel_credentials",
+    "local_server_credentials",
+    "metadata_call_credentials",
+    "server",
+    "ssl_channel_credentials",
+    "ssl_server_certificate_configuration",
+    "ssl_server_credentials",
+]

@@ -24,8 +24,6 @@ from libevrpc.protocols.events import Streams
 if TYPE_CHECKING:
     from libevrpc.grpc.channel_client import ChannelArguments
 
-__all__ = ["channel"]
-
 _CLOSED = "the channel is closed"
 
 

@@ -10,12 +10,9 @@ from typing import Any
 
 import grpc
 
-from libevrpc.grpc.server_contexts import AioServicerContext as ServicerContext
 from libevrpc.grpc.server_host import Host, ServerBase
 from libevrpc.grpc.server_options import Options
 from libevrpc.net.asyncio_bridge import running_loop
-
-__all__ = ["Server", "ServicerContext", "server"]
 
 
 class Server(ServerBase, grpc.aio.Server):

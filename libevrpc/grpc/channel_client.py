@@ -70,6 +70,13 @@ class ChannelSettings(ClientSettings):
     calls_per_connection_max: int = rules.count(100_000, "calls wait for the server's streams")
 
 
+@dataclass(frozen=True, slots=True)
+class OneServerSettings(ChannelSettings):
+    """Those of a channel to one address, which has no other server to try sooner."""
+
+    connect_timeout_s: float = rules.span(20.0, "MIN_CONNECT_TIMEOUT of gRPC", 0.001)
+
+
 class ChannelClient(ClientBase):
     """What the channels for threads and for asyncio have in common; see `channel`. Thread-safe.
 
@@ -81,7 +88,7 @@ class ChannelClient(ClientBase):
             callback that it has added, and one for all changes of the state.
     """
 
-    _settings_class = ChannelSettings
+    _settings_class: type[ChannelSettings] = ChannelSettings
 
     def __init__(
         self,
@@ -100,6 +107,7 @@ class ChannelClient(ClientBase):
         settings = read.settings | self._read_limits(given) | given
         if isinstance(target, str):
             target = our_target(target, settings.get("balancer") is not None)
+            self._settings_class = ChannelSettings if "://" in target else OneServerSettings
         super().__init__(target, **settings)
         if credentials is not None and credentials.local:
             self._require_local()
@@ -132,9 +140,7 @@ class ChannelClient(ClientBase):
         if self._credentials is not None:
             if self._ssl_context is not None or self.settings.tls == "off":
                 raise ConfigError("credentials ask for TLS: leave out ssl_context and tls = off")
-            self._ssl_context = self._credentials.ssl_context()
-            if self.settings.wire == "grpc":
-                self._ssl_context.set_alpn_protocols(["h2"])
+            self._ssl_context = self._credentials.ssl_context(self.settings.wire)
         return super()._open_tls()
 
     def _require_local(self) -> None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import contextvars
 import os
 import ssl
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from time import monotonic
@@ -19,6 +18,7 @@ from libevrpc.client.future import CallFuture, settle
 from libevrpc.client.options import CallOptions
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, with_article
 from libevrpc.grpc.channel_metadata import checked_fields
+from libevrpc.net.tls import context_of_pem
 
 Plugin = Callable[[Any, Any], object]
 """A `grpc.AuthMetadataPlugin`: it gets a context, and a callback for its metadata or error."""
@@ -54,32 +54,21 @@ class ChannelCredentials(grpc.ChannelCredentials):
     local: bool = False
     call: CallCredentials | None = None
 
-    def ssl_context(self) -> ssl.SSLContext:
+    def ssl_context(self, wire: str) -> ssl.SSLContext:
         """Return a new context with these certificates.
 
         Raises:
             ConfigError: one of them is invalid.
         """
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.options |= ssl.OP_NO_RENEGOTIATION
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as for `tls_ca_file`
-        place = "root_certificates"
+        texts = {} if self.root_certificates is None else {"tls_ca_file": self.root_certificates}
+        if self.private_key or self.certificate_chain:
+            both = self.private_key or b"", self.certificate_chain or b""
+            texts["tls_cert_file"] = b"\n".join(both)
+        roots = os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", "")  # unless there is a text
         try:
-            if self.root_certificates is not None:
-                with _as_file(self.root_certificates) as path:
-                    context.load_verify_locations(path)
-            elif path := os.environ.get(place := "GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", ""):
-                context.load_verify_locations(path)
-            else:
-                context.load_default_certs()
-            place = "private_key and certificate_chain"
-            if self.private_key or self.certificate_chain:
-                both = b"\n".join((self.private_key or b"", self.certificate_chain or b""))
-                with _as_file(both) as path:
-                    context.load_cert_chain(path, password="")  # never ask at the terminal
-        except OSError as exc:
-            raise ConfigError(f"{place}: must be PEM, without a password: {exc}") from None
-        return context
+            return context_of_pem(texts, ssl.PROTOCOL_TLS_CLIENT, tls_ca_file=roots, wire=wire)
+        except ValueError as exc:
+            raise ConfigError(str(exc)) from None
 
 
 def ssl_channel_credentials(
@@ -203,12 +192,3 @@ def ask_plugins(
     work = partial(ask, plugins, ())
     threading.Thread(target=work, name="libevrpc-credentials", daemon=True).start()
     return fields
-
-
-@contextlib.contextmanager
-def _as_file(data: bytes) -> Iterator[str]:
-    """Give the path of a file in memory: `ssl` reads keys only from files."""
-    with open(os.memfd_create("pem"), "wb") as file:
-        file.write(data)
-        file.flush()
-        yield f"/proc/self/fd/{file.fileno()}"

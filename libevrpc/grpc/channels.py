@@ -16,12 +16,6 @@ from libevrpc.grpc.channel_calls import Arguments, CallState, Method, Methods
 from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
 from libevrpc.grpc.channel_credentials import (
     ChannelCredentials,
-    access_token_call_credentials,
-    composite_call_credentials,
-    composite_channel_credentials,
-    local_channel_credentials,
-    metadata_call_credentials,
-    ssl_channel_credentials,
 )
 from libevrpc.grpc.channel_futures import Call, StreamCall
 from libevrpc.grpc.channel_options import Options
@@ -29,16 +23,6 @@ from libevrpc.observe.failures import get_logger
 
 if TYPE_CHECKING:
     from libevrpc.grpc.channel_client import ChannelArguments
-
-__all__ = [
-    "access_token_call_credentials",
-    "channel",
-    "composite_call_credentials",
-    "composite_channel_credentials",
-    "local_channel_credentials",
-    "metadata_call_credentials",
-    "ssl_channel_credentials",
-]
 
 log = get_logger(__name__)
 

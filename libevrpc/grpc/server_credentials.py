@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
+import ssl
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 import grpc
 
 from libevrpc.config.settings import ServerSettings
-from libevrpc.errors import ConfigError
-from libevrpc.net.tls import ServerTls
+from libevrpc.net.tls import ServerTls, context_of_pem
 from libevrpc.observe.failures import get_logger, log_failure
 
 log = get_logger(__name__)
@@ -57,7 +55,8 @@ class ServerCertificateConfiguration:
             parts = {"tls_key_file": self._key, "tls_cert_file": self._chain}
             if checks_clients and self._roots:  # else grpcio does not ask for a certificate either
                 parts["tls_ca_file"] = self._roots
-            self._loaded[checks_clients] = _tls_of(parts)
+            context = context_of_pem(parts, ssl.PROTOCOL_TLS_SERVER)
+            self._loaded[checks_clients] = ServerTls(ServerSettings(), context)
         return self._loaded[checks_clients]
 
 
@@ -137,20 +136,3 @@ def local_server_credentials(
 def insecure_server_credentials() -> ServerCredentials:
     """Return the credentials with which `add_secure_port` does what `add_insecure_port` does."""
     return ServerCredentials()
-
-
-def _tls_of(parts: dict[str, bytes]) -> ServerTls:
-    """Load PEM texts as those of the settings. `ssl` reads only files, so these are in memory."""
-    with contextlib.ExitStack() as files:
-        paths = {}
-        for setting, text in parts.items():
-            file = files.enter_context(open(os.memfd_create(setting), "wb", buffering=0))
-            file.write(text)
-            paths[setting] = f"/proc/self/fd/{file.fileno()}"
-        try:
-            context = ServerTls(ServerSettings(**paths), None).context()  # type: ignore[arg-type]
-        except ConfigError as exc:
-            place, _, cause = str(exc).partition(": ")
-            part = "root_certificates" if "tls_ca_file" in place else "key and certificate chain"
-            raise ValueError(f"{part}: {cause}") from None
-    return ServerTls(ServerSettings(), context)  # the first one would watch the closed files

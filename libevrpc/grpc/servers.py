@@ -10,31 +10,8 @@ from typing import Any
 import grpc
 
 from libevrpc.errors import UsageError
-from libevrpc.grpc.server_contexts import ServicerContext
-from libevrpc.grpc.server_credentials import (
-    ServerCertificateConfiguration,
-    ServerCredentials,
-    dynamic_ssl_server_credentials,
-    insecure_server_credentials,
-    local_server_credentials,
-    ssl_server_certificate_configuration,
-    ssl_server_credentials,
-)
 from libevrpc.grpc.server_host import Host, ServerBase
 from libevrpc.grpc.server_options import Options
-
-__all__ = [
-    "Server",
-    "ServerCertificateConfiguration",
-    "ServerCredentials",
-    "ServicerContext",
-    "dynamic_ssl_server_credentials",
-    "insecure_server_credentials",
-    "local_server_credentials",
-    "server",
-    "ssl_server_certificate_configuration",
-    "ssl_server_credentials",
-]
 
 
 class Server(ServerBase, grpc.Server):

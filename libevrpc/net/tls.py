@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import socket
 import ssl
 from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from time import monotonic
 from typing import Any
 
@@ -345,6 +346,26 @@ def alpn_names(wires: Collection[str]) -> list[str]:
     baidu_std is brpc's for PRPC.
     """
     return ["h2"] * ("grpc" in wires or "all" in wires) + ["http/1.1", "baidu_std"]
+
+
+def context_of_pem(texts: Mapping[str, bytes], protocol: Any, **settings: str) -> ssl.SSLContext:
+    """Return the context that these settings make if `texts` are the contents of their files.
+
+    Raises:
+        ValueError: a text is invalid.
+    """
+    kind: Any = ServerSettings if protocol == ssl.PROTOCOL_TLS_SERVER else ClientSettings
+    with contextlib.ExitStack() as files:
+        for name, text in texts.items():  # `ssl` reads keys only from files, so these are in memory
+            file = files.enter_context(open(os.memfd_create(name), "wb", buffering=0))
+            file.write(text)
+            settings[name] = f"/proc/self/fd/{file.fileno()}"
+        try:
+            return _load(kind(**settings), protocol)
+        except ConfigError as exc:
+            place, _, cause = str(exc).partition(": ")
+            part = "root_certificates" if "tls_ca_file" in place else "key and certificate chain"
+            raise ValueError(f"{part}: {cause}") from None
 
 
 def _load(settings: ClientSettings | ServerSettings, protocol: Any) -> ssl.SSLContext:

@@ -35,6 +35,7 @@ END = "(end of a command)"
     [
         "async",
         "grpc",
+        "grpcio-channel",
         "grpcio-server",
         "guide",
         "interceptors",

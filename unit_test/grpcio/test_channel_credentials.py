@@ -174,7 +174,7 @@ def test_credentials_of_grpcio_are_refused_by_naming_ours():
             "ask for TLS",
         ),
         ("host:1", ours.ssl_channel_credentials(b"no PEM"), {}, "root_certificates"),
-        ("host:1", ours.ssl_channel_credentials(ROOTS, b"no PEM"), {}, "private_key"),
+        ("host:1", ours.ssl_channel_credentials(ROOTS, b"no PEM"), {}, "key and certificate chain"),
         ("host:1", ours.local_channel_credentials(), {}, "loopback"),
         ("center://127.0.0.1:1", ours.local_channel_credentials(), {}, "loopback"),
     ],
