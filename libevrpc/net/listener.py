@@ -30,6 +30,7 @@ YIELD_S = 0.002
 """How long a waiting connection is left to the other processes that share the socket."""
 FREE_PORTS_TRIED_MAX = 16
 """How many free ports of a name's first address are tried at its other addresses."""
+_SO_ATTACH_FILTER = 26
 _LACKING = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The machine does not have the address, or no address of its family."""
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
@@ -226,6 +227,36 @@ def listen_error(endpoint: Endpoint, exc: OSError) -> ConfigError:
     return ConfigError(f"cannot listen on {endpoint.address}: {exc.strerror}{hint}")
 
 
+def _ignore_new_connections(sock: socket.socket) -> None:
+    """Let the kernel drop each SYN from now on, by a socket filter (socket(7)).
+
+    A connection that is made between the last `accept` and `close` would be reset, when a proxy
+    has sent its request already and so must not repeat it. This way its client sends the SYN again
+    after a second, is refused, and can go to another server.
+    """
+    import ctypes  # the option takes an address
+
+    class Instruction(ctypes.Structure):
+        _fields_ = (
+            ("code", ctypes.c_uint16),
+            ("skips", ctypes.c_uint8 * 2),
+            ("k", ctypes.c_uint32),
+        )
+
+    class Program(ctypes.Structure):
+        _fields_ = (("length", ctypes.c_ushort), ("instructions", ctypes.POINTER(Instruction)))
+
+    steps = (  # classic BPF, which sees the packet from its TCP header on
+        (0x30, (0, 0), 13),  # load the flags
+        (0x54, (0, 0), 0x12),  # keep SYN and ACK
+        (0x15, (0, 1), 0x02),  # skip the next one unless that is SYN alone
+        (0x06, (0, 0), 0),  # drop the packet
+        (0x06, (0, 0), 0xFFFFFFFF),  # keep it
+    )
+    instructions = (Instruction * len(steps))(*(Instruction(*each) for each in steps))
+    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(Program(len(steps), instructions)))
+
+
 class Listener:
     """Accepts the connections of one listening socket. Loop thread only.
 
@@ -295,6 +326,9 @@ class Listener:
         """Accept what the kernel has queued, then stop listening."""
         if self._closed:
             return
+        if self._may_accept is None and self._sock.family != socket.AF_UNIX:
+            with contextlib.suppress(ImportError, OSError):  # Python may be built without ctypes
+                _ignore_new_connections(self._sock)
         self._accept(BACKLOG)  # or clients would lose requests that they have sent already
         self._closed = True
         self._loop.unwatch(self._sock.fileno())

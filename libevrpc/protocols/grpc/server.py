@@ -61,6 +61,8 @@ if TYPE_CHECKING:
     from libevrpc.protocols.http.http2_pages import Exchange, Http2Pages
     from libevrpc.protocols.http.routes import HttpRoutes
 
+FIRST_CALL_S = 1.0
+"""For so long, a new connection without a call is expected to bring one."""
 _OK = encode_fields([("grpc-status", "0")])
 _GOAWAY_PING = b"goaway\0\0"
 _NO_TOKEN = MissingMethod(Errno.UNAUTHENTICATED, "the token is not one of this server's")
@@ -127,6 +129,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         self._builtins: builtin.Builtins | None = builtin.Builtins(context, self)
         self._pages: Http2Pages | None = None
         self._goaway_id: int | None = None  # of the last GOAWAY
+        self._first_call_due_s = clock() + FIRST_CALL_S
         self._events.append(Handshake())
 
     def on_closed(self) -> None:
@@ -493,6 +496,10 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         It lets all streams run that are on their way. The peer has sent the last of them when it
         answers the PING, and the second frame names that one.
         """
+        # HAProxy connects for a call, and sends it only after our settings; a GOAWAY before would
+        # fail it (h2s_wake_one_stream in mux_h2.c). A stop repeats this step until it closes.
+        if reason == STOPPING and not self._last_id and self._clock() < self._first_call_due_s:
+            return True
         if self._goaway_id is None and not self._broken:
             if self._builtins:
                 self._builtins.end_watches()

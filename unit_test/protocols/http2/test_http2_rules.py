@@ -415,6 +415,14 @@ def test_goaway_has_two_steps(wire):
     assert last_ids(wire.feed(update(0, 0))) == [1]  # a later one never names a higher stream
 
 
+def test_a_stop_lets_a_new_connection_bring_its_first_call():
+    wire = Wire(server_engine(clock=float))
+    assert not wire.step(wire.engine.go_away, "stopping").sent
+    assert last_ids(wire.feed(request_frames(1)).step(wire.engine.go_away, "stopping"))
+    old = Wire(server_engine())
+    assert last_ids(old.step(old.engine.go_away, "stopping"))
+
+
 def test_a_peer_that_answers_no_ping_learns_the_last_stream_at_the_end(wire):
     wire.feed(request_frames(7)).step(wire.engine.go_away, "idle")
     assert last_ids(wire.step(wire.engine.announce_close)) == [7]
