@@ -1,7 +1,9 @@
 """Peers that send what gRPC's own would not."""
 
+import gc
 import socket
 import threading
+import weakref
 import zlib
 from contextlib import closing
 from threading import Event
@@ -15,7 +17,7 @@ from libevrpc.protocols.grpc.messages import PREFIX
 from libevrpc.protocols.http2.frames import WINDOW_UPDATE, frame
 from libevrpc.protocols.http2.sending import WINDOW_BYTES
 from unit_test.support.http2 import EMPTY, HEAD, Peer, frames_in
-from unit_test.support.rpc import WAIT_S, Raw, wait_until
+from unit_test.support.rpc import WAIT_S, Raw, pool_of, wait_until
 from unit_test.support.streams import BLOCK, KINDS, Kinds, message
 
 pytestmark = pytest.mark.live
@@ -213,3 +215,22 @@ def test_a_stop_waits_until_a_slow_link_has_carried_the_reply(rpc_serve, monkeyp
             assert piece
             data += piece
     stopping.join()
+
+
+@pytest.mark.parametrize("last", [b"", bytes(9)], ids=["closed", "broken"])
+def test_a_connection_is_freed_without_the_collector(rpc_serve, last):
+    served = rpc_serve(Kinds(), threads=1)
+    gc.disable()
+    try:
+        with closing(Peer(Raw(served.address).sock)) as peer:
+            peer.begin("GET", "/health")
+            peer.answer()
+            peer.call(EMPTY, end=False)
+            peer.call(EMPTY)
+            peer.status()
+            transport = weakref.ref(next(iter(pool_of(served.server)[0].sessions)).transport)
+            engine = weakref.ref(transport().owner._engines.current.engine)  # noqa: SLF001
+            peer.sock.sendall(last)
+        wait_until(lambda: transport() is None and engine() is None)
+    finally:
+        gc.enable()
