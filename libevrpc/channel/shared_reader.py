@@ -228,7 +228,8 @@ class SharedReader(ReaderCore):
             self.wanted = False  # before the reasons are read
             if self.owner.down is not None:
                 self._reading_over = self.wanted = True
-                self._loop.post(self._close_descriptor)
+                if not self._loop.post(self._close_descriptor):  # the last client has closed
+                    self._close_descriptor()
                 return
             if pending.waiters:
                 self.wanted = True

@@ -38,12 +38,18 @@ class ClientStream(Stream):
         self._servers_turn_s = 0.0
 
     @property
-    def completed(self) -> bool:
-        """True once it has ended without an error, and the program has taken all messages."""
+    def drained(self) -> bool:
+        """True once it has ended, and the program has taken all messages."""
         if not self._ended:
             return False
         with self._changed:
-            return self._error is None and not self._inbox
+            return not self._inbox
+
+    @property
+    def error(self) -> RpcError | None:
+        """Why it has ended, unless that was in order."""
+        with self._changed:
+            return self._error
 
     def close(self) -> None:
         """See `Stream.close`."""

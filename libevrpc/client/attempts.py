@@ -260,6 +260,14 @@ class Attempts:
             if router.has_untried(self._tried):
                 return Retry(0.0)
             return self._wait(router.registry_answered, error, now_s)
+        unreached = call.dialled and not sent and error.errno != Errno.STOPPING
+        unreached = unreached and options.settings.fails_fast
+        # An endpoint that comes again ends the call: the balancer may choose no other.
+        is_new = unreached and endpoint not in self._tried and now_s < self.deadline_s
+        if is_new and not router.closed and router.has_untried((*self._tried, endpoint)):
+            self._free_retries += 1  # grpcio's programs expect any server that can be connected
+            self._note_retry(endpoint, error)
+            return Retry(0.0)
         step = router.next_step(
             error,
             sent=sent,
@@ -268,19 +276,12 @@ class Attempts:
             now_s=now_s,
             deadline_s=self.deadline_s,
         )
-        if not isinstance(step, Retry) or self._fails_fast(call, error, sent):
+        if not isinstance(step, Retry) or unreached:
             step = self._further_retry(call, error, sent, now_s) or GiveUp("no further retry")
         if isinstance(step, Retry):
             self._note_retry(endpoint, error)
             return step
         return _joined(error, router.registry_error() if broken and not sent else None)
-
-    def _fails_fast(self, call: ClientCall, error: RpcError, sent: bool) -> bool:
-        """Return True if the call is to end because the last server could not be connected."""
-        options = self.options
-        unreached = call.dialled and not sent and error.errno != Errno.STOPPING
-        tried = (*self._tried, call.endpoint)
-        return options.settings.fails_fast and unreached and not options.router.has_untried(tried)
 
     def _further_retry(
         self, call: ClientCall, error: RpcError, sent: bool, now_s: float

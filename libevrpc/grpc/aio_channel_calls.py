@@ -25,7 +25,7 @@ from libevrpc.client.streaming import Exchange, StreamHandle
 from libevrpc.errors import RpcError
 from libevrpc.grpc.channel_calls import END, NO_CALL_CREDENTIALS, Arguments, CallState, Method
 from libevrpc.grpc.channel_metadata import received_pairs
-from libevrpc.net.asyncio_bridge import running_loop
+from libevrpc.net.asyncio_bridge import AsyncioLoop, running_loop
 from libevrpc.observe.failures import get_logger
 
 log = get_logger(__name__)
@@ -131,6 +131,9 @@ class Call(BaseCall):
             state.start(request, arguments, self._loop)
         except RpcError as error:
             state.end(None, error)
+        if not streams[1] and request is not None:
+            # It goes on if the program drops it, and `Channel.close` has to find it then.
+            state.outcome.add_done_callback(lambda _: self)
         if (exchange := state.exchange) is None:
             return
         if streams[1] or request is None:
@@ -263,14 +266,7 @@ class Call(BaseCall):
         if future.done():
             return
         woken = self._loop.loop.create_future()
-
-        def wake(_: object = None) -> None:
-            if not self._loop.on_loop():
-                self._loop.post(wake)
-            elif not woken.done():
-                woken.set_result(None)
-
-        future.add_done_callback(wake)
+        future.add_done_callback(wake := partial(_wake, self._loop, woken))
         try:
             await woken
         finally:
@@ -278,6 +274,13 @@ class Call(BaseCall):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._state!r}>"
+
+
+def _wake(loop: AsyncioLoop, woken: asyncio.Future[None], _: object = None) -> None:
+    if not loop.on_loop():
+        loop.post(partial(_wake, loop, woken))
+    elif not woken.done():
+        woken.set_result(None)
 
 
 async def _send(exchange: Exchange, requests: Requests) -> None:

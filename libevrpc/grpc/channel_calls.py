@@ -29,6 +29,8 @@ from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.events import UNARY, Streams
 from libevrpc.protocols.metadata import Metadatum
 
+_INTERRUPTIONS = Errno.TIMED_OUT, Errno.CANCELLED, Errno.CLOSED
+"""These end a call at once, whatever responses are unread."""
 _METHODS_KEPT_MAX = 1024
 _COMPRESS_TYPES: Mapping[int, int] = {
     grpc.Compression.Deflate: CompressType.ZLIB,
@@ -167,8 +169,8 @@ class CallState:
     """One call, from its start until the program has dropped it. Thread-safe.
 
     Attributes:
-        outcome: has the only response, or the `RpcError`. A stream of responses that has ended
-            well is done once they are read, so that a program may read until it is `done`.
+        outcome: has the only response, or the `RpcError`. A stream of responses that its server
+            has ended is done once they are read, so that a program may read until it is `done`.
         headers: has the initial metadata of a call without a stream; empty if none has come.
         exchange: of a call with a stream.
     """
@@ -225,7 +227,7 @@ class CallState:
         stream.compress_type = self._controller.compress_type or options.settings.compress_type
 
         def on_end(error: RpcError | None) -> None:
-            if error is not None or stream.completed:
+            if stream.drained or (error is not None and error.errno in _INTERRUPTIONS):
                 settle(exchange.ended, None, error)
             settle(ended, None, None)
 
@@ -291,8 +293,8 @@ class CallState:
 
     def _decoded(self, exchange: Exchange, data: bytes | None) -> Any:
         response = END if data is None else exchange.decode(data)
-        if data is None or exchange.stream.completed:
-            exchange.finish(None)
+        if data is None or exchange.stream.drained:
+            exchange.finish(exchange.stream.error)
         return response
 
     def _stop_reading(self, error: RpcError) -> object:
@@ -303,9 +305,9 @@ class CallState:
 
     def expect_no_reader(self) -> None:
         """Let the call be done once its stream has ended, since the program waits for the end."""
-        if self._stream_ended is not None:
-            outcome = self.outcome
-            self._stream_ended.add_done_callback(lambda _: settle(outcome, None, None))
+        if self._stream_ended is not None and self.exchange is not None:
+            outcome, stream = self.outcome, self.exchange.stream
+            self._stream_ended.add_done_callback(lambda _: settle(outcome, None, stream.error))
 
     # -- once it is done ----------------------------------------------------------------
 

@@ -68,6 +68,7 @@ class ChannelSettings(ClientSettings):
     stream_timeout_s: float = rules.setting(NO_DEADLINE_S, "no deadline", 0.001, NO_DEADLINE_S)
     pass_deadline: bool = rules.setting(False, "a handler's calls have deadlines of their own")
     calls_per_connection_max: int = rules.count(100_000, "calls wait for the server's streams")
+    unsent_bytes_max: int = rules.size(rules.FRAME_BYTES_MAX, "so do their requests")
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ import queue
 import threading
 import warnings
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -114,3 +115,18 @@ def test_what_a_child_drops_is_still_the_parents(serving: Serving) -> None:
     assert result_in_child(in_child) == 0
     assert client.call("Foo.Sum", 1) == 1
     assert serving.server.statistics().connections == 1
+
+
+def test_the_last_client_closes_the_socket_that_a_caller_reads(serving: Serving) -> None:
+    def close_during_a_call() -> None:
+        with ThreadPoolExecutor(1) as pool, RpcClient(serving.address) as client:
+            echo = client.stub(ECHO).Echo
+            echo(request("a"))
+            echo(request("from now on the caller reads"))
+            serving.handler.entered.clear()
+            pool.submit(echo, request("until cancelled"))
+            assert serving.handler.entered.wait(WAIT_S)
+
+    for _ in range(10):  # the caller and the loop that ends are in a race
+        close_during_a_call()
+    gc.collect()  # an open socket would warn

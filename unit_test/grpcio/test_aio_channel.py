@@ -2,6 +2,8 @@
 
 import asyncio
 import functools
+import gc
+import weakref
 
 import grpc
 import pytest
@@ -196,6 +198,28 @@ async def test_closing_with_grace_lets_calls_end(connect, service):
     assert await call == b"a"
     with pytest.raises(aio.UsageError):
         await method(b"")
+
+
+@on_a_loop
+async def test_closing_with_grace_waits_for_a_call_that_was_dropped(service):
+    channel = libevrpc.grpc.aio.channel(service.address)
+    channel.unary_unary(ONE)(b"a")
+    gc.collect()
+    await channel.close(WAIT_S)
+    assert len(service.calls) == 1
+
+
+@on_a_loop
+async def test_an_awaited_call_is_freed_without_the_collector(service):
+    async with libevrpc.grpc.aio.channel(service.address) as channel:
+        gc.disable()
+        try:
+            await (call := channel.unary_unary(ONE)(b"a"))
+            call = weakref.ref(call)
+            await channel.unary_unary(ONE)(b"b")
+            assert call() is None
+        finally:
+            gc.enable()
 
 
 @on_a_loop

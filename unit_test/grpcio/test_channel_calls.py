@@ -1,5 +1,6 @@
 """Calls through a channel for threads. Most tests also run with grpcio's, which is the model."""
 
+import contextlib
 import gc
 import queue
 import threading
@@ -306,3 +307,20 @@ def test_methods_are_kept_up_to_a_limit(ours, monkeypatch):
     ours.unary_stream(DOWN), ours.stream_unary(UP)
     assert methods.get(ONE, (False, False), None, None) is not first
     assert ours.unary_unary(ONE, Unhashable())(b"a") == b"A"
+
+
+def test_a_gateway_that_passes_our_trailers_on_is_called_once(ours, service):
+    service.busy_trailers = (("evrpc-errno", "2004"),)
+    with fails_with("UNAVAILABLE"):
+        ours.unary_unary(ONE)(b"busy", WAIT_S)
+    assert len(service.calls) == 1
+
+
+def test_a_stream_that_fails_is_active_until_its_responses_are_read(channel, service):
+    call, found = channel.unary_stream(DOWN)(b"a b fail", WAIT_S), []
+    wait_until(lambda: service.calls)
+    channel.unary_unary(ONE)(b"the status has had time to arrive")
+    with contextlib.suppress(grpc.RpcError):
+        while call.is_active():
+            found.append(next(call))
+    assert (found, call.code().name) == ([b"a", b"b"], "NOT_FOUND")

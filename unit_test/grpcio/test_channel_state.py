@@ -98,6 +98,22 @@ def test_one_server_of_a_list_is_enough():
                 assert channel.unary_unary(ONE)(b"a", WAIT_S, wait_for_ready=True) == b"a"
 
 
+def test_a_call_tries_every_address_of_a_list():
+    with grpcio_server() as service:
+        target = "ipv4:" + ",".join([*(dead_address() for _ in range(9)), service.address])
+        for _ in range(5):
+            with libevrpc.grpc.channel(target) as channel:
+                assert channel.unary_unary(ONE)(b"a", WAIT_S) == b"a"
+
+
+def test_more_requests_wait_than_a_client_would_keep():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        body = bytes(2**25)
+        with libevrpc.grpc.channel(f"127.0.0.1:{silent.getsockname()[1]}") as channel:
+            futures = [channel.unary_unary(ONE).future(body, 0.3) for _ in range(4)]
+            assert {each.code().name for each in futures} == {"DEADLINE_EXCEEDED"}
+
+
 def test_a_proxy_without_its_server_is_not_ready_and_is_dialled_rarely():
     slow = [("grpc.initial_reconnect_backoff_ms", 60_000)]
     with peer(b"") as (address, accepted), libevrpc.grpc.channel(address, options=slow) as channel:

@@ -129,7 +129,10 @@ def read_status(headers: Mapping[str, str]) -> RpcError | None:
     if code is StatusCode.OK:
         return None
     errno = _default_errno(code)
-    if re.fullmatch("[1-9][0-9]{0,9}", headers.get(ERRNO_HEADER, "")):
-        errno = int(headers[ERRNO_HEADER])
-    code = _CODES.get(headers.get(STATUS_HEADER, "")) or code
+    # A gateway on grpcio may pass our trailers on as metadata, although it has executed its own
+    # call. It cannot pass this header on, and its library spells the value differently.
+    if headers.get(ACCEPT_ENCODING[0]) == ACCEPT_ENCODING[1]:
+        if re.fullmatch("[1-9][0-9]{0,9}", headers.get(ERRNO_HEADER, "")):
+            errno = int(headers[ERRNO_HEADER])
+        code = _CODES.get(headers.get(STATUS_HEADER, "")) or code
     return RpcError(code, unquote(headers.get("grpc-message", "")), errno=errno)

@@ -21,7 +21,7 @@ PREFIX = struct.Struct(">BI")
 """Before each message: whether it is compressed, and its length."""
 LONG_MESSAGES_MAX = 4
 """The long messages that arrive on a connection at a time may have `body_bytes_max` so many times
-together, beside the oldest; further ones wait for their window."""
+together, beside one more; further ones wait for their window."""
 USUAL_BLOCK_BYTES = 1024
 """No limit on header blocks is lower, so shorter ones are not checked."""
 ENCODINGS = {0: "identity", CompressType.GZIP: "gzip", CompressType.ZLIB: "deflate"}
@@ -95,7 +95,8 @@ class GrpcEngine(Http2Engine[CallT]):
         super().__init__(limits, streams_max, clock)
         self._by_key: dict[int, CallT] = {} if self._is_client else self._streams
         self._room_bytes = LONG_MESSAGES_MAX * limits.body_bytes_max
-        self._long: OrderedDict[CallT, None] = OrderedDict()  # have a long message; oldest first
+        self._long: dict[CallT, None] = {}  # have a long message
+        self._overdrawing: CallT | None = None
         self._waiting_for_room: OrderedDict[CallT, None] = OrderedDict()
 
     # -- receiving ----------------------------------------------------------------------
@@ -212,11 +213,14 @@ class GrpcEngine(Http2Engine[CallT]):
     def _reserve(self, call: CallT, size: int) -> bool:
         """Take more room for the long message of a call, or queue the call for it.
 
-        The oldest message always gets room. Otherwise all of them could wait for each other.
+        The first message that finds no room may overdraw it until its end. Otherwise all of them
+        could wait for each other.
         """
         waiting, self._long[call] = self._waiting_for_room, None
-        fits = size <= self._room_bytes and next(iter(waiting), call) is call
-        if not fits and next(iter(self._long)) is not call:
+        is_first = next(iter(waiting), call) is call
+        if is_first and size > self._room_bytes and self._overdrawing is None:
+            self._overdrawing = call
+        if call is not self._overdrawing and not (is_first and size <= self._room_bytes):
             waiting[call] = None
             return False
         waiting.pop(call, None)
@@ -231,8 +235,8 @@ class GrpcEngine(Http2Engine[CallT]):
         del self._long[call]
         self._room_bytes += call.reserved_bytes
         call.reserved_bytes, call.arriving_s = 0, None
-        if waiting and (oldest := next(iter(self._long))) in waiting:
-            self._grant(oldest)
+        if call is self._overdrawing:
+            self._overdrawing = None
         while waiting:
             self._grant(first := next(iter(waiting)))
             if first in waiting:

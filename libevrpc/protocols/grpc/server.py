@@ -97,7 +97,7 @@ class _Call(GrpcCall):
         exchange: set if it is no call of gRPC, but a page or a call of plain HTTP.
         reset_code: for a stream whose request is still open when the response ends (RFC 9113, 8.1);
             None: the rest of the request is read and discarded.
-        progress: its unsent bytes at the last check, and since when they are so many.
+        progress: how far its response was at the last check, and since when.
     """
 
     headers: dict[str, str]
@@ -106,7 +106,7 @@ class _Call(GrpcCall):
     builtin = ""
     exchange: Exchange | None = None
     reset_code: ErrorCode | None = ErrorCode.NO_ERROR
-    progress = 0, 0.0
+    progress = (0, 0), 0.0
 
 
 class GrpcServer(GrpcEngine[_Call], ServerEngine):
@@ -333,8 +333,10 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             else:
                 self._fail(call, error)
         for call in [*self._blocked, *self._sendable]:
-            if call.progress[0] != call.unsent_bytes:
-                call.progress = call.unsent_bytes, now_s
+            # A response that only waits for its turn is not stalled while the others move.
+            mark = call.unsent_bytes, 0 if call in self._blocked else self._turns
+            if call.progress[0] != mark:
+                call.progress = mark, now_s
             elif (
                 call.ending is not None and not call.streams and now_s - call.progress[1] >= stall_s
             ):

@@ -70,6 +70,7 @@ class Http2Sender(Engine, Generic[StreamT]):
         self._frame_bytes_max = FIRST_FRAME_BYTES_MAX
         self._block_start = b""  # of the next header block
         self._frames_sent = 0  # HEADERS and DATA; a long one counts for each 16 KiB
+        self._turns = 0  # in which a stream has sent
         self._sendable: OrderedDict[StreamT, None] = OrderedDict()  # in the order of their turns
         self._blocked: dict[StreamT, None] = {}  # wait for a window of their own
 
@@ -154,6 +155,7 @@ class Http2Sender(Engine, Generic[StreamT]):
             was_full = stream.unsent_bytes >= WINDOW_BYTES
             self._write_data(stream, size)
             taken_bytes += size
+            self._turns += 1
             if was_full and stream.unsent_bytes < WINDOW_BYTES:
                 self._on_room(stream)
             if stream.unsent_bytes:

@@ -301,7 +301,7 @@ def test_a_client_compresses_a_stream_as_its_request_says():
 def test_our_clients_keep_their_code_where_grpc_prescribes_another():
     error = RpcError.from_errno(Errno.BAD_REQUEST, "").over_grpc(StatusCode.INTERNAL)
     trailers = dict(headers.write_status(error))
-    found = headers.read_status(trailers)
+    found = headers.read_status(dict([headers.ACCEPT_ENCODING], **trailers))
     assert (trailers["grpc-status"], found.code, found.errno) == ("13", error.code, error.errno)
     plain = RpcError(StatusCode.NOT_FOUND, "a", details={"grpc-retry-pushback-ms": "5"})
     assert [name for name, _ in headers.write_status(plain)][2:] == ["grpc-retry-pushback-ms"]

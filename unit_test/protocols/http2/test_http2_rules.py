@@ -302,18 +302,17 @@ def opened(wire):
 
 def test_long_messages_share_a_limited_room(wire):
     size, numbers = LIMITS.body_bytes_max, range(1, 4 * LONG_MESSAGES_MAX, 2)
-    wire.feed(
-        *(upload(number, size // 2) for number in numbers), upload(101), upload(103, size // 2)
-    )
-    assert opened(wire) == list(numbers)
-    wire.feed(frame(RST_STREAM, 0, 3, bytes(4)))
+    wire.feed(*(upload(number, size // 2) for number in numbers), upload(99, size // 2))
+    assert opened(wire) == [*numbers, 99]  # the last one overdraws it
+    assert not opened(wire.feed(upload(101), upload(103, size // 2)))
+    wire.feed(*(frame(RST_STREAM, 0, number, bytes(4)) for number in (3, 5)))
     assert not opened(wire)  # the later message would fit, but must not pass the longer one
     wire.feed(frame(DATA, 0, 1, bytes(size // 2 - 100_000)))
     assert 101 not in opened(wire)  # a whole message keeps its room until its request ends
     assert opened(wire.feed(frame(DATA, END_STREAM, 1))) == [101]
     for now_s in (0, 9):  # the time in which a request waits for us is not its own
         wire.step(wire.engine.expire_streams, now_s, 9, 9)
-    assert sorted(wire.errors()) == [*numbers[2:], 101]
+    assert sorted(wire.errors()) == [*numbers[3:], 99, 101]
     assert opened(wire) == [103]
 
 
@@ -322,24 +321,46 @@ def test_an_upload_that_stalls_keeps_little_room():
     assert len(opened(wire.feed(*(upload(number, 2**26) for number in range(1, 200, 2))))) == 100
 
 
-def test_the_oldest_long_message_always_gets_room():
-    wire = Wire(server_engine(limits=MessageLimits(2**22)))
-    wire.feed(*(upload(number, 2**22) for number in range(1, 40, 2)))
-    assert 39 not in opened(wire)
-    further = [frame(DATA, 0, number, bytes(2**20)) for number in (1, 3)]
-    further += [frame(DATA, 0, number, bytes(2**17)) for number in (1, 3)]
-    assert opened(wire.feed(*further)) == [1]
-    assert opened(wire.feed(frame(RST_STREAM, 0, 1, bytes(4))))[0] == 3
+def test_long_messages_that_fill_the_room_all_arrive_beside_a_stalled_one():
+    size, numbers = 2**22, range(3, 43, 2)
+    wire = Wire(server_engine(limits=MessageLimits(size))).feed(upload(1, size))
+    left, windows = (
+        dict.fromkeys(numbers, size - 100_000),
+        dict.fromkeys(numbers, WINDOW_BYTES - 100_005),
+    )
+    frames, arrived = [upload(number, size) for number in numbers], 0
+    while frames:
+        arrived += len(wire.feed(*frames).of(Request))
+        for number, payload in wire.of(WINDOW_UPDATE):
+            windows[number] = windows.get(number, 0) + int.from_bytes(payload)
+        frames = []
+        for number in numbers:
+            if step := min(left[number], windows[number], 2**19):
+                left[number] -= step
+                windows[number] -= step
+                frames.append(frame(DATA, not left[number], number, bytes(step)))
+        assert sum(size - each for each in left.values() if each) < 7 * size
+    assert arrived == len(numbers)
+
+
+def test_a_response_that_waits_for_its_turn_on_a_slow_link_is_not_stalled(wire):
+    for request in wire.feed(
+        settings(INITIAL_WINDOW_SIZE=2**20), *map(request_frames, (1, 3, 5, 7))
+    ).events:
+        wire.step(wire.engine.respond, request, bytes(100_000))
+    for now_s in (0, 9):
+        assert not wire.feed(update(0, 1)).step(wire.engine.expire_streams, now_s, 9, 9).errors()
+    assert len(wire.step(wire.engine.expire_streams, 18, 9, 9).errors()) == 4
 
 
 def test_the_message_of_a_stream_may_be_slow_unless_others_wait(wire):
-    wire.feed(*(upload(number, more=MANY) for number in range(1, 2 * LONG_MESSAGES_MAX, 2)))
+    wire.feed(*(upload(number, more=MANY) for number in range(1, 2 * LONG_MESSAGES_MAX + 2, 2)))
     for now_s in (0, 9):
         assert not wire.step(wire.engine.expire_streams, now_s, 9, 9).sent
     wire.feed(upload(99, more=MANY))
     for now_s in (10, 19):
         wire.step(wire.engine.expire_streams, now_s, 9, 9)
-    assert (len(wire.of(StreamClosed)), opened(wire)) == (LONG_MESSAGES_MAX, [99])
+    assert (len(wire.of(StreamClosed)), opened(wire)) == (LONG_MESSAGES_MAX + 1, [99])
     assert wire.feed(*[frame(DATA, 0, 99, bytes(150_000))] * 2).of(Message)
 
 
