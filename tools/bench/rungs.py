@@ -268,7 +268,10 @@ def grpcio_server(rung: Rung, registry: str, stack: ExitStack) -> str:
     api = importlib.import_module("libevrpc.grpc") if rung.server == "drop-in" else grpc
     if "async" in rung:
         asyncio.set_event_loop(loop := uvloop.new_event_loop())
-        server = api.aio.server(interceptors=[AsyncPass()] * ("interceptor" in rung))
+        options = [("grpc.max_concurrent_streams", 2 * rung.streams)] if rung.streams else []
+        server = api.aio.server(
+            interceptors=[AsyncPass()] * ("interceptor" in rung), options=options
+        )
         address = listen(server, AsyncService())
         loop.run_until_complete(server.start())
         ThreadPoolExecutor(1).submit(loop.run_forever)
