@@ -34,7 +34,7 @@ class HttpHead:
         method: in capitals, as sent.
         path: percent signs decoded, without the query; ``*`` stays as it is.
         query: what follows the question mark, as sent.
-        version: ``1.0`` or ``1.1``.
+        version: ``1.0``, ``1.1`` or ``2``.
         headers: by lower-case name; repeated ones joined by a comma.
         body_follows: a body was announced, possibly an empty one.
         waits: the client sends its body only after a `100 Continue`.

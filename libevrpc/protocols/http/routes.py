@@ -27,12 +27,7 @@ from libevrpc.protocols.engine import (
     Response,
     ServerEngine,
 )
-from libevrpc.protocols.events import (
-    Head,
-    PageRequest,
-    Rejected,
-    Request,
-)
+from libevrpc.protocols.events import Head, PageRequest, Rejected, Request
 from libevrpc.protocols.http.call_mapping import (
     ERROR_HEADER,
     META_PREFIX,
@@ -159,7 +154,7 @@ class HttpRoutes:
     def _call(self, head: HttpHead) -> HttpReply | HttpCall:
         """Return the call of a path `/pkg.Service/Method`, or its refusal."""
         service, _, method = head.path[1:].rpartition("/")
-        if not service or not method or "/" in service:
+        if not (head.path.startswith("/") and service and method) or "/" in service:
             text = f"no page {head.path} here; calls are POST /package.Service/Method"
             return refusal(Errno.NO_SERVICE, text)
         if head.method != "POST":

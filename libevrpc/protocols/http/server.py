@@ -10,25 +10,9 @@ from typing import Any, Final
 
 from libevrpc.errors import Errno
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
-from libevrpc.protocols.engine import (
-    Callee,
-    Features,
-    Outcome,
-    ReplyExtras,
-    Response,
-    ServerEngine,
-)
-from libevrpc.protocols.events import (
-    Close,
-    Handshake,
-    Later,
-    Request,
-    Switch,
-)
-from libevrpc.protocols.http.call_mapping import (
-    bearer_of,
-    is_from_brpc,
-)
+from libevrpc.protocols.engine import Callee, Features, Outcome, ReplyExtras, Response, ServerEngine
+from libevrpc.protocols.events import Close, Handshake, Later, Request, Switch
+from libevrpc.protocols.http.call_mapping import bearer_of, is_from_brpc
 from libevrpc.protocols.http.http1 import CONTINUE, HttpConnection, probe_http
 from libevrpc.protocols.http.messages import HttpFault, HttpHead, HttpLimits, HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import MonitorPage, Upgrade
