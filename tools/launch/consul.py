@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import http.client
 import json
-import os
 import shutil
 import uuid
 from contextlib import closing, suppress
-from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any, Self
 
-from launch.process import ROOT, WAIT_S, Process, ServiceError, free_ports, wait_until
+from launch.process import HOST, ROOT, WAIT_S, Process, ServiceError, free_ports, wait_until
 
-__all__ = ["CONSUL", "HOST", "ConsulAgent"]
+__all__ = ["CONSUL", "ConsulAgent"]
 
 CONSUL = shutil.which(str(ROOT / ".services/consul/bin/consul"))
 """Only the release of `make services`: another one may open ports that are not turned off here."""
-HOST = str(IPv4Address("127.128.0.0") + os.getpid())
-"""A loopback address of this process alone."""
 
 
 class ConsulAgent(Process):

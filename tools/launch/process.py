@@ -20,6 +20,7 @@ from typing import IO, Self
 import psutil
 
 __all__ = [
+    "HOST",
     "Process",
     "ServiceError",
     "closed_address",
@@ -33,6 +34,8 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 PORTS = range(15000, 32000)
 """Below those that the system gives to outgoing connections: a port stays a process's own
 between a kill and the restart."""
+HOST = str(IPv4Address("127.128.0.0") + os.getpid())
+"""A loopback address of this process alone."""
 CLOSED_HOST = IPv4Address("127.64.0.1")
 """The address of the first invented server; the others have those after it."""
 _not_given: list[int] = []

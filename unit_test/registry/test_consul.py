@@ -12,8 +12,8 @@ from pathlib import Path
 from urllib.parse import parse_qs
 
 import pytest
-from launch.consul import CONSUL, HOST, ConsulAgent
-from launch.process import closed_address, closed_port, wait_until
+from launch.consul import CONSUL, ConsulAgent
+from launch.process import HOST, closed_address, closed_port, wait_until
 
 from libevrpc.config.credentials import ShownToken, write_secret
 from libevrpc.config.settings import ClientSettings, ServerSettings
