@@ -57,7 +57,7 @@ class _Context:
 
     def set_code(self, code: Any) -> None:
         """Set the status; the call fails unless it is OK."""
-        self.controller.set_code(_status(code))
+        self.controller.set_code(grpc.StatusCode.OK if code is None else self._status(code))
 
     def set_details(self, details: str | bytes) -> None:
         """Set the text of the status."""
@@ -84,6 +84,10 @@ class _Context:
         """Run `callback` with this context after the call has ended."""
         self.controller.add_done_callback(lambda _: callback(self))
 
+    def _status(self, code: object) -> Any:
+        """Return a status of grpcio or of ours; all else is UNKNOWN, also a number."""
+        return code if isinstance(code, grpc.StatusCode | StatusCode) else grpc.StatusCode.UNKNOWN
+
     def _has_begun(self) -> bool:
         stream = call_of(self.controller).stream
         return self._initial_sent or (stream is not None and stream.has_sent)
@@ -97,7 +101,9 @@ class _Context:
     def _abort(self, code: Any, details: str | bytes, trailing_metadata: Pairs | None) -> None:
         if trailing_metadata:
             self.set_trailing_metadata(trailing_metadata)
-        if RpcError(code := _status(code), "").code is StatusCode.OK:  # an abort never succeeds
+        if (
+            RpcError(code := self._status(code), "").code is StatusCode.OK
+        ):  # an abort never succeeds
             code, details = grpc.StatusCode.UNKNOWN, ""
         with contextlib.suppress(RpcError):
             self.controller.abort(code, _text(details))
@@ -151,6 +157,9 @@ class AioServicerContext(_Context):
 
     load: Convert = staticmethod(unchanged)
     dump: Convert = staticmethod(unchanged)
+
+    def _status(self, code: object) -> Any:
+        return code  # `grpc.aio` takes numbers too, as a controller does
 
     async def read(self) -> Any:
         """Return the next request of a stream, or `grpc.aio.EOF`."""
@@ -230,11 +239,6 @@ def _for_servicers(error: RpcError) -> CallEndedError:
     ended = CallEndedError(error.code, error.text, errno=error.errno)
     ended.grpc_code = error.grpc_code
     return ended
-
-
-def _status(code: object) -> Any:
-    """Return a status of grpcio or of ours; grpcio takes all else for UNKNOWN, also a number."""
-    return code if isinstance(code, grpc.StatusCode | StatusCode) else grpc.StatusCode.UNKNOWN
 
 
 def _text(details: str | bytes) -> str:

@@ -99,6 +99,7 @@ class Runner:
         self._plain_context = MigrationContext if options.on_loop else ServicerContext
         own_pool = getattr(self._function, "experimental_thread_pool", None)
         self._pool = own_pool if isinstance(own_pool, Executor) else options.pool
+        self._pool_for_loop = self._pool or options.given_pool
         self._load: Convert = unchanged
         self._dump: Convert = unchanged
         if converts:
@@ -126,7 +127,10 @@ class Runner:
             done.wait()
         if future.cancel():
             raise call.cancel_error()
-        return future.result()
+        try:
+            return future.result()
+        finally:
+            del future  # its exception refers to this frame, which makes a cycle
 
     def _run(self, request: Any, controller: ServerController) -> Any:
         call, context = call_of(controller), self._plain_context(controller)
@@ -166,7 +170,7 @@ class Runner:
         call = call_of(controller)
         if not self.is_async:
             job = partial(copy_context().run, self._run_for_loop, request, controller)
-            result = await asyncio.get_running_loop().run_in_executor(self._pool, job)
+            result = await asyncio.get_running_loop().run_in_executor(self._pool_for_loop, job)
             return None if call.entry.streams[1] else result
         context = AioServicerContext(controller)
         context.load, context.dump = self._load, self._dump
@@ -206,12 +210,12 @@ def _submit(pool: Executor, job: Callable[[], Any]) -> Future[Any]:
     """Run a job in a copy of the present context. grpcio takes pools that return no future."""
     future: Future[Any] = Future()
 
-    def run() -> None:
-        if future.set_running_or_notify_cancel():
+    def run(given: list[Future[Any]]) -> None:
+        if given[0].set_running_or_notify_cancel():
             try:
-                future.set_result(job())
+                given[0].set_result(job())
             except BaseException as exc:  # noqa: BLE001 - the worker raises it again
-                future.set_exception(exc)
+                given.pop().set_exception(exc)  # the exception's frames must not keep the future
 
-    pool.submit(copy_context().run, run)
+    pool.submit(copy_context().run, run, [future])
     return future

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Executor
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -16,6 +17,7 @@ from libevrpc.grpc.server_credentials import ServerCredentials
 from libevrpc.grpc.server_methods import Handler, Methods
 from libevrpc.grpc.server_options import Options, beneath, translate
 from libevrpc.grpc.server_ports import AddedPorts
+from libevrpc.protocols.detection import AdapterContext
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.server import RpcServer
 
@@ -54,6 +56,7 @@ class Host(RpcServer):
         calls, defaults = translate(pool, options, compression, on_loop)
         if theirs:  # they may authenticate callers, and would not guard addresses and error texts
             defaults["monitor_pages"] = False
+        self._receive_bytes_max = calls.receive_bytes_max
         super().__init__(interceptors=ours, **beneath(defaults, settings))
         tls = self._threads.tls
         authenticates = bool(self.settings.token_file or (tls and tls.authenticates))
@@ -65,6 +68,17 @@ class Host(RpcServer):
         self._first_stop = threading.Lock()  # taken once, and never released
         self.started = False
         self.on_stopped: Callable[[], object] = lambda: None
+
+    def _adapter_context(self) -> AdapterContext:
+        # A proxy that was set up for grpcio does not know that `x-meta-NAME` stands for NAME.
+        context = replace(super()._adapter_context(), takes_http2_metadata=False)
+        return replace(context, grpc_request_bytes_max=self._receive_bytes_max)
+
+    def remove_service(self, name: str) -> None:
+        """See `RpcServer.remove_service`; its generic handlers are not asked any more either."""
+        super().remove_service(name)
+        with self._handlers_lock:
+            self._handlers.remove(name)
 
     def add_generic(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
         """See `grpc.Server.add_generic_rpc_handlers`."""

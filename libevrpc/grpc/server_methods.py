@@ -15,11 +15,14 @@ from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.grpc.server_contexts import Convert, metadata_of
 from libevrpc.grpc.server_handlers import Runner, deserialize, serialize, streams_of
 from libevrpc.grpc.server_options import CallOptions
+from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.metadata import Metadatum
 from libevrpc.server.calls.call import call_of
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.internal import Offer
 from libevrpc.server.calls.methods import FALLBACK, FALLBACK_STREAMS, MethodEntry
+
+log = get_logger(__name__)
 
 Handler = Any
 """A `grpc.RpcMethodHandler`, which is generic for type checkers only."""
@@ -53,6 +56,7 @@ class Methods:
         self._shadowed: set[str] = set()  # an earlier generic handler may answer instead
         self._is_open = bool(interceptors)  # there may be methods that are not known
         self._served: dict[str, set[str]] = {}  # the paths that have an entry, by service
+        self._removed: set[str] = set()  # services
 
     def add_generic(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
         """Add handlers behind the others; raise AttributeError as grpcio does for a wrong one."""
@@ -78,6 +82,13 @@ class Methods:
         self._known |= by_path
         self._shadowed -= by_path.keys()
 
+    def remove(self, service: str) -> None:
+        """Find no handler of a service until it is added again."""
+        self._removed.add(service)
+        for method in self._served.pop(service, ()):
+            self._known.pop(f"/{service}/{method}", None)
+            self._registered.pop(f"/{service}/{method}", None)
+
     # -- entries ------------------------------------------------------------------------
 
     def take_new(self) -> list[tuple[str, Offer | None, list[MethodEntry]]]:
@@ -90,6 +101,7 @@ class Methods:
             elif method not in self._served[service]:  # the entries of a service are added once
                 self._is_open = True
         new = [self._service(name, handlers) for name, handlers in services.items()]
+        self._removed -= services.keys()
         if self._is_open and FALLBACK[0] not in self._served:
             new.append((FALLBACK[0], None, [self._entry(*FALLBACK, None, None)]))
         self._served |= {name: {each.method for each in entries} for name, _, entries in new}
@@ -162,7 +174,11 @@ class Methods:
 
     def _look_up(self, request: Any, controller: ServerController) -> Any:
         details = _details_of(controller)
-        return self._runner(self._intercept(0, details), details).run(request, controller)
+        try:
+            handler = self._intercept(0, details)
+        except Exception as exc:  # noqa: BLE001 - it is logged
+            raise _lookup_error(exc, details) from None
+        return self._runner(handler, details).run(request, controller)
 
     def _intercept(self, place: int, details: Any) -> Handler | None:
         if place == len(self._interceptors):
@@ -172,7 +188,10 @@ class Methods:
 
     async def _look_up_async(self, request: Any, controller: ServerController) -> Any:
         details = _details_of(controller)
-        handler = await self._intercept_async(0, details)
+        try:
+            handler = await self._intercept_async(0, details)
+        except Exception as exc:  # noqa: BLE001 - it is logged
+            raise _lookup_error(exc, details) from None
         return await self._runner(handler, details).run_async(request, controller)
 
     async def _intercept_async(self, place: int, details: Any) -> Handler | None:
@@ -184,7 +203,8 @@ class Methods:
     def _find(self, details: Any) -> Handler | None:
         if (handler := self._registered.get(details.method)) is not None:
             return handler
-        for generic in self._generic:
+        is_removed = details.method[1:].rpartition("/")[0] in self._removed
+        for generic in () if is_removed else self._generic:
             if (handler := generic.service(details)) is not None:
                 return handler
         return None
@@ -201,6 +221,14 @@ def _details_of(controller: ServerController) -> HandlerCallDetails:
     name = call.entry.service, call.entry.method
     service, method = call.request.head.name if name == FALLBACK else name
     return HandlerCallDetails(f"/{service}/{method}", metadata_of(controller))
+
+
+def _lookup_error(error: Exception, details: HandlerCallDetails) -> RpcError:
+    """Log an interceptor's exception. Its text is not for a caller who may not be authenticated."""
+    if isinstance(error, RpcError):
+        return error
+    log.error("handler cannot be looked up method=%r", details.method, exc_info=error)
+    return RpcError(StatusCode.UNKNOWN, "an interceptor or a generic handler has failed")
 
 
 def _descriptor_of(service: str) -> ServiceDescriptor | None:

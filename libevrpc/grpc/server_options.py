@@ -37,6 +37,7 @@ class CallOptions:
         receive_bytes_max, send_bytes_max: of one message.
         compression: a `grpc.Compression` for the responses.
         pool: runs the plain handlers; None: the server's workers do.
+        given_pool: the argument, even if it is plain; the asyncio loop cannot use the workers.
         on_loop: the server is one of `grpc.aio`.
     """
 
@@ -44,6 +45,7 @@ class CallOptions:
     send_bytes_max: int
     compression: int
     pool: Executor | None
+    given_pool: Executor | None
     on_loop: bool
 
 
@@ -51,21 +53,22 @@ def translate(
     pool: Executor | None, options: Options | None, compression: int | None, on_loop: bool
 ) -> tuple[CallOptions, dict[str, Any]]:
     """Return what the arguments mean for calls, and as settings; log the options that are left."""
-    left = dict(options or ())
+    left = dict(reversed(list(options or ())))  # grpcio takes the first of a repeated option
     default_compression = int(left.pop("grpc.default_compression_algorithm", 0))
     lengths = [left.pop(f"grpc.max_{way}_message_length", None) for way in ("receive", "send")]
-    receive, send = (each if each is None else _length(each) for each in lengths)
+    receive, send = (each if each is None else _length(int(each)) for each in lengths)
     calls = CallOptions(
         _RECEIVE_BYTES_MAX if receive is None else receive,
         FRAME_BYTES_MAX if send is None else send,
         default_compression if compression is None else compression,
         None if _is_plain(pool) else pool,
+        pool,
         on_loop,
     )
     settings: dict[str, Any] = dict(_DEFAULTS)
     if (longest := max(receive or 0, send or 0)) > ServerSettings().body_bytes_max:
-        names = "body_bytes_max", "inflated_bytes_max", "unsent_bytes_max"
-        settings |= dict.fromkeys(names, longest)
+        settings |= dict.fromkeys(("body_bytes_max", "unsent_bytes_max"), longest)
+    settings["inflated_bytes_max"] = max(KIB, calls.receive_bytes_max)
     if pool is not None:
         # If the size is unknown, the pool's own queue must be where the calls wait.
         settings["workers"] = min(getattr(pool, "_max_workers", WORKERS_MAX), WORKERS_MAX)
@@ -79,7 +82,9 @@ def translate(
         span_s = left.pop(option) / 1000.0
         settings[_SPANS[option]] = span_s if span_s <= SPAN_MAX_S else 0.0  # INT_MAX means never
     if left:
-        log.warning("these options have no effect on this server: %s", ", ".join(map(str, left)))
+        log.warning(
+            "these options have no effect on this server: %s", ", ".join(map(str, reversed(left)))
+        )
     return calls, settings
 
 

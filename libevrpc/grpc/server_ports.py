@@ -99,11 +99,8 @@ class _TlsByPort(ServerTls):
     def _credentials_at(self, sock: socket.socket) -> ServerCredentials:
         (host, port), known = _address_of(sock), self._credentials
         every = "::" if sock.family == socket.AF_INET6 else "0.0.0.0"
-        if found := known.get((host, port)) or known.get((every, port)):
-            return found
         # A port that was not added is the own one of a process, which is like the first one.
-        same_port = [each for address, each in known.items() if port and address[1] == port]
-        return next(iter(same_port or known.values()))
+        return known.get((host, port)) or known.get((every, port)) or next(iter(known.values()))
 
 
 def _address_of(sock: socket.socket) -> _Address:

@@ -12,11 +12,15 @@ log = get_logger(__name__)
 
 
 class SerialThread:
-    """Runs jobs one after the other, on a thread that ends with the last of them. Any thread."""
+    """Runs jobs one after the other, on a thread that ends with the last of them. Any thread.
 
-    def __init__(self, name: str) -> None:
-        self._name = name
-        self._lock = threading.Lock()
+    Args:
+        linger_s: how long the thread waits for a further job before it ends.
+    """
+
+    def __init__(self, name: str, linger_s: float = 0.0) -> None:
+        self._name, self._linger_s = name, linger_s
+        self._lock = threading.Condition(threading.Lock())
         self._jobs: deque[Callable[[], object]] = deque()
         self._running = False
 
@@ -30,6 +34,7 @@ class SerialThread:
         with self._lock:
             self._jobs.append(job)
             if self._running:
+                self._lock.notify_all()
                 return
             self._running = True
         try:
@@ -37,14 +42,30 @@ class SerialThread:
         except RuntimeError:  # the system has no more threads: run the jobs here
             self._work()
 
+    def finish(self, timeout_s: float) -> None:
+        """Wait until all jobs are done, unless one of them asks; the thread lingers no more."""
+        with self._lock:
+            self._linger_s = 0.0
+            self._lock.notify_all()
+            if threading.current_thread().name != self._name:
+                self._lock.wait_for(lambda: not self._running, timeout_s)
+
     def _work(self) -> None:
         while True:
             with self._lock:
+                if (
+                    self._linger_s
+                    and not self._jobs
+                    and threading.current_thread().name == self._name
+                ):
+                    self._lock.wait(self._linger_s)
                 if not self._jobs:
                     self._running = False
+                    self._lock.notify_all()
                     return
                 job = self._jobs.popleft()
             try:
                 job()
             except BaseException:  # noqa: BLE001 - it is logged
                 log_failure(log, "job failed thread=%s", self._name)
+            del job  # it may hold a call and its messages

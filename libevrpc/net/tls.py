@@ -14,7 +14,7 @@ import ssl
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from time import monotonic
-from typing import Any
+from typing import IO, Any
 
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.config.credentials import Reloading
@@ -356,8 +356,8 @@ def context_of_pem(texts: Mapping[str, bytes], protocol: Any, **settings: str) -
     """
     kind: Any = ServerSettings if protocol == ssl.PROTOCOL_TLS_SERVER else ClientSettings
     with contextlib.ExitStack() as files:
-        for name, text in texts.items():  # `ssl` reads keys only from files, so these are in memory
-            file = files.enter_context(open(os.memfd_create(name), "wb", buffering=0))
+        for name, text in texts.items():  # `ssl` reads keys only from files
+            file = files.enter_context(_nameless_file())
             file.write(text)
             settings[name] = f"/proc/self/fd/{file.fileno()}"
         try:
@@ -366,6 +366,16 @@ def context_of_pem(texts: Mapping[str, bytes], protocol: Any, **settings: str) -
             place, _, cause = str(exc).partition(": ")
             part = "root_certificates" if "tls_ca_file" in place else "key and certificate chain"
             raise ValueError(f"{part}: {cause}") from None
+
+
+def _nameless_file() -> IO[bytes]:
+    """Return a file without a name; in memory, so that no key reaches a disk."""
+    if hasattr(os, "memfd_create"):  # conda-forge's Python is built without it
+        return open(os.memfd_create("pem"), "wb", buffering=0)
+    import tempfile
+
+    folder = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+    return tempfile.TemporaryFile(buffering=0, dir=folder)
 
 
 def _load(settings: ClientSettings | ServerSettings, protocol: Any) -> ssl.SSLContext:

@@ -1,6 +1,7 @@
 """grpcio's stock services and interceptors, and the features of libevrpc, on these servers."""
 
 import contextlib
+import gc
 import http.client
 import json
 import queue
@@ -9,6 +10,7 @@ import socket
 import subprocess
 import sys
 import threading
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
@@ -19,6 +21,7 @@ from grpc_reflection.v1alpha import reflection
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import (
     ProtoReflectionDescriptorDatabase,
 )
+from h2.events import StreamReset
 from opentelemetry.instrumentation.grpc import aio_server_interceptor, server_interceptor
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -26,6 +29,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from libevrpc import HttpRegistry, RpcClient, RpcError, RpcServer, StatusCode, UsageError, testing
 from unit_test.support.grpcio_servers import (
+    Generic,
     both,
     fixed,
     handler,
@@ -35,8 +39,9 @@ from unit_test.support.grpcio_servers import (
     site,  # noqa: F401
     ways,
 )
-from unit_test.support.rpc import ECHO, WAIT_S, echo_pb2, request, wait_until
-from unit_test.support.streams import KINDS, AsyncKinds, message
+from unit_test.support.http2 import Peer
+from unit_test.support.rpc import ECHO, WAIT_S, Raw, echo_pb2, request, wait_until
+from unit_test.support.streams import KINDS, AsyncKinds, Kinds, message
 
 # ruff: noqa: F811 - parameters name the imported fixtures
 pytestmark = pytest.mark.live
@@ -336,3 +341,92 @@ def test_a_controller_made_by_hand_has_the_methods_too():
     assert (ended, controller.add_callback(print)) == ([True], False)
     controller.add_done_callback(ended.append)
     assert ended == [True, controller]
+
+
+def test_a_json_call_cannot_forge_what_a_proxy_sets(site, rpc_serve):
+    site.serve(echo_service())
+    forged, real = {"content-type": "application/json", "x-meta-user": "admin"}, {"user": "guest"}
+    for address, headers in ((site.address, forged), (rpc_serve(Kinds()).address, forged | real)):
+        with contextlib.closing(Peer(Raw(address).sock)) as peer:
+            peer.begin("POST", "/echo.EchoService/Echo", headers, b"{}")
+            assert peer.until(StreamReset)[-1].error_code.name == "HTTP_1_1_REQUIRED"
+
+
+def test_a_request_beyond_the_option_is_refused_before_it_has_arrived(site):
+    site.serve(echo_service(), options=[("grpc.max_receive_message_length", "2000")] * 2)
+    with contextlib.closing(Peer(Raw(site.address).sock)) as peer:
+        peer.call(b"\0" + (2001).to_bytes(4), {":path": "/echo.EchoService/Echo"}, end=False)
+        assert "limit 2000" in peer.status().text
+    gzip = {"compression": grpc.Compression.Gzip, "method": "/echo.EchoService/Echo"}
+    code, text = site.status(requests=[bytes(99_999)], **gzip)
+    assert (code, "inflates to over 2000" in text) == ("RESOURCE_EXHAUSTED", True)
+
+
+def test_a_removed_service_is_not_looked_up_until_it_is_added_again(site):
+    one, two = (fixed(name, M=handler("unary_unary", lambda *_: b"")) for name in ("t.T", "t.U"))
+    site.serve(one, two, looked_up())
+    for name in ("t.T", "t.U"):
+        site.server.rpc_server.remove_service(name)
+    assert site.status()[0] == "UNIMPLEMENTED"
+    site.server.add_generic_rpc_handlers([one])
+    assert site.status()[0] == "OK"
+
+
+@both
+def test_the_pool_of_an_async_server_runs_the_handlers_that_are_looked_up(site):
+    name = handler("unary_unary", lambda *_: threading.current_thread().name.encode())
+    site.serve(looked_up(M=name), aio=True, pool=ThreadPoolExecutor(1, "mine"))
+    assert site.call()[0] == [b"mine_0"]
+
+
+@both
+def test_the_text_of_an_exception_stays_private_where_grpcio_keeps_it(site):
+    def fail(request, context):
+        context.set_details("public")
+        raise ValueError("secret")
+
+    def find(details):
+        return {"/t.T/M": handler("unary_unary", fail)}[details.method.replace("secret", "?secret")]
+
+    site.serve(Generic(find))
+    assert site.status() == ("UNKNOWN", "public")
+    assert "secret" not in site.status(method="/t.T/secret")[1]
+
+
+@both
+def test_other_ways_to_write_a_code(site):
+    async def by_number(request, context):
+        await context.abort(5, "no")
+
+    site.serve(fixed(M=handler("unary_unary", by_number)), aio=True)
+    assert site.status()[0] == "NOT_FOUND"
+    site.serve(fixed(M=handler("unary_unary", lambda _, each: each.set_code(each.code()) or b"")))
+    assert site.status()[0] == "OK"
+
+
+def test_a_stop_waits_for_the_callbacks_which_share_a_thread(site):
+    def slow():
+        threading.Event().wait(0.02)
+        threads.append(threading.current_thread())
+
+    threads = []
+    site.serve(fixed(M=handler("unary_unary", lambda _, each: each.add_callback(slow) and b"")))
+    assert [site.status()[0] for _ in range(10)] == ["OK"] * 10
+    site.server.stop(None)
+    assert len(threads) == 10
+    assert len(set(threads)) < 10
+
+
+def test_an_abort_in_a_pool_is_freed_without_the_collector(site):
+    def abort(request, context):
+        alive.add(context)
+        context.abort(grpc.StatusCode.NOT_FOUND, "no")
+
+    alive, pool = weakref.WeakSet(), ThreadPoolExecutor(1, initializer=int)
+    site.serve(fixed(M=handler("unary_unary", abort)), pool=pool)
+    gc.disable()
+    try:
+        assert [site.status()[0] for _ in range(5)] == ["NOT_FOUND"] * 5
+        wait_until(lambda: len(alive) <= 1)
+    finally:
+        gc.enable()

@@ -1,5 +1,6 @@
 """Ports, their credentials, options, and the start and stop of a server."""
 
+import contextlib
 import logging
 import queue
 import socket
@@ -11,6 +12,8 @@ import trustme
 
 import libevrpc.grpc
 from libevrpc import RpcServer, UsageError
+from libevrpc.config.settings import ServerSettings
+from libevrpc.grpc.server_ports import AddedPorts
 from unit_test.support.grpcio_servers import (
     both,
     fixed,
@@ -266,3 +269,21 @@ def test_keywords_variables_and_files_override_options_and_defaults(site, tmp_pa
 def test_what_cannot_work_is_refused(arguments, words):
     with pytest.raises(UsageError, match=words):
         libevrpc.grpc.server(**arguments).start()
+
+
+def test_the_own_port_of_a_process_is_not_taken_for_an_added_one_with_its_number():
+    ports, secure = AddedPorts(ServerSettings(), False), libevrpc.grpc.ssl_server_credentials
+    with contextlib.closing(ports), socket.create_server(("127.0.0.1", 0)) as own:
+        ports.add(ANY_PORT, secure([ONE.pair]), ())
+        plain = libevrpc.grpc.insecure_server_credentials()
+        ports.add(f"127.77.24.1:{own.getsockname()[1]}", plain, ())
+        with socket.create_connection(own.getsockname()), own.accept()[0] as accepted:
+            ports.tls().accept(accepted, "a peer").close()  # without TLS it would be None
+
+
+def test_credentials_need_no_memfd(site, monkeypatch):
+    monkeypatch.delattr("os.memfd_create", raising=False)
+    server = site.make(telling(lambda _: "served"))
+    port = server.add_secure_port(ANY_PORT, libevrpc.grpc.ssl_server_credentials([ONE.pair]))
+    server.start()
+    assert told(site, port, ONE.trusted) == "served"

@@ -50,7 +50,12 @@ from libevrpc.protocols.grpc.messages import (
     exhausted,
     marked,
 )
-from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, timeout_ms_of
+from libevrpc.protocols.http.call_mapping import (
+    META_PREFIX,
+    bearer_of,
+    compression_of,
+    timeout_ms_of,
+)
 from libevrpc.protocols.http2.fields import Section, malformation
 from libevrpc.protocols.http2.frames import NUMBER_MAX, PING, ErrorCode, frame
 from libevrpc.protocols.http2.hpack import Field, encode_fields
@@ -129,6 +134,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         self._builtins: builtin.Builtins | None = builtin.Builtins(context, self)
         self._pages: Http2Pages | None = None
         self._goaway_id: int | None = None  # of the last GOAWAY
+        self._request_bytes_max = min(self.limits.body_bytes_max, context.grpc_request_bytes_max)
         self._first_call_due_s = clock() + FIRST_CALL_S
         self._events.append(Handshake())
 
@@ -238,7 +244,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
                 self._arriving[call] = None
             self._events.append(Handshake(request.token))
             return None
-        call.message_bytes_max = self.limits.body_bytes_max
+        call.message_bytes_max = self._request_bytes_max
         if isinstance(entry, MissingMethod) or not allowed:
             # The server answers it at once. It names a missing token before any other reason.
             call.discards = True
@@ -562,16 +568,25 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         if exchange is None:
             call.discards = True
             return
-        if name := exchange.method_name:
-            entry, path = self._context.find_method(*name), call.headers[":path"].partition("?")[0]
-            if not isinstance(entry, MissingMethod) and _path_instead(path, entry, name):
-                # HTTP/1.1 takes short names. curl and browsers repeat the request there; proxies
-                # of gRPC, which pass this request on too, do not.
-                self._resets.count(self._frames_sent)
-                self._reset(call, ErrorCode.HTTP_1_1_REQUIRED)
-                return
+        if exchange.method_name and self._evades_proxies(call.headers, exchange.method_name):
+            # curl and browsers repeat the request over HTTP/1.1; proxies of gRPC do not.
+            self._resets.count(self._frames_sent)
+            self._reset(call, ErrorCode.HTTP_1_1_REQUIRED)
+            return
         if exchange.head.waits and not call.received_all:
             self._send_headers(call, encode_fields([(":status", "100")]))
         # The body is read as a message that is whole only if it is too long.
         call.exchange, call.buffer, call.missing_bytes = exchange, BytesIO(), limit + 1
         call.size, self._arriving[call] = limit if length is None else length, None
+
+    def _evades_proxies(self, headers: dict[str, str], name: tuple[str, str]) -> bool:
+        """Return True for a call of plain HTTP that could pass the rules of a proxy for gRPC.
+
+        It could do so by another spelling of its path, and by metadata that stands for a header
+        which the proxy sets or removes, such as the caller's name.
+        """
+        keys = [each.removeprefix(META_PREFIX) for each in headers if each.startswith(META_PREFIX)]
+        if keys and not (self._context.takes_http2_metadata and headers.keys().isdisjoint(keys)):
+            return True
+        entry, path = self._context.find_method(*name), headers[":path"].partition("?")[0]
+        return not isinstance(entry, MissingMethod) and bool(_path_instead(path, entry, name))

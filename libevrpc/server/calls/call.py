@@ -390,7 +390,8 @@ class ServerCall(CallCore):
                 error = RpcError(StatusCode.INTERNAL, text, errno=Errno.BAD_RESPONSE)
             else:
                 log.error("handler failed method=%s", self.entry.label, exc_info=exc)
-                error = RpcError(StatusCode.UNKNOWN, _described(exc), errno=Errno.INTERNAL)
+                text = (controller.details() if controller else "") or _described(exc)
+                error = RpcError(StatusCode.UNKNOWN, text, errno=Errno.INTERNAL)
             fields = dict(error.details)
             if controller is not None and self.request.engine.features.streams:
                 with contextlib.suppress(TypeError, ValueError):  # the handler may set anything
