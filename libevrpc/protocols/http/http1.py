@@ -174,7 +174,7 @@ class _Reader:
     def expect_body(self, headers: dict[str, str], unannounced_bytes: int = 0) -> None:
         """Find how the body ends. llhttp has refused two lengths, and a length beside chunks."""
         if (coding := headers.get("transfer-encoding")) is not None:
-            if coding.lower() != "chunked":
+            if not coding.isascii() or coding.lower() != "chunked":  # U+212A becomes k too
                 raise _UnreadableError(501, "only Transfer-Encoding: chunked is supported")
             chunks = _Chunks()
             self._chunked = HttpResponseParser(chunks), chunks

@@ -177,6 +177,7 @@ def test_connect_hands_over_what_came_behind_it() -> None:
         (CHUNKED_HEAD.replace(b"chunked", b"chunked\r\nContent-Length: 1"), 400),
         (CHUNKED_HEAD.replace(b"chunked", b"chunked\r\nTransfer-Encoding: chunked"), 501),
         (CHUNKED_HEAD.replace(b"chunked", b"chunked, identity"), 501),
+        (CHUNKED_HEAD.replace(b"chunked", "chun\u212aed".encode()), 501),
         (CHUNKED_HEAD.replace(b"Encoding:", b"Encoding :"), 400),
         (CHUNKED_HEAD.replace(b"a\r\n", b"a\r"), 400),
         (POST.replace(b"Length: 5", b"Length: 5\r\nContent-Length: 4"), 400),
