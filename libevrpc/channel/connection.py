@@ -272,11 +272,15 @@ class Connection(ConnectionState):
         error = self._reader.transport.read_error
         if error is not None and error.errno == Errno.TLS:
             self.end(CallFailure(Errno.TLS, f"{self.peer}: {error.strerror}", sent=True))
-        self.end(CallFailure(Errno.EOF, f"{self.peer} closed the connection", sent=True))
+        self._end_by_server(Errno.EOF, f"{self.peer} closed the connection")
+
+    def _end_by_server(self, errno: Errno, text: str) -> None:
+        hint = "" if self.answered else self._engine.silence_hint
+        self.end(CallFailure(errno, text + hint, sent=True))
 
     def on_shut(self, reason: str) -> None:
         """End the connection, whose socket is shut; see `TransportOwner`."""
-        self.end(CallFailure(Errno.FAILED_SOCKET, f"{self.peer}: {reason}", sent=True))
+        self._end_by_server(Errno.FAILED_SOCKET, f"{self.peer}: {reason}")
         self._heartbeats.stop()
         self.pending.stop_timer()
         self._reader.on_shut()

@@ -15,8 +15,9 @@ from libevrpc.call.deadlines import Deadlines
 from libevrpc.errors import Errno
 from libevrpc.native import replaceable
 from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.pieces import UNSENT
 from libevrpc.net.timers import Timer
-from libevrpc.net.transport import UNSENT, Transport
+from libevrpc.net.transport import Transport
 from libevrpc.protocols.events import Headers, Reply
 
 

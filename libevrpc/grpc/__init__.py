@@ -3,9 +3,7 @@
 from importlib.util import find_spec
 
 if find_spec("grpc") is None:
-    raise ModuleNotFoundError(
-        "libevrpc.grpc needs grpcio: pip install 'libevrpc[grpcio]'", name="grpc"
-    )
+    raise ModuleNotFoundError("libevrpc.grpc needs grpcio: pip install grpcio", name="grpc")
 
 from libevrpc.grpc import aio
 from libevrpc.grpc.channel_credentials import (
@@ -18,7 +16,7 @@ from libevrpc.grpc.channel_credentials import (
     metadata_call_credentials,
     ssl_channel_credentials,
 )
-from libevrpc.grpc.channels import channel
+from libevrpc.grpc.channels import channel, insecure_channel, secure_channel
 from libevrpc.grpc.server_contexts import ServicerContext
 from libevrpc.grpc.server_credentials import (
     ServerCertificateConfiguration,
@@ -44,10 +42,12 @@ __all__ = [
     "composite_call_credentials",
     "composite_channel_credentials",
     "dynamic_ssl_server_credentials",
+    "insecure_channel",
     "insecure_server_credentials",
     "local_channel_credentials",
     "local_server_credentials",
     "metadata_call_credentials",
+    "secure_channel",
     "server",
     "ssl_channel_credentials",
     "ssl_server_certificate_configuration",

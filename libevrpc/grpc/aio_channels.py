@@ -16,7 +16,7 @@ from libevrpc.grpc.aio_channel_calls import Call, ManyRequests, ManyResponses, O
 from libevrpc.grpc.aio_channel_interceptors import Intercept, InterceptedCall
 from libevrpc.grpc.channel_calls import Arguments, Method, Methods
 from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
-from libevrpc.grpc.channel_credentials import ChannelCredentials
+from libevrpc.grpc.channel_credentials import ChannelCredentials, require_ours
 from libevrpc.grpc.channel_options import Options
 from libevrpc.net.asyncio_bridge import Waiter
 from libevrpc.protocols.events import Streams
@@ -46,6 +46,39 @@ def channel(
     """
     chains = _chains(interceptors or ())
     return Channel(ChannelClient(target, credentials, options, compression, dict(settings)), chains)
+
+
+def insecure_channel(
+    target: str,
+    options: Options | None = None,
+    compression: grpc.Compression | None = None,
+    interceptors: Sequence[aio.ClientInterceptor] | None = None,
+    **settings: Unpack[ChannelArguments],
+) -> aio.Channel:
+    """Return `channel` without credentials, by the name and the arguments that grpcio has."""
+    return channel(
+        target, options=options, compression=compression, interceptors=interceptors, **settings
+    )
+
+
+def secure_channel(
+    target: str,
+    credentials: ChannelCredentials,
+    options: Options | None = None,
+    compression: grpc.Compression | None = None,
+    interceptors: Sequence[aio.ClientInterceptor] | None = None,
+    **settings: Unpack[ChannelArguments],
+) -> aio.Channel:
+    """Return `channel` with credentials, by the name and the arguments that grpcio has."""
+    given = require_ours(credentials, ChannelCredentials)  # None would mean plaintext
+    return channel(
+        target,
+        given,
+        options=options,
+        compression=compression,
+        interceptors=interceptors,
+        **settings,
+    )
 
 
 class _Kind(NamedTuple):

@@ -130,6 +130,8 @@ def require_ours(credentials: object, kind: type[_Kind]) -> _Kind:
     """
     if isinstance(credentials, kind):
         return credentials
+    if isinstance(credentials, list | tuple):
+        raise ConfigError("credentials are a list: if these are options, write options=")
     makers = "ssl_channel_credentials or local_channel_credentials"
     if kind is CallCredentials:
         makers = "access_token_call_credentials or metadata_call_credentials"

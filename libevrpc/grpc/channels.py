@@ -16,6 +16,7 @@ from libevrpc.grpc.channel_calls import Arguments, CallState, Method, Methods
 from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
 from libevrpc.grpc.channel_credentials import (
     ChannelCredentials,
+    require_ours,
 )
 from libevrpc.grpc.channel_futures import Call, StreamCall
 from libevrpc.grpc.channel_options import Options
@@ -54,6 +55,28 @@ def channel(
     """
     made = Channel(ChannelClient(target, credentials, options, compression, dict(settings)))
     return grpc.intercept_channel(made, *interceptors or ())
+
+
+def insecure_channel(
+    target: str,
+    options: Options | None = None,
+    compression: grpc.Compression | None = None,
+    **settings: Unpack[ChannelArguments],
+) -> grpc.Channel:
+    """Return `channel` without credentials, by the name and the arguments that grpcio has."""
+    return channel(target, options=options, compression=compression, **settings)
+
+
+def secure_channel(
+    target: str,
+    credentials: ChannelCredentials,
+    options: Options | None = None,
+    compression: grpc.Compression | None = None,
+    **settings: Unpack[ChannelArguments],
+) -> grpc.Channel:
+    """Return `channel` with credentials, by the name and the arguments that grpcio has."""
+    given = require_ours(credentials, ChannelCredentials)  # None would mean plaintext
+    return channel(target, given, options=options, compression=compression, **settings)
 
 
 class Channel(grpc.Channel):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 LONG_BYTES = 64 * 1024
 """From this length on, copying a message costs more than handling its parts one by one."""
+UNSENT = 1 << 63
+"""The `offset` of a message that no peer has got; see `HasOffset`."""
 
 
 class Pieces:

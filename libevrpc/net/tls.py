@@ -31,7 +31,10 @@ CHUNK_BYTES = 256 * 1024
 RECORD_BYTES = 16 * 1024
 HELLO = b"\x16\x03"
 """How a handshake record begins (RFC 8446, 5.1)."""
-_NO_TLS = "the server does not answer with TLS; is its tls_cert_file set?"
+_NO_TLS = (
+    "the server does not answer with TLS; is its tls_cert_file set? For centers without TLS, write"
+    " registry_tls = off"
+)
 _CAUSES = {
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the server requires a certificate; set tls_cert_file",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "the client has sent no certificate",
@@ -352,11 +355,14 @@ def context_of_pem(texts: Mapping[str, bytes], protocol: Any, **settings: str) -
     """Return the context that these settings make if `texts` are the contents of their files.
 
     Raises:
+        TypeError: a text is not bytes.
         ValueError: a text is invalid.
     """
     kind: Any = ServerSettings if protocol == ssl.PROTOCOL_TLS_SERVER else ClientSettings
     with contextlib.ExitStack() as files:
         for name, text in texts.items():  # `ssl` reads keys only from files
+            if not isinstance(text, bytes | bytearray):
+                raise TypeError("keys and certificates are given as bytes: read their files")
             file = files.enter_context(_nameless_file())
             file.write(text)
             settings[name] = f"/proc/self/fd/{file.fileno()}"
@@ -365,7 +371,9 @@ def context_of_pem(texts: Mapping[str, bytes], protocol: Any, **settings: str) -
         except ConfigError as exc:
             place, _, cause = str(exc).partition(": ")
             part = "root_certificates" if "tls_ca_file" in place else "key and certificate chain"
-            raise ValueError(f"{part}: {cause}") from None
+            swapped = b"PRIVATE KEY" not in texts.get("tls_key_file", b"PRIVATE KEY")
+            hint = "; the key comes first in its pair" * swapped
+            raise ValueError(f"{part}: {cause}{hint}") from None
 
 
 def _nameless_file() -> IO[bytes]:

@@ -54,8 +54,6 @@ _JOIN_BYTES_MAX = 256 * 1024
 _NO_RESET = bytes(8)
 _RESET = (1).to_bytes(4, sys.byteorder) + bytes(4)
 """SO_LINGER, two C integers: on, for no time. Closing then resets the connection."""
-UNSENT = 1 << 63
-"""The `offset` of what no transport has accepted."""
 _NOTHING_UNSENT: deque[memoryview | bytes] = deque(maxlen=0)
 """Shared by all transports that never had to queue: an empty deque takes 760 bytes."""
 UNHANDLED = "its bytes could not be handled"

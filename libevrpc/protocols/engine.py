@@ -393,11 +393,13 @@ class ClientEngine(Engine):
 
     Attributes:
         expiry_prefix: begins the error text of a call whose deadline has passed.
+        silence_hint: ends that of a connection which the server has closed without an answer.
     """
 
     __slots__ = ()
 
     expiry_prefix: ClassVar[str] = ""
+    silence_hint: ClassVar[str] = ""
 
     @property
     def ready(self) -> bool:

@@ -46,7 +46,7 @@ class TlsCheck:
             transport.send(
                 f"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n{text}\n".encode()
             )
-        else:
+        else:  # also for HTTP/2: after a GOAWAY, grpcio would connect again without a pause
             self._session.close(text)
         transport.finish(text)
 

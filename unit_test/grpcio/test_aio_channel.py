@@ -58,7 +58,9 @@ def service():
         yield served
 
 
-@pytest.fixture(params=[aio.insecure_channel, libevrpc.grpc.aio.channel], ids=["grpcio", "ours"])
+@pytest.fixture(
+    params=[aio.insecure_channel, libevrpc.grpc.aio.insecure_channel], ids=["grpcio", "ours"]
+)
 def bare(request):
     return request.param
 

@@ -232,7 +232,7 @@ def test_grpcios_interceptors_guard_all_protocols(site):
             client.call("No.method")
     assert "/echo.EchoService/Echo" in over_http(site.address, "POST", "/EchoService/Echo", "{}")
     assert site.status(method=f"/{HEALTH.full_name}/Check")[0] == "PERMISSION_DENIED"
-    assert "no page /rpcz" in over_http(site.address, "GET", "/rpcz")
+    assert "monitor_pages is off" in over_http(site.address, "GET", "/rpcz")
     site.serve(echo_service(), interceptors=[Checking()], monitor_pages=True)
     assert "no page" not in over_http(site.address, "GET", "/rpcz")
 

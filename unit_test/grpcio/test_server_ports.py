@@ -9,9 +9,11 @@ import threading
 import grpc
 import pytest
 import trustme
+from launch.process import free_ports
 
 import libevrpc.grpc
-from libevrpc import RpcServer, UsageError
+from center.embed import CenterNode
+from libevrpc import ConfigError, RpcServer, UsageError
 from libevrpc.config.settings import ServerSettings
 from libevrpc.grpc.server_ports import AddedPorts
 from unit_test.support.grpcio_servers import (
@@ -287,3 +289,42 @@ def test_credentials_need_no_memfd(site, monkeypatch):
     port = server.add_secure_port(ANY_PORT, libevrpc.grpc.ssl_server_credentials([ONE.pair]))
     server.start()
     assert told(site, port, ONE.trusted) == "served"
+
+
+def test_mistakes_with_tls_are_named(site):
+    with pytest.raises(ValueError, match="the key comes first"):
+        libevrpc.grpc.ssl_server_credentials([ONE.pair[::-1]])
+    with pytest.raises(TypeError, match="read their files"):
+        libevrpc.grpc.ssl_server_credentials([("key.pem", "chain.pem")])
+    with pytest.raises(ConfigError, match="write options="):
+        libevrpc.grpc.channel("host:1", [("grpc.max_metadata_size", 9999)])
+    for package in (libevrpc.grpc, libevrpc.grpc.aio):
+        with pytest.raises(ConfigError, match="ssl_channel_credentials"):
+            package.secure_channel("host:1", None)
+    server = site.make(telling(str))
+    port = server.add_secure_port(ANY_PORT, libevrpc.grpc.ssl_server_credentials([ONE.pair]))
+    server.start()
+    with libevrpc.grpc.insecure_channel(f"127.0.0.1:{port}", []) as channel:
+        code, text = site.status(channel=channel)
+    assert (code, "needs TLS" in text) == ("UNAVAILABLE", True)
+
+
+@pytest.mark.parametrize("secured", [False, True])
+def test_credentials_beside_a_center(site, tmp_path, secured):
+    (tmp_path / "ca").write_bytes(ONE.root)
+    (tmp_path / "pem").write_bytes(b"".join(ONE.pair))
+    trust = {"tls_ca_file": tmp_path / "ca"} if secured else {"registry_tls": "off"}
+    own = {"tls": "off", "registry_tls": "required", **trust} if secured else {}
+    files = (
+        {"tls_cert_file": tmp_path / "pem", "tls_client_cert": "off", **trust} if secured else {}
+    )
+    (tmp_path / "list").write_text("1 127.0.0.1 {} {}\n".format(*free_ports(2)))
+    folder, state = str(tmp_path / "data"), {"state_dir": str(tmp_path)}
+    with CenterNode(1, tmp_path / "list", data_dir=folder, in_process=True, **files) as center:
+        server = site.make(telling(lambda _: "served"), registry=center.target, **own, **state)
+        server.add_secure_port(ANY_PORT, libevrpc.grpc.ssl_server_credentials([ONE.pair]))
+        server.start()
+        credentials = libevrpc.grpc.ssl_channel_credentials(ONE.root)
+        with libevrpc.grpc.secure_channel(center.target, credentials, **trust, **state) as channel:
+            assert site.call(channel=channel, wait_for_ready=True)[0] == [b"served"]
+        server.stop(None)

@@ -9,7 +9,7 @@ from functools import lru_cache
 from urllib.parse import quote
 
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, ProtocolError, RpcError, StatusCode
-from libevrpc.net.pieces import Frame
+from libevrpc.net.pieces import UNSENT, Frame
 from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.engine import NO_DEADLINE_S, STOPPING, ClientEngine, RequestExtras, Sender
 from libevrpc.protocols.events import (
@@ -153,6 +153,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         read_token: returns the token for a call, which the server checks each time; or nothing.
         clock: returns monotonic seconds.
     """
+
+    silence_hint = "; it has sent nothing: check that the port has gRPC, and whether it needs TLS"
 
     def __init__(
         self,
@@ -340,19 +342,24 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         self._probes.clear()
 
     def _on_goaway(self, last_id: int, code: int, debug_data: bytes) -> None:
+        unserved = [each for each in self._by_key.values() if not 0 < each.id <= last_id]
+        if code:  # RFC 9113, 5.4.1: the connection ends next, and all calls get the reason
+            for request in unserved:
+                request.sender.offset = request.sender.offset if request.begun else UNSENT
+            reason = one_line(debug_data[:200].decode(errors="replace"))
+            text = f"the server ends the connection with HTTP/2 error {code}: {reason}"
+            self._broken = True
+            self._events.append(Broken(ProtocolError(text), by_peer=True))
+            return
         self._goaway = GoAway(stale=debug_data != STOPPING.encode())
         self._events.append(self._goaway)
-        for request in [each for each in self._by_key.values() if not 0 < each.id <= last_id]:
+        for request in unserved:
             if request.begun:
                 text = "the server takes no more calls on this connection"
                 self._end(request, RpcError.from_errno(Errno.STOPPING, text))
             else:
                 self._events.append(Returned(request.key))
                 self._drop(request)
-        if code:  # RFC 9113, 5.4.1: it closes the connection next
-            reason = one_line(debug_data[:200].decode(errors="replace"))
-            text = f"the server ends the connection with HTTP/2 error {code}: {reason}"
-            self._events.append(Broken(ProtocolError(text), by_peer=True))
 
     def _fail(self, call: _Request, error: RpcError) -> None:
         self._end(call, error)

@@ -24,6 +24,7 @@ from libevrpc.protocols.engine import (
 )
 from libevrpc.protocols.events import (
     Cancelled,
+    Dropped,
     Event,
     Handshake,
     Head,
@@ -572,6 +573,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             # curl and browsers repeat the request over HTTP/1.1; proxies of gRPC do not.
             self._resets.count(self._frames_sent)
             self._reset(call, ErrorCode.HTTP_1_1_REQUIRED)
+            text = "a call of plain HTTP with a short name or x-meta- headers needs HTTP/1.1 here"
+            self._events.append(Dropped(text))
             return
         if exchange.head.waits and not call.received_all:
             self._send_headers(call, encode_fields([(":status", "100")]))

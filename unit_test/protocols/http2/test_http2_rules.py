@@ -7,7 +7,7 @@ import pytest
 from fuzz.oracle.conversations import LIMITS, server_engine
 
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.net.pieces import Pieces
+from libevrpc.net.pieces import UNSENT, Pieces
 from libevrpc.protocols.engine import RequestExtras
 from libevrpc.protocols.events import (
     Broken,
@@ -18,7 +18,6 @@ from libevrpc.protocols.events import (
     Rejected,
     Reply,
     Request,
-    Returned,
     StreamClosed,
     Writable,
 )
@@ -454,11 +453,10 @@ def test_a_peer_that_answers_no_ping_learns_the_last_stream_at_the_end(wire):
 
 def client(extras=None):
     wire = Wire(GrpcClient(LIMITS, ("http", "a"), bytes, float), frame(SETTINGS, 0, 0))
-    for number in (1, 3):
-        prepared = GrpcEncoder("a.B", "C", 0).encode(number, b"", 0, None, extras)
-        wire.step(
-            wire.engine.request, SimpleNamespace(correlation_id=number, deadline_s=9), prepared
-        )
+    wire.senders = [SimpleNamespace(correlation_id=number, deadline_s=9) for number in (1, 3)]
+    for sender in wire.senders:
+        prepared = GrpcEncoder("a.B", "C", 0).encode(sender.correlation_id, b"", 0, None, extras)
+        wire.step(wire.engine.request, sender, prepared)
     return wire
 
 
@@ -527,6 +525,7 @@ def test_long_metadata_waits_for_the_servers_limit():
 
 def test_the_reason_of_a_goaway_reaches_the_callers():
     wire = client().feed(frame(GOAWAY, 0, 0, (1).to_bytes(4) + (11).to_bytes(4) + b"too\nmany"))
-    assert wire.events[-2] == Returned(3)
-    assert wire.events[-1].by_peer
-    assert "error 11: too" in str(wire.events[-1].error)
+    [broken] = wire.events
+    assert broken.by_peer
+    assert "error 11: too" in str(broken.error)
+    assert [each.offset == UNSENT for each in wire.senders] == [False, True]
