@@ -283,11 +283,8 @@ def test_listener_rests_when_the_process_is_out_of_descriptors(
                 raise faults.pop(0)
             return sock.accept()
 
-        def fileno(self) -> int:
-            return sock.fileno()
-
-        def close(self) -> None:
-            sock.close()
+        def __getattr__(self, name: str) -> object:
+            return getattr(sock, name)
 
     listener = Listener(Scarce(), endpoint, loop, lambda conn, peer: accepted.append(conn))  # type: ignore[arg-type]
     on_loop(loop, listener.start)
