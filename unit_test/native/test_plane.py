@@ -476,6 +476,31 @@ def test_an_allocation_that_fails_costs_at_most_a_connection(inline):
         assert {0, None} <= outcomes
 
 
+POOL_SHORT_OF_MEMORY = """
+import _testcapi, gc
+from libevrpc.server.executors.workers import WorkerPool
+
+pool, failures = WorkerPool(1, 1), 0
+for after in range(20):
+    gc.collect()  # it empties the lists of free objects, so that each new object is an allocation
+    _testcapi.set_nomemory(after, after + 1)
+    try:
+        pool.can_run_loop(1)
+    except MemoryError:
+        failures += 1
+    finally:
+        _testcapi.remove_mem_hooks()
+print(failures > 0, pool.can_run_loop(1))
+"""
+
+
+@needs_c
+def test_an_allocation_that_fails_does_not_leave_the_workers_locked():
+    pytest.importorskip("_testcapi")
+    command = [sys.executable, "-c", POOL_SHORT_OF_MEMORY]
+    assert subprocess.check_output(command, cwd=PACKAGE.parent, timeout=WAIT_S) == b"True True\n"
+
+
 def test_a_warning_that_fails_does_not_end_the_loop(serve, monkeypatch):
     serving = serve(inline_warn_s=0.001)
     serving.server.add_object(SimpleNamespace(wait=threading.Event().wait), "Slow", inline=True)

@@ -23,6 +23,7 @@ from math import inf
 from time import monotonic
 from typing import Protocol
 
+from libevrpc.native import Lock
 from libevrpc.observe.failures import get_logger, log_failure
 
 log = get_logger(__name__)
@@ -73,7 +74,8 @@ class WorkerPool:
     def __init__(self, size: int, queue_max: int) -> None:
         self._size = size
         self._queue_max = queue_max
-        self._lock = threading.Lock()
+        # Not `threading.Lock`: its `__exit__` allocates, and leaves it locked if that fails.
+        self._lock = Lock()
         self._jobs: deque[Job] = deque()
         self._idle: list[Callable[[], object]] = []  # each wakes a worker
         self._handovers: dict[Handover, None] = {}  # whose workers run a loop
@@ -197,7 +199,7 @@ class WorkerPool:
         """Leave the queue to the parent process. In a forked child, which has none of the threads,
         except perhaps the one that forked.
         """
-        self._lock = threading.Lock()  # its holder may be in the parent
+        self._lock = Lock()  # its holder may be in the parent
         self._jobs.clear()
         self._stopping = True
 
