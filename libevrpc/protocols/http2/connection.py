@@ -346,12 +346,12 @@ class Http2Engine(Http2Sender[StreamT]):
             self._has_settings, self._peer_streams_max = True, NUMBER_MAX
         for key, value in SETTING.iter_unpack(payload):
             self._apply_setting(key, value)
+        self._parts.append(frame(frames.SETTINGS, ACK, 0))
         if self._initial_window > before:  # 6.9.2
             for stream in self._streams.values():
                 if self._initial_window + stream.credit > NUMBER_MAX:
                     raise Http2Error("a window grows too large", ErrorCode.FLOW_CONTROL_ERROR)
                 self._unblock(stream)
-        self._parts.append(frame(frames.SETTINGS, ACK, 0))
 
     def _apply_setting(self, key: int, value: int) -> None:
         if key == frames.INITIAL_WINDOW_SIZE:

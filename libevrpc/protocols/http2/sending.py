@@ -127,6 +127,11 @@ class Http2Sender(Engine, Generic[StreamT]):
         stream.ending = ending
         if not stream.unsent_bytes:
             if not ending:
+                # Smaller settings can make a window negative. Then not even an empty DATA frame
+                # may be sent (6.9.2); h2 would end the connection.
+                if self._initial_window + stream.credit < 0:
+                    self._blocked[stream] = None
+                    return
                 self._parts.append(frame(DATA, END_STREAM, stream.id))
             self._send_ending(stream)
 
@@ -140,7 +145,10 @@ class Http2Sender(Engine, Generic[StreamT]):
         """Give a stream a turn if it has waited for its window."""
         if stream in self._blocked:
             del self._blocked[stream]
-            self._sendable[stream] = None
+            if stream.unsent_bytes:
+                self._sendable[stream] = None
+            else:
+                self._end_stream(stream, b"")
 
     def _take_turns(self) -> int:
         sendable, taken_bytes = self._sendable, 0
@@ -196,9 +204,9 @@ class Http2Sender(Engine, Generic[StreamT]):
         """Forget a stream; what still arrives for it is discarded (5.1, "closed")."""
         self._streams.pop(stream.id, None)
         stream.id = 0
+        self._blocked.pop(stream, None)
         if stream.unsent_bytes:
             self._sendable.pop(stream, None)
-            self._blocked.pop(stream, None)
             self.unsent_bytes -= stream.unsent_bytes
             stream.unsent_bytes, stream.outbox = 0, None
 

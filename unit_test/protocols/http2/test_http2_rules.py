@@ -460,6 +460,19 @@ def client(extras=None):
     return wire
 
 
+def test_the_end_of_a_stream_waits_while_its_window_is_negative():
+    wire = client(RequestExtras(streams=(True, True)))
+    for number in (1, 3):
+        wire.step(wire.engine.send_message, number, bytes(15))
+    wire.feed(settings(INITIAL_WINDOW_SIZE=10))
+    for number in (1, 3):
+        assert not wire.step(wire.engine.end_stream, number).sent
+    assert not wire.feed(update(1, 9)).sent
+    assert wire.feed(update(1, 1)).sent == [(DATA, END_STREAM, 1, b"")]
+    wire.feed(settings(INITIAL_WINDOW_SIZE=20))
+    assert wire.sent == [(SETTINGS, ACK, 0, b""), (DATA, END_STREAM, 3, b"")]
+
+
 STATUS, OK = (":status", "200"), ("grpc-status", "0")
 
 
