@@ -18,6 +18,8 @@ REPORT_S = 0.2
 SETTINGS = f"report_s = {REPORT_S}\nslow_start_s = 0\n"
 ROUNDS = 60
 CALLERS = 4
+EQUAL_SHARE = 1 / 3
+"""The base of the comparison. A measured share varies by a fifth on a busy machine."""
 
 
 def shares(cluster: Cluster) -> dict[str, float]:
@@ -55,12 +57,11 @@ def test_server_slowed_to_half_loses_about_half_of_its_slots(tmp_path: Path) -> 
                 wait_until(
                     lambda: min(shares(cluster).values(), default=0.0) > 0.27, 60.0, "equal shares"
                 )
-                before = shares(cluster)[slowed]
                 with RpcClient(slowed) as direct:
                     direct.call("Work.slow", 0.5)
                 # of three, the fair share of one at half speed is a fifth: 40 % less
                 wait_until(
-                    lambda: shares(cluster)[slowed] < 0.68 * before,
+                    lambda: shares(cluster)[slowed] < 0.68 * EQUAL_SHARE,
                     within_s=ROUNDS * REPORT_S,
                     what="slots of the slow server moved",
                 )
@@ -68,4 +69,4 @@ def test_server_slowed_to_half_loses_about_half_of_its_slots(tmp_path: Path) -> 
                 ended.set()
                 for caller in callers:
                     caller.join()
-            assert shares(cluster)[slowed] > 0.3 * before
+            assert shares(cluster)[slowed] > 0.3 * EQUAL_SHARE
