@@ -205,7 +205,7 @@ class ChannelClient(ClientBase):
         ).streaming(streams)
 
     def service_url(self, service: str) -> str:
-        """Return how the plugins of credentials are told which service is called."""
+        """Return the URL of a service, as `grpc.AuthMetadataContext.service_url` has it."""
         endpoints = self._target.endpoints
         host = self._authority or (endpoints[0].address if endpoints else "")
         return f"https://{host.removesuffix(':443')}/{service}"
