@@ -54,10 +54,11 @@ def start(request, rpc_serve):
         return served.address, lambda: served.server.stop(WAIT_S)
 
     def theirs(service, pem=""):
-        pool, options = (
-            stack.enter_context(ThreadPoolExecutor(8)),
-            [("grpc.max_concurrent_streams", 8)],
-        )
+        pool = stack.enter_context(ThreadPoolExecutor(8))
+        # By default grpcio counts a closed stream until its threads have freed the call, and so it
+        # refuses streams within the limit that it has announced. See gRPC's source at
+        # GRPC_ARG_MAX_CONCURRENT_STREAMS_OVERLOAD_PROTECTION.
+        options = [("grpc.max_concurrent_streams", 8), ("grpc.http.overload_protection", 0)]
         server = grpc.server(pool, [handlers(service)], None, options, None, grpc.Compression.Gzip)
         keys = pem and grpc.ssl_server_credentials([(pem.read_bytes(),) * 2])
         port = server.add_secure_port("127.0.0.1:0", keys or grpc.insecure_server_credentials())
@@ -71,13 +72,8 @@ def start(request, rpc_serve):
 
 @pytest.mark.parametrize("compress", ["none", "gzip"])
 def test_four_kinds(start, compress):
-    # grpcio refuses streams until its threads, which share our GIL, have released finished ones.
-    settings = {
-        "compress": compress,
-        "timeout_s": 30,
-        "retries_max": 10,
-        "retry_budget_percent": 100,
-    }
+    # Without retries, a stream beyond the server's limit would fail its call.
+    settings = {"compress": compress, "timeout_s": 30, "retries_max": 0}
     with RpcClient(start(Kinds())[0], wire="grpc", **settings) as client:
         stub = client.stub(KINDS)
         values = [message(each) for each in (b"", b"a", BLOCK * 40, BLOCK, b"z")]
