@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from enum import IntEnum
 from typing import Any
 
-from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 
 _STEP_BYTES = 256 * 1024
 """Decompressed at a time, so that at most this much is beyond the limit."""
@@ -28,6 +28,14 @@ class CompressType(IntEnum):
 
 
 _WINDOW_BITS: Mapping[int, int] = {CompressType.GZIP: 31, CompressType.ZLIB: 15}
+_OF_GRPCIO = {0: CompressType.NONE, 1: CompressType.ZLIB, 2: CompressType.GZIP}
+
+
+def compress_type_of(compression: int) -> CompressType:
+    """Return the type for a `grpc.Compression`; raise UsageError for anything else."""
+    if compression not in _OF_GRPCIO:
+        raise UsageError(f"compression is {compression!r}: must be a grpc.Compression")
+    return _OF_GRPCIO[compression]
 
 
 def compress(kind: int, data: bytes) -> bytes:

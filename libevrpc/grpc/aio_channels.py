@@ -17,7 +17,7 @@ from libevrpc.grpc.aio_channel_interceptors import Intercept, InterceptedCall
 from libevrpc.grpc.channel_calls import Arguments, Method, Methods
 from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
 from libevrpc.grpc.channel_credentials import ChannelCredentials, require_ours
-from libevrpc.grpc.channel_options import Options
+from libevrpc.grpc.options import Options
 from libevrpc.net.asyncio_bridge import Waiter
 from libevrpc.protocols.events import Streams
 

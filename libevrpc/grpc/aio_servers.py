@@ -10,8 +10,8 @@ from typing import Any
 
 import grpc
 
+from libevrpc.grpc.options import Options
 from libevrpc.grpc.server_host import Host, ServerBase
-from libevrpc.grpc.server_options import Options
 from libevrpc.net.asyncio_bridge import running_loop
 
 

@@ -15,8 +15,8 @@ from libevrpc.client.drivers import start_future
 from libevrpc.client.future import CallFuture, cancel_error, is_orphaned, settle
 from libevrpc.client.options import CallOptions
 from libevrpc.client.streaming import Exchange
-from libevrpc.encoding.compress import CompressType
-from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
+from libevrpc.encoding.compress import compress_type_of
+from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
 from libevrpc.grpc.channel_credentials import (
     Plugin,
@@ -32,10 +32,6 @@ from libevrpc.protocols.metadata import Metadatum
 _INTERRUPTIONS = Errno.TIMED_OUT, Errno.CANCELLED, Errno.CLOSED
 """These end a call at once, whatever responses are unread."""
 _METHODS_KEPT_MAX = 1024
-_COMPRESS_TYPES: Mapping[int, int] = {
-    grpc.Compression.Deflate: CompressType.ZLIB,
-    grpc.Compression.Gzip: CompressType.GZIP,
-}
 NO_CALL_CREDENTIALS = "credentials of calls need a channel with credentials or TLS"
 END = object()
 """Follows the last response of a stream."""
@@ -93,7 +89,7 @@ class Method:
             timeout = config.timeout_s if timeout is None else min(timeout, config.timeout_s)
         if compression := client.compression if compression is None else compression:
             controller = controller or ClientController()
-            controller.compress_type = _compress_type(compression)
+            controller.compress_type = compress_type_of(compression)
         options = client.call_options(
             self.spec,
             None if timeout is None else min(timeout, NO_DEADLINE_S),
@@ -157,12 +153,6 @@ class Methods:
                 self._kept.clear()
             method = self._kept[key] = Method(self._client, *key)
         return method
-
-
-def _compress_type(compression: int) -> int:
-    if compression not in _COMPRESS_TYPES:
-        raise UsageError(f"compression is {compression!r}: must be a grpc.Compression")
-    return _COMPRESS_TYPES[compression]
 
 
 class CallState:

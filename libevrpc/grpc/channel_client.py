@@ -22,7 +22,8 @@ from libevrpc.config import rules
 from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import ConfigError, RpcError, StatusCode, UsageError
 from libevrpc.grpc.channel_credentials import ChannelCredentials, require_ours
-from libevrpc.grpc.channel_options import ChannelOptions, Options, our_target
+from libevrpc.grpc.channel_options import ChannelOptions, our_target
+from libevrpc.grpc.options import RECEIVE_BYTES_MAX, Options, too_long
 from libevrpc.net.dialer import Secure
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import is_loopback
@@ -53,8 +54,6 @@ log = logging.getLogger(__name__)
 Serializer = Callable[[Any], bytes] | None
 Deserializer = Callable[[bytes], Any] | None
 
-_RECEIVE_BYTES_MAX = 4 * rules.MIB
-"""The default of grpc.max_receive_message_length."""
 _SAME_FOR_ALL = ("direct", "list", "dns", "lars")
 """Kinds of targets whose servers do not depend on the service."""
 
@@ -127,12 +126,10 @@ class ChannelClient(ClientBase):
         """Note the limits of messages, and return the settings that let such messages pass."""
         send, receive = self.options.send_bytes_max, self.options.receive_bytes_max
         if receive is None:
-            receive = settings.get("body_bytes_max") or _RECEIVE_BYTES_MAX
-        self._send_bytes_max, self._receive_bytes_max = (
-            rules.FRAME_BYTES_MAX if each is None or each < 0 else each for each in (send, receive)
-        )
-        longest = max(self._receive_bytes_max, 0 if send is None else self._send_bytes_max)
-        body_bytes = min(longest + META_ROOM_BYTES, rules.FRAME_BYTES_MAX)
+            receive = settings.get("body_bytes_max") or RECEIVE_BYTES_MAX
+        self._send_bytes_max = rules.FRAME_BYTES_MAX if send is None else send
+        self._receive_bytes_max = receive
+        body_bytes = min(max(receive, send or 0) + META_ROOM_BYTES, rules.FRAME_BYTES_MAX)
         if body_bytes <= ClientSettings().body_bytes_max:
             return {}
         return {"body_bytes_max": body_bytes, "inflated_bytes_max": body_bytes}
@@ -263,7 +260,7 @@ def _encoding(serializer: Serializer, bytes_max: int) -> Callable[[Any], bytes]:
         except Exception as exc:
             raise RpcError(StatusCode.INTERNAL, f"cannot serialize the request: {exc!r}") from exc
         if len(data) > bytes_max:
-            raise _too_long("request", len(data), bytes_max, "send")
+            raise too_long(len(data), bytes_max, "send")
         return data
 
     return encode
@@ -272,15 +269,10 @@ def _encoding(serializer: Serializer, bytes_max: int) -> Callable[[Any], bytes]:
 def _parsing(deserializer: Deserializer, bytes_max: int) -> Callable[[bytes], Any]:
     def parse(data: bytes) -> Any:
         if len(data) > bytes_max:
-            raise _too_long("response", len(data), bytes_max, "receive")
+            raise too_long(len(data), bytes_max, "receive")
         try:
             return data if deserializer is None else deserializer(data)
         except Exception as exc:
             raise RpcError(StatusCode.INTERNAL, f"cannot parse the response: {exc!r}") from exc
 
     return parse
-
-
-def _too_long(what: str, size: int, bytes_max: int, direction: str) -> RpcError:
-    text = f"{what} of {size} bytes, limit {bytes_max} (grpc.max_{direction}_message_length)"
-    return RpcError(StatusCode.RESOURCE_EXHAUSTED, text).over_grpc(StatusCode.RESOURCE_EXHAUSTED)

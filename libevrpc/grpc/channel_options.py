@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,8 +13,7 @@ from libevrpc.balancing.backoff import BackoffPolicy
 from libevrpc.client.status_retries import StatusRetries
 from libevrpc.config.rules import SPAN_MAX_S
 from libevrpc.errors import ConfigError, StatusCode
-
-Options = Iterable[tuple[str | bytes, Any]]
+from libevrpc.grpc.options import OptionReader, Options
 
 _DEFAULT_PORT = 443
 _TRIES_MAX = 5
@@ -72,7 +71,7 @@ class MethodConfig:
     retries: StatusRetries | None = None
 
 
-class ChannelOptions:
+class ChannelOptions(OptionReader):
     """The `options` of a channel.
 
     Args:
@@ -81,7 +80,7 @@ class ChannelOptions:
     Attributes:
         settings: ours, by their names.
         ignored: names of the options, and of the parts of the service config, without an effect.
-        send_bytes_max, receive_bytes_max: negative: no limit; None: not given.
+        send_bytes_max, receive_bytes_max: of one message; None: not given.
         methods: by service and method; an empty name stands for all.
 
     Raises:
@@ -90,33 +89,31 @@ class ChannelOptions:
     """
 
     def __init__(self, options: Options | None, secure: bool) -> None:
-        self._left: dict[str, Any] = {}
-        for key, value in options or ():
-            self._left.setdefault(_text(key), value)  # grpcio takes the first of a repeated option
+        super().__init__(options)
         self.ignored: list[str] = []
         self.methods: dict[tuple[str, str], MethodConfig] = {}
-        self.send_bytes_max = self._number("max_send_message_length")
-        self.receive_bytes_max = self._number("max_receive_message_length")
-        self.compression = self._number("default_compression_algorithm")
-        agents = self._text("primary_user_agent"), "libevrpc", self._text("secondary_user_agent")
+        self.send_bytes_max = self.message_bytes_max("send")
+        self.receive_bytes_max = self.message_bytes_max("receive")
+        self.compression = self.number("default_compression_algorithm")
+        agents = self.text("primary_user_agent"), "libevrpc", self.text("secondary_user_agent")
         self.user_agent = " ".join(filter(None, agents))
-        override = self._text("ssl_target_name_override") if secure else ""
-        self.authority = self._text("default_authority") or override
+        override = self.text("ssl_target_name_override") if secure else ""
+        self.authority = self.text("default_authority") or override
         checked_name = override or re.sub(r":\d+$", "", self.authority)
         interval_s = self._seconds("keepalive_time_ms")
         timeout_s = self._seconds("keepalive_timeout_ms") or 20.0  # gRPC's "keepalive"
         self.silence_s_max = interval_s + timeout_s if interval_s else 0.0
         self.settings: dict[str, Any] = {
             "tls_server_name": checked_name if secure and checked_name else None,
-            "header_bytes_max": self._number("max_metadata_size"),
+            "header_bytes_max": self.number("max_metadata_size"),
             # gRPC's "connection-backoff" calls it MIN_CONNECT_TIMEOUT.
             "connect_timeout_s": self._seconds("min_reconnect_backoff_ms"),
         }
         self.backoff = self._read_backoff()
-        self._choose_balancer([self._text("lb_policy_name")], "grpc.lb_policy_name")
-        self._read_service_config(self._number("enable_retries") != 0)
+        self._choose_balancer([self.text("lb_policy_name")], "grpc.lb_policy_name")
+        self._read_service_config(self.number("enable_retries") != 0)
         self.ignored += [
-            key for key, value in self._left.items() if (key, value) not in _ALWAYS_SO.items()
+            key for key, value in self.left.items() if (key, value) not in _ALWAYS_SO.items()
         ]
 
     def method(self, service: str, method: str) -> MethodConfig:
@@ -124,20 +121,8 @@ class ChannelOptions:
         names = (service, method), (service, ""), ("", "")
         return next(filter(None, map(self.methods.get, names)), MethodConfig())
 
-    def _text(self, name: str) -> str:
-        value = _text(self._left.pop(f"grpc.{name}", ""))
-        if not isinstance(value, str):
-            raise ConfigError(f"option grpc.{name} is {value!r}: must be text")
-        return value
-
-    def _number(self, name: str) -> int | None:
-        value = self._left.pop(f"grpc.{name}", None)
-        if value is not None and not isinstance(value, int):
-            raise ConfigError(f"option grpc.{name} is {value!r}: must be a whole number")
-        return value
-
     def _seconds(self, name: str) -> float | None:
-        value_ms = self._number(name)
+        value_ms = self.number(name)
         return None if value_ms is None or value_ms <= 0 else min(value_ms / 1000.0, SPAN_MAX_S)
 
     def _read_backoff(self) -> BackoffPolicy:
@@ -155,7 +140,7 @@ class ChannelOptions:
 
     def _read_service_config(self, retries: bool) -> None:
         """Read the parts of gRPC's "service_config" that we honour."""
-        text = self._text("service_config")
+        text = self.text("service_config")
         try:
             config = json.loads(text or "{}")
             policies = [name for each in config.pop("loadBalancingConfig", ()) for name in each]
@@ -199,7 +184,3 @@ def _duration_s(text: str) -> float:
     if not re.fullmatch(r"\d*\.?\d+s", text):
         raise ValueError(f"{text!r} is no duration, such as 0.5s")
     return float(text[:-1])
-
-
-def _text(value: Any) -> Any:
-    return value.decode() if isinstance(value, bytes) else value

@@ -19,7 +19,7 @@ from libevrpc.grpc.channel_credentials import (
     require_ours,
 )
 from libevrpc.grpc.channel_futures import Call, StreamCall
-from libevrpc.grpc.channel_options import Options
+from libevrpc.grpc.options import Options
 from libevrpc.observe.failures import get_logger
 
 if TYPE_CHECKING:

@@ -13,9 +13,10 @@ from typing import Any
 import grpc
 
 from libevrpc.errors import ConfigError, UsageError
+from libevrpc.grpc.options import Options
 from libevrpc.grpc.server_credentials import ServerCredentials
 from libevrpc.grpc.server_methods import Handler, Methods
-from libevrpc.grpc.server_options import Options, beneath, translate
+from libevrpc.grpc.server_options import beneath, translate
 from libevrpc.grpc.server_ports import AddedPorts
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.server.calls.limiter import Limiter

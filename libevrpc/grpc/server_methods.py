@@ -12,6 +12,7 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 
 from libevrpc.encoding.protobufs import JsonRules, format_text, message_class, parse_text
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.grpc.options import too_long
 from libevrpc.grpc.server_contexts import Convert, metadata_of
 from libevrpc.grpc.server_handlers import Runner, deserialize, serialize, streams_of
 from libevrpc.grpc.server_options import CallOptions
@@ -147,7 +148,7 @@ class Methods:
 
         def decode(payload: bytes, content_type: int) -> Any:
             if len(payload) > bytes_max:
-                raise _too_long(payload, bytes_max, "receive", Errno.BAD_REQUEST)
+                raise too_long(len(payload), bytes_max, "receive", Errno.BAD_REQUEST)
             if content_type and described is not None:  # JSON, or protobuf's text format
                 kind = message_class(described.input_type)
                 payload = parse_text(kind, payload, content_type, self._json).SerializeToString()
@@ -162,7 +163,7 @@ class Methods:
 
         def encode(message: Any, content_type: int) -> bytes:
             if len(data := serialize(serializer, message)) > bytes_max:
-                raise _too_long(data, bytes_max, "send", Errno.BAD_RESPONSE)
+                raise too_long(len(data), bytes_max, "send", Errno.BAD_RESPONSE)
             if content_type and described is not None:
                 parsed = message_class(described.output_type).FromString(data)
                 return format_text(parsed, content_type, self._json)
@@ -238,8 +239,3 @@ def _descriptor_of(service: str) -> ServiceDescriptor | None:
     except KeyError:
         return None
     return found
-
-
-def _too_long(data: bytes, bytes_max: int, way: str, errno: Errno) -> RpcError:
-    text = f"message of {len(data)} bytes, limit {bytes_max} (grpc.max_{way}_message_length)"
-    return RpcError.from_errno(errno, text).over_grpc(StatusCode.RESOURCE_EXHAUSTED)

@@ -4,29 +4,27 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
 from libevrpc.config.loading import PREFIX, load_settings
-from libevrpc.config.rules import FRAME_BYTES_MAX, KIB, MIB, SPAN_MAX_S
+from libevrpc.config.rules import FRAME_BYTES_MAX, KIB, SPAN_MAX_S
 from libevrpc.config.settings import WORKERS_MAX, ServerSettings
+from libevrpc.encoding.compress import compress_type_of
+from libevrpc.grpc.options import RECEIVE_BYTES_MAX, OptionReader, Options
 
 log = logging.getLogger(__name__)
 
-Options = Iterable[tuple[str, Any]]
-
 _DEFAULTS = {"security": "none", "call_timeout_max_s": 0.0, "reuse_port": True}
 """Where grpcio's server behaves differently from an `RpcServer`."""
-_RECEIVE_BYTES_MAX = 4 * MIB
-"""GRPC_DEFAULT_MAX_RECV_MESSAGE_LENGTH."""
 _SPANS = {
-    "grpc.max_connection_idle_ms": "idle_timeout_s",
-    "grpc.max_connection_age_ms": "connection_age_max_s",
-    "grpc.server_handshake_timeout_ms": "handshake_timeout_s",
+    "max_connection_idle_ms": "idle_timeout_s",
+    "max_connection_age_ms": "connection_age_max_s",
+    "server_handshake_timeout_ms": "handshake_timeout_s",
 }
-_METADATA_SIZES = "grpc.max_metadata_size", "grpc.absolute_max_metadata_size"
+_METADATA_SIZES = "max_metadata_size", "absolute_max_metadata_size"
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,14 +51,15 @@ def translate(
     pool: Executor | None, options: Options | None, compression: int | None, on_loop: bool
 ) -> tuple[CallOptions, dict[str, Any]]:
     """Return what the arguments mean for calls, and as settings; log the options that are left."""
-    left = dict(reversed(list(options or ())))  # grpcio takes the first of a repeated option
-    default_compression = int(left.pop("grpc.default_compression_algorithm", 0))
-    lengths = [left.pop(f"grpc.max_{way}_message_length", None) for way in ("receive", "send")]
-    receive, send = (each if each is None else _length(int(each)) for each in lengths)
+    read = OptionReader(options)
+    default_compression = read.number("default_compression_algorithm") or 0
+    compression = default_compression if compression is None else compression
+    compress_type_of(compression)  # a wrong one is refused here, and not in each call
+    receive, send = read.message_bytes_max("receive"), read.message_bytes_max("send")
     calls = CallOptions(
-        _RECEIVE_BYTES_MAX if receive is None else receive,
+        RECEIVE_BYTES_MAX if receive is None else receive,
         FRAME_BYTES_MAX if send is None else send,
-        default_compression if compression is None else compression,
+        compression,
         None if _is_plain(pool) else pool,
         pool,
         on_loop,
@@ -72,19 +71,18 @@ def translate(
     if pool is not None:
         # If the size is unknown, the pool's own queue must be where the calls wait.
         settings["workers"] = min(getattr(pool, "_max_workers", WORKERS_MAX), WORKERS_MAX)
-    if "grpc.so_reuseport" in left:
-        settings["reuse_port"] = bool(left.pop("grpc.so_reuseport"))
-    if (streams := left.pop("grpc.max_concurrent_streams", -1)) > 0:
+    if (reuses := read.number("so_reuseport")) is not None:
+        settings["reuse_port"] = bool(reuses)
+    if (streams := read.number("max_concurrent_streams") or 0) > 0:
         settings["calls_per_connection_max"] = min(streams, 1_000_000)
-    if sizes := [left.pop(name) for name in _METADATA_SIZES if name in left]:
+    if sizes := [size for size in map(read.number, _METADATA_SIZES) if size is not None]:
         settings["header_bytes_max"] = max(KIB, *sizes)
-    for option in _SPANS.keys() & left.keys():
-        span_s = left.pop(option) / 1000.0
-        settings[_SPANS[option]] = span_s if span_s <= SPAN_MAX_S else 0.0  # INT_MAX means never
-    if left:
-        log.warning(
-            "these options have no effect on this server: %s", ", ".join(map(str, reversed(left)))
-        )
+    for option, name in _SPANS.items():
+        if (span_ms := read.number(option)) is not None:
+            span_s = span_ms / 1000.0
+            settings[name] = span_s if span_s <= SPAN_MAX_S else 0.0  # INT_MAX means never
+    if read.left:
+        log.warning("these options have no effect on this server: %s", ", ".join(read.left))
     return calls, settings
 
 
@@ -96,11 +94,6 @@ def beneath(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, 
         for name, value in defaults.items()
         if name not in in_file and f"{PREFIX}SERVER_{name.upper()}" not in os.environ
     } | {name: value for name, value in given.items() if value is not None}
-
-
-def _length(option: int) -> int:
-    """Return the limit that an option sets; a negative one sets none."""
-    return min(option, FRAME_BYTES_MAX) if option >= 0 else FRAME_BYTES_MAX
 
 
 def _is_plain(pool: Executor | None) -> bool:

@@ -10,8 +10,8 @@ from typing import Any
 import grpc
 
 from libevrpc.errors import UsageError
+from libevrpc.grpc.options import Options
 from libevrpc.grpc.server_host import Host, ServerBase
-from libevrpc.grpc.server_options import Options
 
 
 class Server(ServerBase, grpc.Server):
@@ -64,7 +64,8 @@ def server(
         settings: the arguments of `RpcServer`, such as `registry`, except for `listen`.
 
     Raises:
-        UsageError: `xds` is set, or a setting is wrong.
+        UsageError: `xds` is set, or `compression` is wrong.
+        ConfigError: an option or a setting is wrong.
         ValueError: an interceptor is of neither kind.
     """
     if xds:

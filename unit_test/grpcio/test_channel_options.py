@@ -70,7 +70,7 @@ def test_a_balancer_gets_all_addresses_of_a_name():
         ("", {}, "empty"),
         (7, {}, "as text"),
         ("host:1", {"wire": "mprpc"}, "grpc, prpc"),
-        ("host:1", {"options": [("grpc.max_send_message_length", "1")]}, "whole number"),
+        ("host:1", {"options": [("grpc.max_send_message_length", "1 MB")]}, "whole number"),
         ("host:1", {"options": [("grpc.lb_policy_name", 1)]}, "must be text"),
         ("host:1", {"options": [("grpc.service_config", "[")]}, "service_config"),
         ("host:1", {"options": configured({"timeout": "1"})}, "no duration"),

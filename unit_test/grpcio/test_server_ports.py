@@ -253,6 +253,14 @@ def test_options_become_settings_and_the_others_are_named(site, caplog):
     assert [each.rpartition(": ")[2] for each in caplog.messages] == ["grpc.keepalive_time_ms"]
 
 
+def test_options_are_read_as_those_of_a_channel(site):
+    options = [(b"grpc.so_reuseport", "0"), ("grpc.max_send_message_length", 1e9)]
+    found = site.make(options=[*options, ("grpc.so_reuseport", 1)]).rpc_server.settings
+    assert (found.reuse_port, found.body_bytes_max) == (False, 10**9)
+    with pytest.raises(ConfigError, match="so_reuseport is 'no': must be a whole number"):
+        libevrpc.grpc.server(options=[("grpc.so_reuseport", "no")])
+
+
 def test_keywords_variables_and_files_override_options_and_defaults(site, tmp_path, monkeypatch):
     (config := tmp_path / "server.ini").write_text("[server]\nsecurity = loopback\n")
     monkeypatch.setenv("LIBEVRPC_SERVER_WORKERS", "9")
@@ -266,6 +274,7 @@ def test_keywords_variables_and_files_override_options_and_defaults(site, tmp_pa
         ({"xds": True}, "xds"),
         ({"listen": ANY_PORT}, "add_insecure_port"),
         ({"processes": 2}, "no port"),
+        ({"compression": 7}, "grpc.Compression"),
     ],
 )
 def test_what_cannot_work_is_refused(arguments, words):

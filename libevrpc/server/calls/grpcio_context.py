@@ -10,15 +10,13 @@ from time import monotonic
 from typing import Any, NoReturn
 
 from libevrpc.call.scope import detached
-from libevrpc.encoding.compress import CompressType
+from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.metadata import Metadatum, Pairs, fields_of, pairs_of
 
 log = get_logger(__name__)
 
-COMPRESS_TYPES = CompressType.NONE, CompressType.ZLIB, CompressType.GZIP
-"""By the numbers of `grpc.Compression`."""
 _IDENTITY_KEYS = "x509_subject_alternative_name", "x509_common_name"
 """The first of these properties that a peer has is its identity (gRPC's ssl_utils.cc)."""
 
@@ -105,7 +103,7 @@ class GrpcioContext:
 
     def set_compression(self, compression: int) -> None:
         """Compress the responses by a `grpc.Compression`; call it before the first is sent."""
-        call, compress_type = self._call, COMPRESS_TYPES[compression]
+        call, compress_type = self._call, compress_type_of(compression)
         if call.stream is not None and call.stream.streams[1]:
             self.compress_type = call.stream.compress_type = compress_type
         elif not self._next_uncompressed:

@@ -1,0 +1,59 @@
+"""What the options of servers and of channels have in common: their form, and messages' limits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from libevrpc.config.rules import FRAME_BYTES_MAX, MIB
+from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode
+
+Options = Iterable[tuple[str | bytes, Any]]
+
+RECEIVE_BYTES_MAX = 4 * MIB
+"""GRPC_DEFAULT_MAX_RECV_MESSAGE_LENGTH."""
+
+
+class OptionReader:
+    """Takes options by their names without ``grpc.``; raises ConfigError for a wrong type.
+
+    Attributes:
+        left: the options that were not taken, by their full names.
+    """
+
+    def __init__(self, options: Options | None) -> None:
+        self.left: dict[str, Any] = {}
+        for key, value in options or ():
+            self.left.setdefault(_text(key), value)  # grpcio takes the first of a repeated option
+
+    def text(self, name: str) -> str:
+        """Take a text; it is empty if the option is not given."""
+        value = _text(self.left.pop(f"grpc.{name}", ""))
+        if not isinstance(value, str):
+            raise ConfigError(f"option grpc.{name} is {value!r}: must be text")
+        return value
+
+    def number(self, name: str) -> int | None:
+        """Take a whole number; return None if the option is not given."""
+        value = self.left.pop(f"grpc.{name}", None)
+        try:
+            return None if value is None else int(value)  # programs also give 1e9, or "2000"
+        except (TypeError, ValueError, OverflowError):
+            raise ConfigError(f"option grpc.{name} is {value!r}: must be a whole number") from None
+
+    def message_bytes_max(self, direction: str) -> int | None:
+        """Take the limit for `send` or `receive`; a negative one means the highest possible."""
+        limit = self.number(f"max_{direction}_message_length")
+        return limit if limit is None or 0 <= limit < FRAME_BYTES_MAX else FRAME_BYTES_MAX
+
+
+def too_long(size: int, bytes_max: int, direction: str, errno: Errno | None = None) -> RpcError:
+    """Return the error of a message beyond its option. Our clients get `errno`, if it is given."""
+    text = f"message of {size} bytes, limit {bytes_max} (grpc.max_{direction}_message_length)"
+    code = StatusCode.RESOURCE_EXHAUSTED
+    error = RpcError(code, text) if errno is None else RpcError.from_errno(errno, text)
+    return error.over_grpc(code)
+
+
+def _text(value: Any) -> Any:
+    return value.decode() if isinstance(value, bytes) else value
