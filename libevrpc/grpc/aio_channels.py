@@ -14,8 +14,8 @@ from grpc import aio
 from libevrpc.aio import to_thread
 from libevrpc.grpc.aio_channel_calls import Call, ManyRequests, ManyResponses, OneResponse
 from libevrpc.grpc.aio_channel_interceptors import Intercept, InterceptedCall
-from libevrpc.grpc.channel_calls import Arguments, Method, Methods
-from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
+from libevrpc.grpc.channel_calls import Arguments, ChannelBase, Method
+from libevrpc.grpc.channel_client import ChannelClient
 from libevrpc.grpc.channel_credentials import ChannelCredentials, require_ours
 from libevrpc.grpc.options import Options
 from libevrpc.net.asyncio_bridge import Waiter
@@ -120,57 +120,16 @@ def _chains(interceptors: Sequence[object]) -> dict[Streams, list[Intercept]]:
     return chains
 
 
-class Channel(aio.Channel):
+class Channel(ChannelBase, aio.Channel):
     """See `channel`, and `grpc.aio.Channel` for the methods."""
 
     def __init__(self, client: ChannelClient, chains: dict[Streams, list[Intercept]]) -> None:
-        self._client, self._methods = client, Methods(client)
+        super().__init__(client)
         self._calls: WeakSet[aio.Call] = WeakSet()
         self._chains, self._closing = chains, False
 
-    def unary_unary(
-        self,
-        method: str,
-        request_serializer: Serializer = None,
-        response_deserializer: Deserializer = None,
-        _registered_method: bool | None = False,
-    ) -> Any:
-        """Return a method without streams."""
-        codec = request_serializer, response_deserializer
-        return _UnaryUnary(self, self._methods.get(method, (False, False), *codec))
-
-    def unary_stream(
-        self,
-        method: str,
-        request_serializer: Serializer = None,
-        response_deserializer: Deserializer = None,
-        _registered_method: bool | None = False,
-    ) -> Any:
-        """Return a method with a stream of responses."""
-        codec = request_serializer, response_deserializer
-        return _UnaryStream(self, self._methods.get(method, (False, True), *codec))
-
-    def stream_unary(
-        self,
-        method: str,
-        request_serializer: Serializer = None,
-        response_deserializer: Deserializer = None,
-        _registered_method: bool | None = False,
-    ) -> Any:
-        """Return a method with a stream of requests."""
-        codec = request_serializer, response_deserializer
-        return _StreamUnary(self, self._methods.get(method, (True, False), *codec))
-
-    def stream_stream(
-        self,
-        method: str,
-        request_serializer: Serializer = None,
-        response_deserializer: Deserializer = None,
-        _registered_method: bool | None = False,
-    ) -> Any:
-        """Return a method with streams both ways."""
-        codec = request_serializer, response_deserializer
-        return _StreamStream(self, self._methods.get(method, (True, True), *codec))
+    def _callable(self, method: Method) -> object:
+        return _CALLABLES[method.spec.streams](self, method)
 
     def start(self, method: Method, request: Any, arguments: Arguments) -> aio.Call:
         """Start a call of a method of this channel.
@@ -285,3 +244,11 @@ class _StreamUnary(_StreamOfRequests):
 @aio.StreamStreamMultiCallable.register
 class _StreamStream(_StreamOfRequests):
     pass
+
+
+_CALLABLES: dict[Streams, type[_MultiCallable]] = {
+    (False, False): _UnaryUnary,
+    (False, True): _UnaryStream,
+    (True, False): _StreamUnary,
+    (True, True): _StreamStream,
+}

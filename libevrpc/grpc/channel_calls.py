@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from functools import partial
 from time import monotonic
@@ -153,6 +154,61 @@ class Methods:
                 self._kept.clear()
             method = self._kept[key] = Method(self._client, *key)
         return method
+
+
+class ChannelBase(ABC):
+    """The methods that the channels for threads and for asyncio have in common."""
+
+    def __init__(self, client: ChannelClient) -> None:
+        self._client, self._methods = client, Methods(client)
+
+    def unary_unary(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method without streams."""
+        codec = request_serializer, response_deserializer
+        return self._callable(self._methods.get(method, (False, False), *codec))
+
+    def unary_stream(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method with a stream of responses."""
+        codec = request_serializer, response_deserializer
+        return self._callable(self._methods.get(method, (False, True), *codec))
+
+    def stream_unary(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method with a stream of requests."""
+        codec = request_serializer, response_deserializer
+        return self._callable(self._methods.get(method, (True, False), *codec))
+
+    def stream_stream(
+        self,
+        method: str,
+        request_serializer: Serializer = None,
+        response_deserializer: Deserializer = None,
+        _registered_method: bool | None = False,
+    ) -> Any:
+        """Return a method with streams both ways."""
+        codec = request_serializer, response_deserializer
+        return self._callable(self._methods.get(method, (True, True), *codec))
+
+    @abstractmethod
+    def _callable(self, method: Method) -> object:
+        """Return what a stub holds of a method."""
 
 
 class CallState:

@@ -12,15 +12,13 @@ from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import run_blocking
 from libevrpc.client.future import settle, waited
 from libevrpc.errors import RpcError, StatusCode
-from libevrpc.grpc.channel_calls import Arguments, CallState, Method, Methods
-from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
-from libevrpc.grpc.channel_credentials import (
-    ChannelCredentials,
-    require_ours,
-)
+from libevrpc.grpc.channel_calls import Arguments, CallState, ChannelBase, Method
+from libevrpc.grpc.channel_client import ChannelClient
+from libevrpc.grpc.channel_credentials import ChannelCredentials, require_ours
 from libevrpc.grpc.channel_futures import Call, StreamCall
 from libevrpc.grpc.options import Options
 from libevrpc.observe.failures import get_logger
+from libevrpc.protocols.events import Streams
 
 if TYPE_CHECKING:
     from libevrpc.grpc.channel_client import ChannelArguments
@@ -79,56 +77,15 @@ def secure_channel(
     return channel(target, given, options=options, compression=compression, **settings)
 
 
-class Channel(grpc.Channel):
+class Channel(ChannelBase, grpc.Channel):
     """See `channel`, and `grpc.Channel` for the methods."""
 
     def __init__(self, client: ChannelClient) -> None:
-        self._client, self._methods = client, Methods(client)
+        super().__init__(client)
         self._subscribers: list[_Subscription] = []
 
-    def unary_unary(
-        self,
-        method: str,
-        request_serializer: Serializer = None,
-        response_deserializer: Deserializer = None,
-        _registered_method: bool | None = False,
-    ) -> Any:
-        """Return a method without streams."""
-        codec = request_serializer, response_deserializer
-        return _UnaryUnary(self._methods.get(method, (False, False), *codec))
-
-    def unary_stream(
-        self,
-        method: str,
-        request_serializer: Serializer = None,
-        response_deserializer: Deserializer = None,
-        _registered_method: bool | None = False,
-    ) -> Any:
-        """Return a method with a stream of responses."""
-        codec = request_serializer, response_deserializer
-        return _UnaryStream(self._methods.get(method, (False, True), *codec))
-
-    def stream_unary(
-        self,
-        method: str,
-        request_serializer: Serializer = None,
-        response_deserializer: Deserializer = None,
-        _registered_method: bool | None = False,
-    ) -> Any:
-        """Return a method with a stream of requests."""
-        codec = request_serializer, response_deserializer
-        return _StreamUnary(self._methods.get(method, (True, False), *codec))
-
-    def stream_stream(
-        self,
-        method: str,
-        request_serializer: Serializer = None,
-        response_deserializer: Deserializer = None,
-        _registered_method: bool | None = False,
-    ) -> Any:
-        """Return a method with streams both ways."""
-        codec = request_serializer, response_deserializer
-        return _StreamStream(self._methods.get(method, (True, True), *codec))
+    def _callable(self, method: Method) -> object:
+        return _CALLABLES[method.spec.streams](method)
 
     def subscribe(self, callback: Subscriber, try_to_connect: bool | None = False) -> None:
         """Call `callback` with the state, and again after each change, on another thread."""
@@ -236,11 +193,8 @@ class _UnaryUnary(_MultiCallable):
         return self._run(request, given, None, {})
 
     def with_call(self, request: Any, *given: Any, **named: Any) -> tuple[Any, Call]:
-        arguments, controller, started_s = (
-            Arguments(*given, **named),
-            ClientController(),
-            monotonic(),
-        )
+        arguments, started_s = Arguments(*given, **named), monotonic()
+        controller = ClientController()
         headers: dict[str, str] = {}
         response = self._run(request, arguments, controller, headers)
         state = CallState(self._method, controller)
@@ -303,3 +257,11 @@ class _StreamUnary(_MultiCallable):
 class _StreamStream(_MultiCallable):
     def __call__(self, request_iterator: Any, *given: Any, **named: Any) -> Call:
         return self._start(request_iterator, Arguments(*given, **named))
+
+
+_CALLABLES: dict[Streams, type[_MultiCallable]] = {
+    (False, False): _UnaryUnary,
+    (False, True): _UnaryStream,
+    (True, False): _StreamUnary,
+    (True, True): _StreamStream,
+}

@@ -101,9 +101,8 @@ class _Context:
     def _abort(self, code: Any, details: str | bytes, trailing_metadata: Pairs | None) -> None:
         if trailing_metadata:
             self.set_trailing_metadata(trailing_metadata)
-        if (
-            RpcError(code := self._status(code), "").code is StatusCode.OK
-        ):  # an abort never succeeds
+        code = self._status(code)
+        if RpcError(code, "").code is StatusCode.OK:  # an abort never succeeds
             code, details = grpc.StatusCode.UNKNOWN, ""
         with contextlib.suppress(RpcError):
             self.controller.abort(code, _text(details))
