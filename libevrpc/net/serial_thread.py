@@ -23,6 +23,7 @@ class SerialThread:
         self._lock = threading.Condition(threading.Lock())
         self._jobs: deque[Callable[[], object]] = deque()
         self._running = False
+        self._worker: threading.Thread | None = None  # runs the jobs now
 
     @property
     def waiting(self) -> int:
@@ -40,27 +41,24 @@ class SerialThread:
         try:
             threading.Thread(target=self._work, name=self._name, daemon=True).start()
         except RuntimeError:  # the system has no more threads: run the jobs here
-            self._work()
+            self._work(lingers=False)
 
     def finish(self, timeout_s: float) -> None:
         """Wait until all jobs are done, unless one of them asks; the thread lingers no more."""
         with self._lock:
             self._linger_s = 0.0
             self._lock.notify_all()
-            if threading.current_thread().name != self._name:
+            if threading.current_thread() is not self._worker:
                 self._lock.wait_for(lambda: not self._running, timeout_s)
 
-    def _work(self) -> None:
+    def _work(self, lingers: bool = True) -> None:
+        self._worker = threading.current_thread()
         while True:
             with self._lock:
-                if (
-                    self._linger_s
-                    and not self._jobs
-                    and threading.current_thread().name == self._name
-                ):
+                if lingers and self._linger_s and not self._jobs:
                     self._lock.wait(self._linger_s)
                 if not self._jobs:
-                    self._running = False
+                    self._running, self._worker = False, None
                     self._lock.notify_all()
                     return
                 job = self._jobs.popleft()

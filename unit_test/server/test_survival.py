@@ -7,6 +7,7 @@ import decimal
 import gc
 import http.client
 import logging
+import queue
 import sys
 import threading
 import traceback
@@ -74,6 +75,26 @@ def test_a_serial_thread_survives_a_job():
     thread.run(sys.exit)
     thread.run(ran.set)
     assert ran.wait(WAIT_S)
+
+
+def test_a_job_waits_for_the_jobs_of_another_serial_thread_but_not_for_itself():
+    first, second, seen = SerialThread("test"), SerialThread("test"), queue.SimpleQueue()
+    asked = threading.Event()
+
+    def slow():
+        asked.wait(WAIT_S)
+        threading.Event().wait(0.05)
+        seen.put("slow")
+
+    def finishing():
+        first.finish(10 * WAIT_S)
+        asked.set()
+        second.finish(WAIT_S)
+        seen.put("finished")
+
+    second.run(slow)
+    first.run(finishing)
+    assert [seen.get(timeout=WAIT_S) for _ in range(2)] == ["slow", "finished"]
 
 
 def test_an_async_handler_cannot_end_the_servers_loop(rpc_serve):
