@@ -45,7 +45,9 @@ class Stream:
         self._message_bytes_max = message_bytes_max
         self._binding: Binding[Engine] | None = None
         self._id = 0
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        # Made when a thread first waits: it is seven more objects for the collector to scan.
+        self._changed: threading.Condition | None = None
         self._waiters: set[Waiter] = set()
         self._inbox: deque[bytes] = deque()
         self._received_all = self._sent_all = self._ended = self._ended_by_peer = False
@@ -70,13 +72,13 @@ class Stream:
             TimeoutError: there was no room within `timeout_s`; nothing is sent.
             UsageError: it would have to wait on a loop thread.
         """
-        with self._changed:
+        with self._lock:
             self._wait(self._writable, timeout_s)
             self._put(data)
 
     def receive(self, timeout_s: float | None = None) -> bytes | None:
         """Wait for the next message; return None after the last one. Raises as `send`."""
-        with self._changed:
+        with self._lock:
             self._wait(self._readable, timeout_s)
             return self._take()
 
@@ -111,7 +113,7 @@ class Stream:
         return self
 
     async def __anext__(self) -> bytes:
-        if (data := await self.receive_async()) is None:
+        if (data := await self._when(self._readable, self._take)) is None:
             raise StopAsyncIteration
         return data
 
@@ -133,7 +135,7 @@ class Stream:
                 self._ended_by_peer, self._unconfirmed = event.by_peer, event.unconfirmed
             self.end(event.error, drop=event.drop)
             return
-        with self._changed:
+        with self._lock:
             if type(event) is Message and not self._ended:
                 self._inbox.append(event.data)
             self._received_all |= type(event) is StreamEnd
@@ -143,7 +145,7 @@ class Stream:
         """End the stream; the reader gets `error` after the messages, unless these are dropped."""
         if sys.is_finalizing():  # the loop thread no longer runs, and may have kept any lock
             return
-        with self._changed:
+        with self._lock:
             if drop:
                 self._inbox.clear()
             if self._ended:
@@ -156,7 +158,7 @@ class Stream:
 
     def after_fork(self) -> None:
         """End the copy in a forked child, without a frame to the peer."""
-        self._changed = threading.Condition()  # a thread of the parent may hold the old one
+        self._lock, self._changed = threading.RLock(), None  # a thread of the parent may hold it
         self._waiters, self._inbox = set(), deque()
         self._ended = self._sent_all = self._error_known = True
         text = "the stream belongs to the parent process"
@@ -165,7 +167,8 @@ class Stream:
     # -- inside: under the lock ---------------------------------------------------------
 
     def _notify(self) -> None:
-        self._changed.notify_all()
+        if self._changed is not None:
+            self._changed.notify_all()
         while self._waiters:
             self._waiters.pop().wake()
 
@@ -228,6 +231,7 @@ class Stream:
         if not ready():
             if on_any_loop():
                 raise UsageError("waiting for a stream would stop the loop thread that serves it")
+            self._changed = self._changed or threading.Condition(self._lock)
             if not self._changed.wait_for(ready, timeout_s):
                 raise TimeoutError(f"the stream is not ready after {timeout_s:g} s")
 
@@ -238,7 +242,7 @@ class Stream:
 
             await asyncio.sleep(0)
         while True:
-            with self._changed:
+            with self._lock:
                 if ready():
                     return step()
                 from libevrpc.net.asyncio_bridge import Waiter
@@ -247,5 +251,5 @@ class Stream:
             try:
                 await waiter
             finally:
-                with self._changed:
+                with self._lock:
                     self._waiters.discard(waiter)

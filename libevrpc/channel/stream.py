@@ -42,13 +42,13 @@ class ClientStream(Stream):
         """True once it has ended, and the program has taken all messages."""
         if not self._ended:
             return False
-        with self._changed:
+        with self._lock:
             return not self._inbox
 
     @property
     def error(self) -> RpcError | None:
         """Why it has ended, unless that was in order."""
-        with self._changed:
+        with self._lock:
             return self._error
 
     def close(self) -> None:
@@ -59,7 +59,7 @@ class ClientStream(Stream):
 
     def half_close(self) -> None:
         """Send no more messages, and go on receiving."""
-        with self._changed:
+        with self._lock:
             if self._binding is not None and not (self._sent_all or self._ended):
                 self._binding.act(self._binding.engine.end_stream, self._id)
             self._sent_all = True
@@ -68,7 +68,7 @@ class ClientStream(Stream):
 
     def initial_metadata(self, timeout_s: float | None) -> Mapping[str, str]:
         """Wait until the server has sent its initial metadata, a message or the end."""
-        with self._changed:
+        with self._lock:
             self._wait(self._has_begun, timeout_s)
             return self._headers or {}
 
@@ -84,7 +84,7 @@ class ClientStream(Stream):
 
     def offer(self, binding: Binding[ClientEngine], call_id: int, send: Callable[[], bool]) -> bool:
         """Move to the connection of a new try, whose request `send` sends; return its result."""
-        with self._changed:
+        with self._lock:
             self._release()
             self._join(binding, call_id)
             sent = send()
@@ -99,7 +99,7 @@ class ClientStream(Stream):
         if type(event) is Headers and self.on_headers is not None:
             self.on_headers(event.fields)
         if type(event) is not Message or self._headers is None or not self.connected:
-            with self._changed:
+            with self._lock:
                 self.connected |= type(event) is Message or type(event) is StreamOpened
                 self._sent_all |= type(event) is StreamOpened and not event.writable
                 if self._headers is None and isinstance(event, Headers | Message):

@@ -42,34 +42,40 @@ def new_stream(options: CallOptions) -> ClientStream:
 
 def offer_stream(stream: ClientStream, options: CallOptions, payload: bytes) -> CallFuture[Any]:
     """Start the call that offers a stream. Its end ends the stream, unless a raw one begins."""
+    return _Offer(stream, options, payload).future
 
-    def abort(reason: RpcError) -> None:
+
+class _Offer:
+    """Lets a stream and its call end each other. Closures would be more objects for each stream."""
+
+    def __init__(self, stream: ClientStream, options: CallOptions, payload: bytes) -> None:
+        self._stream, self._scope = stream, options.scope
+        if (controller := options.controller) is not None:
+            stream.on_headers = partial(setattr, controller, "response_metadata")
+        if self._scope is not None:
+            self._scope.on_cancel(self._abort, sends=stream.streams != (False, True))
+        self.future = start_future(options, payload, stream)
+        stream.on_end.append(self._on_stream_end)
+        if stream.closed:  # perhaps before the hook was there
+            self._on_stream_end(None)
+        self.future.add_done_callback(self._on_done)
+
+    def _abort(self, reason: RpcError) -> None:
         """End the stream of a handler whose own call was cancelled, so that it stops waiting."""
         text = f"inherited from the call that the handler serves: {reason.text}"
-        stream.end(RpcError(reason.code, text))
+        self._stream.end(RpcError(reason.code, text))
 
-    def on_stream_end(_: object) -> None:
-        if scope is not None:
-            scope.forget(abort)
+    def _on_stream_end(self, _: object) -> None:
+        if self._scope is not None:
+            self._scope.forget(self._abort)
         # A raw stream that its server ends at once must not cancel the call that has opened it.
-        if any(stream.streams) or not stream.connected:
-            future.cancel()
+        if any(self._stream.streams) or not self._stream.connected:
+            self.future.cancel()
 
-    def on_done(done: CallFuture[Any]) -> None:
+    def _on_done(self, done: CallFuture[Any]) -> None:
         error = done.exception()
-        if error is not None or stream.streams != UNARY:
-            stream.end(error if isinstance(error, RpcError) else None)
-
-    if (controller := options.controller) is not None:
-        stream.on_headers = partial(setattr, controller, "response_metadata")
-    if (scope := options.scope) is not None:
-        scope.on_cancel(abort, sends=stream.streams != (False, True))
-    future = start_future(options, payload, stream)
-    stream.on_end.append(on_stream_end)
-    if stream.closed:  # perhaps before the hook was there
-        on_stream_end(None)
-    future.add_done_callback(on_done)
-    return future
+        if error is not None or self._stream.streams != UNARY:
+            self._stream.end(error if isinstance(error, RpcError) else None)
 
 
 class Exchange:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
 from libevrpc.call.binding import Binding
 from libevrpc.call.stream import Stream
@@ -20,6 +19,7 @@ class ServerStream(Stream):
         has_sent: the handler has sent a message.
     """
 
+    _binding: Binding[ServerEngine]
     next_uncompressed = has_sent = False
 
     def __init__(self, binding: Binding[ServerEngine], request: Request) -> None:
@@ -27,16 +27,15 @@ class ServerStream(Stream):
         engine = binding.engine
         room_bytes = engine.features.message_room_bytes
         super().__init__(request.streams, engine.limits.body_bytes_max - room_bytes)
-        self._accept = partial(binding.act, engine.accept_stream, request)
-        self._send_headers = partial(binding.act, engine.send_headers, request, {})
+        self._request = request
         self._sent_all = not engine.accepts_messages(request)
         self._join(binding, request.stream_id)
 
     def accept(self) -> None:
         """Let the client send: the handler begins."""
-        with self._changed:
+        with self._lock:
             if not self._ended:
-                self._accept()
+                self._binding.act(self._binding.engine.accept_stream, self._request)
 
     def on_caller_left(self, hook: Callable[[RpcError, bool], object]) -> None:
         """Call `hook` when the client or its connection ends a raw stream; with True if it failed.
@@ -45,7 +44,7 @@ class ServerStream(Stream):
         """
 
         def on_end(error: RpcError | None) -> None:
-            with self._changed:
+            with self._lock:
                 if error is None:
                     left = self._ended_by_peer and not (self._first_read_s or self._inbox)
                 else:  # ABORTED without a frame from the peer is the handler's own exception
@@ -68,7 +67,8 @@ class ServerStream(Stream):
             return
         compress_type, self.compress_type, self.next_uncompressed = self.compress_type, 0, False
         try:
-            self._send_headers(compress_type)  # or this message would decide for the later ones
+            # The headers go first, or this message would decide for the later ones.
+            self._binding.act(self._binding.engine.send_headers, self._request, {}, compress_type)
             super()._put(data)
         finally:
             self.compress_type = compress_type

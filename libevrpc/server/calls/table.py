@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Protocol
@@ -303,8 +304,10 @@ class CallTable(TableCore):
         if request.streams is not None:
             call.stream = self.owner.open_stream(request)
             if any(entry.streams):
-                ended = Interruption.silent("cancelled by the caller")
-                call.stream.on_end.append(lambda _: self.finish(call, ended))
+                call.stream.on_end.append(partial(self._on_stream_end, call))
+
+    def _on_stream_end(self, call: ServerCall, _: object) -> None:
+        self.finish(call, Interruption.silent("cancelled by the caller"))
 
     def _answer_internal(self, request: Request, entry: MethodEntry) -> None:
         """Answer a heartbeat, a cancel, a question about the services or a command: no calls."""
