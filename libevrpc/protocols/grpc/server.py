@@ -339,7 +339,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
                 self._send_error(call, error)
             else:
                 self._fail(call, error)
-        for call in [*self._blocked, *self._sendable]:
+        # With open windows, only the socket holds responses back, and the connection times that.
+        for call in [*self._blocked, *(self._sendable if self._window <= 0 else ())]:
             # A response that only waits for its turn is not stalled while the others move.
             mark = call.unsent_bytes, 0 if call in self._blocked else self._turns
             if call.progress[0] != mark:

@@ -352,6 +352,16 @@ def test_a_response_that_waits_for_its_turn_on_a_slow_link_is_not_stalled(wire):
     assert len(wire.step(wire.engine.expire_streams, 18, 9, 9).errors()) == 4
 
 
+def test_a_response_that_only_the_socket_holds_back_is_not_stalled(wire):
+    windows = settings(INITIAL_WINDOW_SIZE=2**20), update(0, 2**20)
+    [request] = wire.feed(*windows, request_frames(1)).events
+    wire.engine.respond(request, bytes(100_000))
+    for now_s in (0, 9, 18):
+        wire.engine.expire_streams(now_s, 9, 9)
+    assert not wire.feed().errors()
+    assert sum(len(data) for _, data in wire.of(DATA)) == 100_005
+
+
 def test_the_message_of_a_stream_may_be_slow_unless_others_wait(wire):
     wire.feed(*(upload(number, more=MANY) for number in range(1, 2 * LONG_MESSAGES_MAX + 2, 2)))
     for now_s in (0, 9):
