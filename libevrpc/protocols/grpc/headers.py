@@ -25,6 +25,8 @@ MEDIA_TYPES: Mapping[int, str] = {
 }
 CONTENT_TYPES = {name: kind for kind, name in MEDIA_TYPES.items()} | {"application/grpc+proto": 0}
 ACCEPT_ENCODING = ("grpc-accept-encoding", "identity,deflate,gzip")
+ACCEPT_ENCODING_OF_OTHERS = (ACCEPT_ENCODING[0], "identity, deflate, gzip")
+"""The same, in the spelling with which our clients ignore our trailers; see `read_status`."""
 ERRNO_HEADER = f"{OWN_PREFIX}errno"
 """A status alone does not show whether the method was executed; the number does."""
 STATUS_HEADER = f"{OWN_PREFIX}status"
@@ -129,8 +131,9 @@ def read_status(headers: Mapping[str, str]) -> RpcError | None:
     if code is StatusCode.OK:
         return None
     errno = _default_errno(code)
-    # A gateway on grpcio may pass our trailers on as metadata, although it has executed its own
-    # call. It cannot pass this header on, and its library spells the value differently.
+    # A gateway may pass our trailers on after it has executed its own call, which must then not
+    # be repeated. So they count only with our spelling of grpc-accept-encoding. grpcio writes the
+    # other one. grpc-js passes on what it has received, which our servers spell the other way.
     if headers.get(ACCEPT_ENCODING[0]) == ACCEPT_ENCODING[1]:
         if re.fullmatch("[1-9][0-9]{0,9}", headers.get(ERRNO_HEADER, "")):
             errno = int(headers[ERRNO_HEADER])

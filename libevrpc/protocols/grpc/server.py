@@ -36,6 +36,7 @@ from libevrpc.protocols.events import (
 from libevrpc.protocols.grpc import builtin
 from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING,
+    ACCEPT_ENCODING_OF_OTHERS,
     CONTENT_TYPES,
     MEDIA_TYPES,
     USUAL,
@@ -70,6 +71,7 @@ if TYPE_CHECKING:
 FIRST_CALL_S = 1.0
 """For so long, a new connection without a call is expected to bring one."""
 _OK = encode_fields([("grpc-status", "0")])
+_SPELLINGS = encode_fields([ACCEPT_ENCODING]), encode_fields([ACCEPT_ENCODING_OF_OTHERS])
 _GOAWAY_PING = b"goaway\0\0"
 _NO_TOKEN = MissingMethod(Errno.UNAUTHENTICATED, "the token is not one of this server's")
 
@@ -391,6 +393,10 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
     def _finish(self, call: _Call, trailers: bytes, error: RpcError | None = None) -> None:
         self._stop_receiving(call, error)
+        # gRPC's libraries name themselves "grpc-LANGUAGE/VERSION" ("PROTOCOL-HTTP2").
+        agent = call.headers.get("user-agent", "")
+        if error is not None and "grpc-" in agent and "libevrpc" not in agent:
+            call.head = call.head.replace(*_SPELLINGS)
         self._end_stream(call, trailers if call.responded else call.head + trailers)
 
     def _stop_receiving(self, call: _Call, error: RpcError | None) -> None:

@@ -178,6 +178,20 @@ def test_another_spelling_of_a_path_is_refused():
     assert rejected.error.text.endswith("exactly /kinds.Kinds/One")
 
 
+@pytest.mark.parametrize(
+    ("agent", "counts"),
+    [("curl/8", True), ("grpc-tool libevrpc", True), ("a grpc-node-js/1.14.7", False)],
+)
+def test_a_number_that_another_library_has_got_and_may_pass_on_does_not_count(agent, counts):
+    ends = server_ends(UNARY)
+    ends.peer.call(EMPTY, {"user-agent": agent})
+    [request] = ends.exchange()
+    ends.engine.respond(request, RpcError(StatusCode.INTERNAL, "", errno=1003))
+    ends.exchange()
+    assert ("evrpc-errno", "1003") in ends.seen[0].headers
+    assert (ends.status().errno == 1003) == counts
+
+
 def test_what_arrives_while_the_trailers_wait_for_a_window_is_ignored():
     ends = server_ends(BOTH)
     ends.peer.call(EMPTY, end=False)
