@@ -17,7 +17,7 @@ from libevrpc.channel.stream import ClientStream
 from libevrpc.client.attempts import Attempts, Step, Wait
 from libevrpc.client.future import CallFuture, cancel_error, settle, waited
 from libevrpc.client.options import CallOptions
-from libevrpc.errors import RpcError, StatusCode
+from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import accelerated
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.failures import get_logger
@@ -119,6 +119,25 @@ def start_future(
         else:
             driver.start()
     return future
+
+
+def when_over(
+    options: CallOptions,
+    deadline_s: float | None,
+    future: CallFuture[Any],
+    action: Callable[[Errno], object],
+) -> None:
+    """Unless `future` is done before, call `action` at the deadline, or when the client closes."""
+    router, loop = options.router, options.settings.loop
+
+    def arm(at_s: float) -> None:
+        timer = loop.call_at(at_s, partial(action, Errno.TIMED_OUT))
+        future.add_done_callback(lambda _: loop.post(partial(loop.cancel, timer)))
+
+    if deadline_s is not None:
+        loop.post(partial(arm, deadline_s))
+    router.call_when(router.client_closed, on_close := partial(action, Errno.CLOSED))
+    future.add_done_callback(lambda _: router.forget_callback(on_close))
 
 
 class LoopDriver:

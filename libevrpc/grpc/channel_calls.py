@@ -12,7 +12,7 @@ import grpc
 
 from libevrpc.channel.pending import CallLoop
 from libevrpc.client.controller import ClientController
-from libevrpc.client.drivers import start_future
+from libevrpc.client.drivers import start_future, when_over
 from libevrpc.client.future import CallFuture, cancel_error, is_orphaned, settle
 from libevrpc.client.options import CallOptions
 from libevrpc.client.streaming import Exchange
@@ -30,8 +30,6 @@ from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.events import UNARY, Streams
 from libevrpc.protocols.metadata import Metadatum
 
-_INTERRUPTIONS = Errno.TIMED_OUT, Errno.CANCELLED, Errno.CLOSED
-"""These end a call at once, whatever responses are unread."""
 _METHODS_KEPT_MAX = 1024
 NO_CALL_CREDENTIALS = "credentials of calls need a channel with credentials or TLS"
 END = object()
@@ -216,7 +214,8 @@ class CallState:
 
     Attributes:
         outcome: has the only response, or the `RpcError`. A stream of responses that its server
-            has ended is done once they are read, so that a program may read until it is `done`.
+            has ended is done once they are read, so that a program may read until it is `done`;
+            at the latest at its deadline, or when the channel closes.
         headers: has the initial metadata of a call without a stream; empty if none has come.
         exchange: of a call with a stream.
     """
@@ -273,8 +272,13 @@ class CallState:
         stream.compress_type = self._controller.compress_type or options.settings.compress_type
 
         def on_end(error: RpcError | None) -> None:
-            if stream.drained or (error is not None and error.errno in _INTERRUPTIONS):
+            def end(_: object = None) -> None:
                 settle(exchange.ended, None, error)
+
+            if stream.drained:
+                end()
+            else:
+                when_over(options, self._deadline_s, exchange.ended, end)
             settle(ended, None, None)
 
         if stream.streams[1]:

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import grpc
 
+from libevrpc.client.drivers import when_over
 from libevrpc.client.future import CallFuture, settle
 from libevrpc.client.options import CallOptions
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, with_article
@@ -157,7 +158,6 @@ def ask_plugins(
     The plugins run on a thread of their own, since they may block while they renew a token.
     """
     fields: CallFuture[dict[str, str]] = CallFuture()
-    router, loop = options.router, options.settings.loop
 
     def ask(left: tuple[Plugin, ...], pairs: tuple[Any, ...]) -> None:
         def answer(metadata: Any, error: object) -> None:
@@ -182,14 +182,7 @@ def ask_plugins(
     def give_up(errno: Errno) -> None:
         settle(fields, None, RpcError.from_errno(errno, "the credentials have not answered"))
 
-    def arm() -> None:
-        timer = loop.call_at(deadline_s, partial(give_up, Errno.TIMED_OUT))
-        fields.add_done_callback(lambda _: loop.post(partial(loop.cancel, timer)))
-
-    deadline_s, on_close = monotonic() + options.timeout_s, partial(give_up, Errno.CLOSED)
-    loop.post(arm)
-    router.call_when(router.client_closed, on_close)
-    fields.add_done_callback(lambda _: router.forget_callback(on_close))
+    when_over(options, monotonic() + options.timeout_s, fields, give_up)
     fields.on_cancel = partial(give_up, Errno.CANCELLED)
     work = partial(ask, plugins, ())
     threading.Thread(target=work, name="libevrpc-credentials", daemon=True).start()

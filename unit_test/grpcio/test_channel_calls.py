@@ -316,11 +316,24 @@ def test_a_gateway_that_passes_our_trailers_on_is_called_once(ours, service):
     assert len(service.calls) == 1
 
 
-def test_a_stream_that_fails_is_active_until_its_responses_are_read(channel, service):
-    call, found = channel.unary_stream(DOWN)(b"a b fail", WAIT_S), []
+@pytest.mark.parametrize(("last", "code"), [(b"fail", "NOT_FOUND"), (b"cancel", "CANCELLED")])
+def test_a_stream_that_fails_is_active_until_its_responses_are_read(channel, service, last, code):
+    call, found = channel.unary_stream(DOWN)(b"a b " + last, WAIT_S), []
     wait_until(lambda: service.calls)
     channel.unary_unary(ONE)(b"the status has had time to arrive")
     with contextlib.suppress(grpc.RpcError):
         while call.is_active():
             found.append(next(call))
-    assert (found, call.code().name) == ([b"a", b"b"], "NOT_FOUND")
+    assert (found, call.code().name) == ([b"a", b"b"], code)
+
+
+@pytest.mark.parametrize("words", [b"a b", b"a fail"])
+@pytest.mark.parametrize("timeout_s", [0.5, None])
+def test_unread_responses_do_not_keep_a_call_active_for_ever(channel, service, words, timeout_s):
+    call, ended = channel.unary_stream(DOWN)(words, timeout_s), threading.Event()
+    call.add_done_callback(lambda _: ended.set())
+    if timeout_s is None:
+        wait_until(lambda: service.calls)
+        channel.unary_unary(ONE)(b"the status has had time to arrive")
+        channel.close()
+    assert ended.wait(WAIT_S)

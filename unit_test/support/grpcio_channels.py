@@ -35,8 +35,8 @@ def no_leak(request):
 class Bytes:
     """Echoes its requests; Down sends the words of its request, and Up joins them.
 
-    The request ``fail`` fails, ``wait`` waits for the end of its call, and ``busy`` fails before
-    any initial metadata.
+    The requests ``fail`` and ``cancel`` fail, ``wait`` waits for the end of its call, and ``busy``
+    fails before any initial metadata.
 
     Attributes:
         calls: the metadata of each call.
@@ -68,6 +68,8 @@ class Bytes:
         for request in requests:
             if request == b"fail":
                 context.abort(grpc.StatusCode.NOT_FOUND, "as asked")
+            if request == b"cancel":
+                context.abort(grpc.StatusCode.CANCELLED, "as asked")
             if request == b"wait":
                 context.add_callback((ended := threading.Event()).set)
                 self.waiting.put(context.time_remaining())
