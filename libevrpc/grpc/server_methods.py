@@ -86,6 +86,11 @@ class Methods:
     def remove(self, service: str) -> None:
         """Find no handler of a service until it is added again."""
         self._removed.add(service)
+        self._generic = [
+            each
+            for each in self._generic
+            if type(each) is not _FIXED_HANDLERS or each.service_name() != service
+        ]
         for method in self._served.pop(service, ()):
             self._known.pop(f"/{service}/{method}", None)
             self._registered.pop(f"/{service}/{method}", None)
