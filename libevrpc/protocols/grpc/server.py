@@ -199,10 +199,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             self._fail(call, error)
 
     def _new_request(self, call: _Call, content_type: int = 0) -> Request:
-        path = call.headers.get(":path", "")
-        service, _, method = (
-            (unquote(path) if "%" in path else path).removeprefix("/").rpartition("/")
-        )
+        path = call.headers.get(":path", "").removeprefix("/")
+        service, _, method = (unquote(path) if "%" in path else path).rpartition("/")
         request = Request(self, Head(service, method, content_type), call.key)
         request.state = call
         if "authorization" in call.headers:

@@ -52,7 +52,8 @@ class HttpHead:
 def path_and_query(target: str) -> tuple[str, str]:
     """Return the parts of `/path?query` as `HttpHead` has them."""
     path, _, query = target.partition("?")
-    return unquote(path, errors="replace"), query
+    # An encoded slash does not begin a path (RFC 9112, 3.2.1).
+    return unquote(path, errors="replace") if path.startswith("/") else path, query
 
 
 @dataclass(frozen=True, slots=True)

@@ -178,6 +178,12 @@ def test_another_spelling_of_a_path_is_refused():
     assert rejected.error.text.endswith("exactly /kinds.Kinds/One")
 
 
+def test_an_encoded_slash_does_not_begin_a_path():
+    ends = server_ends()
+    ends.peer.call(EMPTY, {":path": "%2FFoo/Sum"})
+    assert ends.exchange()[0].request.service == "/Foo"
+
+
 @pytest.mark.parametrize(
     ("agent", "counts"),
     [("curl/8", True), ("grpc-tool libevrpc", True), ("a grpc-node-js/1.14.7", False)],

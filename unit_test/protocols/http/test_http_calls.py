@@ -46,9 +46,10 @@ def test_the_bytes_of_an_answer(serve: Serve, peer: Peer) -> None:
     )
 
 
-def test_a_path_without_its_first_slash_is_no_call(serve: Serve, peer: Peer) -> None:
+@pytest.mark.parametrize("path", ["xFoo/Sum", "%2FFoo/Sum"])
+def test_a_path_without_its_first_slash_is_no_call(serve: Serve, peer: Peer, path: str) -> None:
     """A proxy's deny rule for /Foo/Sum would not match it."""
-    assert peer(serve()).ask("xFoo/Sum", "[1,2]").status == 404
+    assert peer(serve()).ask(path, "[1,2]").status == 404
 
 
 def test_plain_objects_take_arrays_and_names(serve: Serve, peer: Peer) -> None:
