@@ -163,6 +163,7 @@ class Host(RpcServer):
             if not self.wait(min(grace_s, threading.TIMEOUT_MAX)):
                 self._stop_now.set()
 
+        self._policy.callbacks.excuse_caller()
         job = partial(self.stop, grace_s) if self._is_first_stop() else hurry
         # Not a daemon: a program that ends meanwhile waits for its calls, as with grpcio.
         threading.Thread(target=job, name="libevrpc-stop").start()

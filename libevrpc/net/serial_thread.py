@@ -22,7 +22,7 @@ class SerialThread:
         self._name, self._linger_s = name, linger_s
         self._lock = threading.Condition(threading.Lock())
         self._jobs: deque[Callable[[], object]] = deque()
-        self._running = False
+        self._running = self._excused = False
         self._worker: threading.Thread | None = None  # runs the jobs now
 
     @property
@@ -43,13 +43,19 @@ class SerialThread:
         except RuntimeError:  # the system has no more threads: run the jobs here
             self._work(lingers=False)
 
+    def excuse_caller(self) -> None:
+        """If a job calls this, `finish` does not wait: the job is going to wait for that."""
+        with self._lock:
+            self._excused |= threading.current_thread() is self._worker
+            self._lock.notify_all()
+
     def finish(self, timeout_s: float) -> None:
         """Wait until all jobs are done, unless one of them asks; the thread lingers no more."""
+        self.excuse_caller()
         with self._lock:
             self._linger_s = 0.0
             self._lock.notify_all()
-            if threading.current_thread() is not self._worker:
-                self._lock.wait_for(lambda: not self._running, timeout_s)
+            self._lock.wait_for(lambda: self._excused or not self._running, timeout_s)
 
     def _work(self, lingers: bool = True) -> None:
         self._worker = threading.current_thread()

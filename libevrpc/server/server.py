@@ -582,6 +582,7 @@ class RpcServer:
         runner = self._threads.runner
         if runner and runner.is_current() and not self._stopped.is_set():
             raise UsageError("stop() waits for the async handlers: await server.stop_async()")
+        self._policy.callbacks.excuse_caller()
         with self._change_lock:
             shut_down, self._shut_down = self._shut_down, None
             stopping = self._stopping()

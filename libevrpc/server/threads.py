@@ -124,7 +124,7 @@ class ServerThreads:
         self._workers.stop(0.0 if hurry.is_set() else _JOIN_S)
         if self.runner is not None:
             self.runner.stop(0.0 if hurry.is_set() else _JOIN_S)
-        self._policy.finish_callbacks(0.0 if hurry.is_set() else _JOIN_S)
+        self._policy.callbacks.finish(0.0 if hurry.is_set() else _JOIN_S)
 
     def abandon(self) -> None:
         """Leave ports, connections and calls to the parent process. In a forked child."""

@@ -220,6 +220,18 @@ def test_a_handler_may_stop_its_server_and_still_answer(site):
     assert not site.server.wait_for_termination(WAIT_S)
 
 
+def test_a_stop_does_not_wait_for_a_callback_that_waits_for_it(site, monkeypatch):
+    def stop():
+        stopped.put(site.server.stop(WAIT_S).wait(WAIT_S))
+
+    monkeypatch.setattr("libevrpc.server.threads._JOIN_S", 2 * WAIT_S)
+    stopped = queue.SimpleQueue()
+    site.serve(telling(lambda context: context.add_callback(stop)))
+    assert site.call()[0] == [b"True"]
+    site.channel.close()
+    assert stopped.get(timeout=2 * WAIT_S)
+
+
 def test_a_server_that_never_started_gives_its_ports_back(site):
     port = site.make().add_insecure_port(ANY_PORT)
     with pytest.raises(RuntimeError, match="has that port already"):

@@ -55,7 +55,7 @@ class CallPolicy:
         self.context = contextvars.Context()
         self.lock = threading.Lock()
         self.gate: Callable[[MethodEntry, Callable[[str], None]], RpcError | None] | None = None
-        self._callbacks = SerialThread("libevrpc-callbacks", linger_s=0.2)
+        self.callbacks = SerialThread("libevrpc-callbacks", linger_s=0.2)
         self._allow = _by_pattern("allow", settings.allow, "Stock.count=billing shop")
         for pattern, callers in self._allow.items():
             if pattern != ANY and re.search(r"[*?\[]", pattern):
@@ -157,14 +157,10 @@ class CallPolicy:
 
     def run_callback(self, callback: Callable[[], object]) -> None:
         """Run a callback of a call that has ended. It may block, so it must not run on a loop."""
-        if self._callbacks.waiting < _CALLBACKS_WAITING_MAX:
-            self._callbacks.run(callback)
+        if self.callbacks.waiting < _CALLBACKS_WAITING_MAX:
+            self.callbacks.run(callback)
         else:
             callback()
-
-    def finish_callbacks(self, timeout_s: float) -> None:
-        """Wait for the callbacks of the calls that have ended."""
-        self._callbacks.finish(timeout_s)
 
     def start(self, entries: Iterable[MethodEntry]) -> None:
         """Note the context, and log the rules that match no method."""
