@@ -9,6 +9,7 @@ import logging
 import os
 import socket
 import stat
+import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -28,6 +29,9 @@ PAUSE_S = 0.1
 """How long no connection is accepted after the process ran out of descriptors."""
 YIELD_S = 0.002
 """How long a waiting connection is left to the other processes that share the socket."""
+HANDSHAKE_S = 0.005
+"""How long a closing listener waits for the TCP handshakes that have begun: a round trip within a
+data center. On loopback they take no time."""
 FREE_PORTS_TRIED_MAX = 16
 """How many free ports of a name's first address are tried at its other addresses."""
 _SO_ATTACH_FILTER = 26
@@ -329,6 +333,8 @@ class Listener:
         if self._may_accept is None and self._sock.family != socket.AF_UNIX:
             with contextlib.suppress(ImportError, OSError):  # Python may be built without ctypes
                 _ignore_new_connections(self._sock)
+                if not is_loopback(self._sock.getsockname()[0]):
+                    time.sleep(HANDSHAKE_S)  # noqa: TID251 - this loop only accepts, and ends next
         self._accept(BACKLOG)  # or clients would lose requests that they have sent already
         self._closed = True
         self._loop.unwatch(self._sock.fileno())

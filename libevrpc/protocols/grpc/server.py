@@ -68,8 +68,9 @@ if TYPE_CHECKING:
     from libevrpc.protocols.http.http2_pages import Exchange, Http2Pages
     from libevrpc.protocols.http.routes import HttpRoutes
 
-FIRST_CALL_S = 1.0
-"""For so long, a new connection without a call is expected to bring one."""
+FIRST_CALL_S = 0.5
+"""For so long, a new connection without a call is expected to bring one. A stop would not wait
+longer than its `STOP_NOTICE_S`."""
 _OK = encode_fields([("grpc-status", "0")])
 _SPELLINGS = encode_fields([ACCEPT_ENCODING]), encode_fields([ACCEPT_ENCODING_OF_OTHERS])
 _GOAWAY_PING = b"goaway\0\0"
