@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import grpc
 from google.protobuf import descriptor_pool
@@ -89,7 +89,7 @@ class Methods:
         self._generic = [
             each
             for each in self._generic
-            if type(each) is not _FIXED_HANDLERS or each.service_name() != service
+            if type(each) is not _FIXED_HANDLERS or cast(Any, each).service_name() != service
         ]
         for method in self._served.pop(service, ()):
             self._known.pop(f"/{service}/{method}", None)

@@ -43,6 +43,7 @@ class CallPolicy:
     Attributes:
         context: the context variables at the server's start; each call runs in a copy.
         lock: of the limiters.
+        callbacks: runs those that handlers have added for the end of their calls.
         gate: for `libevrpc.testing`: gets a call's method and what closes its connection, and
             returns an error to refuse it with.
 
