@@ -92,8 +92,8 @@ class ChannelOptions(OptionReader):
         super().__init__(options)
         self.ignored: list[str] = []
         self.methods: dict[tuple[str, str], MethodConfig] = {}
-        self.send_bytes_max = self.message_bytes_max("send")
-        self.receive_bytes_max = self.message_bytes_max("receive")
+        self.send_bytes_max = self.length("max_send_message_length")
+        self.receive_bytes_max = self.length("max_receive_message_length")
         self.compression = self.number("default_compression_algorithm")
         agents = self.text("primary_user_agent"), "libevrpc", self.text("secondary_user_agent")
         self.user_agent = " ".join(filter(None, agents))

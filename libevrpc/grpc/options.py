@@ -41,9 +41,9 @@ class OptionReader:
         except (TypeError, ValueError, OverflowError):
             raise ConfigError(f"option grpc.{name} is {value!r}: must be a whole number") from None
 
-    def message_bytes_max(self, direction: str) -> int | None:
-        """Take the limit for `send` or `receive`; a negative one means the highest possible."""
-        limit = self.number(f"max_{direction}_message_length")
+    def length(self, name: str) -> int | None:
+        """Take the limit of a message; a negative one means the highest possible."""
+        limit = self.number(name)
         return limit if limit is None or 0 <= limit < FRAME_BYTES_MAX else FRAME_BYTES_MAX
 
 

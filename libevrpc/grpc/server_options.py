@@ -55,7 +55,8 @@ def translate(
     default_compression = read.number("default_compression_algorithm") or 0
     compression = default_compression if compression is None else compression
     compress_type_of(compression)  # a wrong one is refused here, and not in each call
-    receive, send = read.message_bytes_max("receive"), read.message_bytes_max("send")
+    receive = read.length("max_receive_message_length")
+    send = read.length("max_send_message_length")
     calls = CallOptions(
         RECEIVE_BYTES_MAX if receive is None else receive,
         FRAME_BYTES_MAX if send is None else send,
