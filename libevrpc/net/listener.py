@@ -9,7 +9,6 @@ import logging
 import os
 import socket
 import stat
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -326,15 +325,18 @@ class Listener:
     def on_writable(self) -> None:
         """Do nothing: a listening socket is never writable, and `accept` reports errors."""
 
+    def prepare_close(self) -> float:
+        """Let no further handshake begin; return how long those that have begun may take."""
+        if self._may_accept is None and self._sock.family != socket.AF_UNIX:
+            with contextlib.suppress(ImportError, OSError):  # Python may be built without ctypes
+                _ignore_new_connections(self._sock)
+                return 0.0 if is_loopback(self._sock.getsockname()[0]) else HANDSHAKE_S
+        return 0.0
+
     def close(self) -> None:
         """Accept what the kernel has queued, then stop listening."""
         if self._closed:
             return
-        if self._may_accept is None and self._sock.family != socket.AF_UNIX:
-            with contextlib.suppress(ImportError, OSError):  # Python may be built without ctypes
-                _ignore_new_connections(self._sock)
-                if not is_loopback(self._sock.getsockname()[0]):
-                    time.sleep(HANDSHAKE_S)  # noqa: TID251 - this loop only accepts, and ends next
         self._accept(BACKLOG)  # or clients would lose requests that they have sent already
         self._closed = True
         self._loop.unwatch(self._sock.fileno())

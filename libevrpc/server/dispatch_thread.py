@@ -12,6 +12,7 @@ import socket
 import threading
 from collections.abc import Sequence
 from functools import partial
+from time import monotonic
 from typing import Protocol
 
 from libevrpc.balancing.endpoints import Endpoint
@@ -128,7 +129,11 @@ class DispatchThread:
                 listener.close()
             closed.set()
 
-        if self._loop.post(close):
+        def prepare() -> None:
+            wait_s = max((each.prepare_close() for each in self._listeners), default=0.0)
+            self._loop.call_at(monotonic() + wait_s, close)
+
+        if self._loop.post(prepare):
             closed.wait(timeout_s)
         self._loop.stop(timeout_s)
         if self._common is not None:

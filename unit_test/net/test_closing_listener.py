@@ -2,6 +2,7 @@
 
 import select
 import socket
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from types import SimpleNamespace
 
@@ -10,6 +11,7 @@ import pytest
 from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.net import listener
 from libevrpc.net.listener import Listener
+from libevrpc.server.dispatch_thread import DispatchThread
 
 pytestmark = pytest.mark.live
 
@@ -26,26 +28,30 @@ def test_no_connection_is_made_behind_the_last_accept():
         sock.setblocking(False)
         late.setblocking(False)
         endpoint, loop = parse_endpoint("127.0.0.1:1"), SimpleNamespace(unwatch=connect_late)
-        Listener(sock, endpoint, loop, lambda each, _: accepted.append(each)).close()
+        closing = Listener(sock, endpoint, loop, lambda each, _: accepted.append(each))
+        assert closing.prepare_close() == 0
+        closing.close()
         early.sendall(b"a")
         assert select.select([stack.enter_context(accepted[0])], [], [], 5)[0]
         assert not made
 
 
 def test_a_handshake_that_has_begun_may_end(monkeypatch):
+    monkeypatch.setattr(listener, "is_loopback", lambda _: False)
+    monkeypatch.setattr(listener, "HANDSHAKE_S", 2.0)
     with ExitStack() as stack:
         sock, accepted = stack.enter_context(socket.create_server(("127.0.0.1", 0))), []
         sock.setblocking(False)
         # The kernel then keeps a connection half open until its first byte, as a slow link would.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 30)
         far = stack.enter_context(socket.create_connection(sock.getsockname()))
-
-        def sleep(_):
-            far.sendall(b"a")
-            select.select([sock], [], [], 5)
-
-        monkeypatch.setattr(listener, "is_loopback", lambda _: False)
-        monkeypatch.setattr(listener, "time", SimpleNamespace(sleep=sleep))
-        endpoint, loop = parse_endpoint("127.0.0.1:1"), SimpleNamespace(unwatch=int)
-        Listener(sock, endpoint, loop, lambda each, _: accepted.append(each)).close()
-        assert [stack.enter_context(each).recv(1) for each in accepted] == [b"a"]
+        member = SimpleNamespace(
+            add_connection=lambda each, _: not accepted.append(stack.enter_context(each)), closed=0
+        )
+        thread = DispatchThread([(sock, parse_endpoint("127.0.0.1:1"))], [member], 9)
+        thread.start()
+        stopping = stack.enter_context(ThreadPoolExecutor(1)).submit(thread.stop, 10)
+        assert not wait([stopping], 0.05).done
+        far.sendall(b"a")
+        stopping.result()
+        assert [each.recv(1) for each in accepted] == [b"a"]

@@ -79,11 +79,11 @@ def test_a_serial_thread_survives_a_job():
 
 def test_a_job_waits_for_the_jobs_of_another_serial_thread_but_not_for_itself():
     first, second, seen = SerialThread("test"), SerialThread("test"), queue.SimpleQueue()
-    asked = threading.Event()
+    asked, finished = threading.Event(), threading.Event()
 
     def slow():
         asked.wait(WAIT_S)
-        threading.Event().wait(0.05)
+        finished.wait(0.05)
         seen.put("slow")
 
     def finishing():
@@ -91,6 +91,7 @@ def test_a_job_waits_for_the_jobs_of_another_serial_thread_but_not_for_itself():
         asked.set()
         second.finish(WAIT_S)
         seen.put("finished")
+        finished.set()
 
     second.run(slow)
     first.run(finishing)
