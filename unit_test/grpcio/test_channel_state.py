@@ -38,8 +38,11 @@ def later():
 
 
 @contextlib.contextmanager
-def peer(answer=None):
-    """Give the address of a peer that sends `answer` and closes; or, without one, stays silent."""
+def peer(answer=None, after=b""):
+    """Give the address of a peer that sends `answer` and closes; or, without one, stays silent.
+
+    It answers once it has received something, and that includes `after`.
+    """
     accepted = []
 
     def accept():
@@ -47,7 +50,10 @@ def peer(answer=None):
             while True:
                 accepted.append(sock := listener.accept()[0])
                 if answer is not None:
-                    sock.recv(4096), sock.send(answer), sock.shutdown(socket.SHUT_WR)
+                    received = sock.recv(4096)
+                    while after not in received and (more := sock.recv(4096)):
+                        received += more
+                    sock.send(answer), sock.shutdown(socket.SHUT_WR)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         (thread := threading.Thread(target=accept)).start()
@@ -150,7 +156,7 @@ def test_only_an_idempotent_method_is_repeated_after_its_connection_broke():
     )
     descriptor_pool.Default().AddSerializedFile(file.SerializeToString())
     for name, tries in (("Write", 1), ("Read", 2)):
-        with peer(b"") as (address, accepted):
+        with peer(b"", after=name.encode()) as (address, accepted):
             with libevrpc.grpc.channel(address, retries_max=1) as ours, fails_with("UNAVAILABLE"):
                 ours.unary_unary(f"/repeats.Store/{name}")(b"")
             assert len(accepted) == tries

@@ -24,7 +24,7 @@ NAMED = [("grpc.ssl_target_name_override", "server.example.org")]
 
 
 @pytest.fixture(autouse=True)
-def no_leak(request):
+def no_leak(request, grpcio_kept):
     """Replace the usual check: grpcio's own channels keep threads and descriptors for a while."""
     if "grpcio" in getattr(getattr(request.node, "callspec", None), "id", ""):
         yield
