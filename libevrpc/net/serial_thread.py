@@ -44,10 +44,11 @@ class SerialThread:
             self._work(lingers=False)
 
     def excuse_caller(self) -> None:
-        """If a job calls this, `finish` does not wait: the job is going to wait for that."""
-        with self._lock:
-            self._excused |= threading.current_thread() is self._worker
-            self._lock.notify_all()
+        """If a job calls this, `finish` does not wait while that job runs, which may wait for it."""
+        if threading.current_thread() is self._worker:
+            with self._lock:
+                self._excused = True
+                self._lock.notify_all()
 
     def finish(self, timeout_s: float) -> None:
         """Wait until all jobs are done, unless one of them asks; the thread lingers no more."""
@@ -61,6 +62,7 @@ class SerialThread:
         self._worker = threading.current_thread()
         while True:
             with self._lock:
+                self._excused = False
                 if lingers and self._linger_s and not self._jobs:
                     self._lock.wait(self._linger_s)
                 if not self._jobs:

@@ -98,6 +98,21 @@ def test_a_job_waits_for_the_jobs_of_another_serial_thread_but_not_for_itself():
     assert [seen.get(timeout=WAIT_S) for _ in range(2)] == ["slow", "finished"]
 
 
+def test_only_the_job_that_has_excused_itself_is_not_waited_for():
+    thread, begun, finished, seen = SerialThread("test"), threading.Event(), threading.Event(), []
+
+    def later():
+        begun.set()
+        seen.append(finished.wait(0.05))
+
+    thread.run(thread.excuse_caller)
+    thread.run(later)
+    assert begun.wait(WAIT_S)
+    thread.finish(WAIT_S)
+    finished.set()
+    assert seen == [False]
+
+
 def test_an_async_handler_cannot_end_the_servers_loop(rpc_serve):
     class Careless:
         async def stop(self):
