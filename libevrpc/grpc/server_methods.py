@@ -91,9 +91,10 @@ class Methods:
             for each in self._generic
             if type(each) is not _FIXED_HANDLERS or cast(Any, each).service_name() != service
         ]
-        for method in self._served.pop(service, ()):
-            self._known.pop(f"/{service}/{method}", None)
-            self._registered.pop(f"/{service}/{method}", None)
+        self._served.pop(service, None)
+        for path in [each for each in self._known if _service_of(each) == service]:
+            del self._known[path]
+            self._registered.pop(path, None)
 
     # -- entries ------------------------------------------------------------------------
 
@@ -209,7 +210,7 @@ class Methods:
     def _find(self, details: Any) -> Handler | None:
         if (handler := self._registered.get(details.method)) is not None:
             return handler
-        is_removed = details.method[1:].rpartition("/")[0] in self._removed
+        is_removed = _service_of(details.method) in self._removed
         for generic in () if is_removed else self._generic:
             if (handler := generic.service(details)) is not None:
                 return handler
@@ -219,6 +220,10 @@ class Methods:
         if handler is None:
             raise RpcError.from_errno(Errno.NO_METHOD, f"no method {details.method!r} here")
         return Runner(handler, self._options, converts=True)
+
+
+def _service_of(path: str) -> str:
+    return path[1:].rpartition("/")[0]
 
 
 def _details_of(controller: ServerController) -> HandlerCallDetails:

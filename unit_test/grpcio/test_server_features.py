@@ -370,9 +370,11 @@ def test_a_removed_service_is_not_looked_up_until_it_is_added_again(site):
     assert site.status()[0] == "UNIMPLEMENTED"
     site.server.add_generic_rpc_handlers([one])
     assert site.status()[0] == "OK"
+    site.server.add_registered_method_handlers("t.T", {"Late": handler("unary_unary", bytes)})
     site.server.rpc_server.remove_service("t.T")
     site.server.add_generic_rpc_handlers([fixed(M=handler("unary_unary", lambda *_: b"new"))])
     assert site.call()[0] == [b"new"]
+    assert site.status(method="/t.T/Late")[0] == "UNIMPLEMENTED"
 
 
 @both
