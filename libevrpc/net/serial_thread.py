@@ -44,7 +44,7 @@ class SerialThread:
             self._work(lingers=False)
 
     def excuse_caller(self) -> None:
-        """If a job calls this, `finish` does not wait while that job runs, which may wait for it."""
+        """Let `finish` return while the calling job runs, if any: the job may wait for that."""
         if threading.current_thread() is self._worker:
             with self._lock:
                 self._excused = True
