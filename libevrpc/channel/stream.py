@@ -22,6 +22,7 @@ class ClientStream(Stream):
         connected: a server has accepted it, or a message has passed, so the call is not retried.
         takes_turns: the program sends each message itself. Then the time in which it waits for a
             response also counts for `waited_s`.
+        aborted: it has ended because the handler that uses it was cancelled.
         on_headers: gets the server's initial metadata.
     """
 
@@ -29,7 +30,7 @@ class ClientStream(Stream):
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
         super().__init__(streams, message_bytes_max)
-        self.connected = self.takes_turns = False
+        self.connected = self.takes_turns = self.aborted = False
         self.on_headers: Callable[[Mapping[str, str]], object] | None = None
         self._headers: Mapping[str, str] | None = None
         self._has_sent = False

@@ -63,6 +63,7 @@ class _Offer:
     def _abort(self, reason: RpcError) -> None:
         """End the stream of a handler whose own call was cancelled, so that it stops waiting."""
         text = f"inherited from the call that the handler serves: {reason.text}"
+        self._stream.aborted = True
         self._stream.end(RpcError(reason.code, text))
 
     def _on_stream_end(self, _: object) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from functools import partial
@@ -272,12 +273,10 @@ class CallState:
         stream.compress_type = self._controller.compress_type or options.settings.compress_type
 
         def on_end(error: RpcError | None) -> None:
-            def end(_: object = None) -> None:
+            if stream.drained or stream.aborted:
                 settle(exchange.ended, None, error)
-
-            if stream.drained:
-                end()
-            else:
+            else:  # by a weak reference: the program may still drop the call with its responses
+                end = partial(_settle_if_kept, weakref.ref(exchange.ended), error)
                 when_over(options, self._deadline_s, exchange.ended, end)
             settle(ended, None, None)
 
@@ -395,3 +394,8 @@ class CallState:
         if not self.outcome.done():
             return f"{self._method.path} running"
         return f"{self._method.path} {self.code()}: {self.details()}".removesuffix(": ")
+
+
+def _settle_if_kept(kept: weakref.ref[CallFuture[Any]], error: RpcError | None, _: Errno) -> None:
+    if (outcome := kept()) is not None:
+        settle(outcome, None, error)

@@ -20,6 +20,7 @@ from libevrpc.client.options import CallSettings
 from libevrpc.client.router import Router
 from libevrpc.config import rules
 from libevrpc.config.settings import ClientSettings
+from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import ConfigError, RpcError, StatusCode, UsageError
 from libevrpc.grpc.channel_credentials import ChannelCredentials, require_ours
 from libevrpc.grpc.channel_options import ChannelOptions, our_target
@@ -102,6 +103,8 @@ class ChannelClient(ClientBase):
             require_ours(credentials, ChannelCredentials)
         self._credentials = None if credentials is None or credentials.local else credentials
         self.options = read = ChannelOptions(options, self._credentials is not None)
+        self.compression = read.compression if compression is None else compression
+        compress_type_of(self.compression or 0)  # a wrong one is refused here, and not in each call
         self._authority, self._silence_s_max = read.authority, read.silence_s_max
         given = {name: value for name, value in settings.items() if value is not None}
         settings = read.settings | self._read_limits(given) | given
@@ -113,7 +116,6 @@ class ChannelClient(ClientBase):
             self._require_local()
         self.secure = credentials is not None or self._secure is not None
         self.call_credentials = None if credentials is None else credentials.call
-        self.compression = read.compression if compression is None else compression
         self.watchers: dict[Callable[[], object], None] = {}
         self._services: dict[str, None] = {}  # what the methods made so far are looked up by
         self._one_lookup = self._target.service

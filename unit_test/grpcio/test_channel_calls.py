@@ -24,6 +24,7 @@ from unit_test.support.grpcio_channels import (
 from unit_test.support.grpcio_channels import no_leak as no_leak
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.streams import KINDS, Kinds, message
 
 pytestmark = pytest.mark.live
 
@@ -294,6 +295,8 @@ def test_wrong_arguments_are_named(ours):
         ours.unary_unary("One")
     with pytest.raises(UsageError, match="grpc.Compression"):
         ours.unary_unary(ONE)(b"", compression=7)
+    with pytest.raises(UsageError, match="grpc.Compression"):
+        libevrpc.grpc.channel("host:1", compression=7)
 
 
 def test_methods_are_kept_up_to_a_limit(ours, monkeypatch):
@@ -337,3 +340,34 @@ def test_unread_responses_do_not_keep_a_call_active_for_ever(channel, service, w
         channel.unary_unary(ONE)(b"the status has had time to arrive")
         channel.close()
     assert ended.wait(WAIT_S)
+
+
+def stream_of(call):
+    return vars(call)["_state"].exchange.stream
+
+
+def test_a_call_with_a_callback_that_is_dropped_with_unread_responses_ends(ours):
+    call, ended = ours.unary_stream(DOWN)(b"a b"), threading.Event()
+    call.add_done_callback(lambda _: ended.set())
+    wait_until(lambda: stream_of(call).closed)
+    call = None
+    wait_until(lambda: (gc.collect(), ended.is_set())[1])
+
+
+def test_the_cancel_of_a_handler_ends_its_call_with_unread_responses(service, rpc_serve):
+    class Relay(Kinds):
+        def one(self, request):
+            call = inner.unary_stream(DOWN)(b"a wait")
+            call.add_done_callback(lambda _: ended.set())
+            wait_until(lambda: vars(stream_of(call))["_inbox"])
+            has_unread.set()
+            done.put(ended.wait(WAIT_S))
+            return request
+
+    has_unread, ended, done = threading.Event(), threading.Event(), queue.SimpleQueue()
+    with libevrpc.grpc.channel(service.address, pass_deadline=True) as inner:
+        served = rpc_serve(Relay())
+        future = served.client.stub(KINDS).One.future(message(), timeout_s=4 * WAIT_S)
+        assert has_unread.wait(WAIT_S)
+        future.cancel()
+        assert done.get(timeout=2 * WAIT_S)
