@@ -31,6 +31,7 @@ from libevrpc.errors import (
 if TYPE_CHECKING:
     from libevrpc.balancing.balancers import Balancer, EndpointState
     from libevrpc.balancing.endpoints import Endpoint
+    from libevrpc.call.hooks import on_start, on_stop
     from libevrpc.call.interception import Call
     from libevrpc.call.scope import detached
     from libevrpc.call.stream import Stream
@@ -86,6 +87,8 @@ __all__ = [
     "__version__",
     "detached",
     "inline",
+    "on_start",
+    "on_stop",
     "service_base",
 ]
 
@@ -117,6 +120,8 @@ _MODULES = {
     "StubMethod": "client.stubs",
     "detached": "call.scope",
     "inline": "server.calls.services",
+    "on_start": "call.hooks",
+    "on_stop": "call.hooks",
     "service_base": "server.calls.services",
 }
 """Modules of the public names, which are imported at first use: a server or a center never imports

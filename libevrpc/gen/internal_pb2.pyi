@@ -87,15 +87,19 @@ class ServiceDescription(_message.Message):
     def __init__(self, name: _Optional[str] = ..., methods: _Optional[_Iterable[_Union[MethodDescription, _Mapping]]] = ..., plain: _Optional[bool] = ...) -> None: ...
 
 class MethodDescription(_message.Message):
-    __slots__ = ("name", "input_type", "output_type", "signature", "takes_base64")
+    __slots__ = ("name", "input_type", "output_type", "signature", "takes_base64", "streams_requests", "streams_responses")
     NAME_FIELD_NUMBER: _ClassVar[int]
     INPUT_TYPE_FIELD_NUMBER: _ClassVar[int]
     OUTPUT_TYPE_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     TAKES_BASE64_FIELD_NUMBER: _ClassVar[int]
+    STREAMS_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    STREAMS_RESPONSES_FIELD_NUMBER: _ClassVar[int]
     name: str
     input_type: str
     output_type: str
     signature: str
     takes_base64: bool
-    def __init__(self, name: _Optional[str] = ..., input_type: _Optional[str] = ..., output_type: _Optional[str] = ..., signature: _Optional[str] = ..., takes_base64: _Optional[bool] = ...) -> None: ...
+    streams_requests: bool
+    streams_responses: bool
+    def __init__(self, name: _Optional[str] = ..., input_type: _Optional[str] = ..., output_type: _Optional[str] = ..., signature: _Optional[str] = ..., takes_base64: _Optional[bool] = ..., streams_requests: _Optional[bool] = ..., streams_responses: _Optional[bool] = ...) -> None: ...

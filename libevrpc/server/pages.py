@@ -6,7 +6,8 @@ from collections.abc import Mapping
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.protocols.http.pages import MethodPage
-from libevrpc.server.calls.internal import Offer, types_of
+from libevrpc.server.calls.internal import types_of
+from libevrpc.server.calls.offers import ObjectOffer, Offer
 from libevrpc.server.monitoring.statistics import ServerStatistics
 
 __all__ = ["MethodPage", "services_text"]
@@ -44,6 +45,6 @@ def _ms(seconds: float | None) -> str:
 
 
 def _signatures(offer: Offer) -> list[tuple[str, str]]:
-    if isinstance(offer, tuple):
-        return list(offer[1].items())
+    if isinstance(offer, ObjectOffer):
+        return [(name, each.signature) for name, each in offer.methods_by_name.items()]
     return [(each.name, "({}) -> {}".format(*types_of(each))) for each in offer.methods]

@@ -15,7 +15,7 @@ from libevrpc.errors import ConfigError
 from libevrpc.net.dialer import resolve
 from libevrpc.registry.base import Announcement, Registrar, open_registrar
 from libevrpc.registry.targets import Target, parse_targets
-from libevrpc.server.calls.internal import Offer
+from libevrpc.server.calls.offers import Offer
 from libevrpc.server.monitoring.statistics import LoadSampler, ServerStatistics
 
 log = logging.getLogger(__name__)
@@ -147,8 +147,7 @@ def _withdraw(registrar: Registrar) -> None:
 def _methods_of(offers: Mapping[str, Offer]) -> Iterator[str]:
     """Yield ``pkg.Service/Method`` of each method."""
     for service, offer in offers.items():
-        names = offer[1] if isinstance(offer, tuple) else offer.methods_by_name
-        yield from (f"{service}/{name}" for name in names)
+        yield from (f"{service}/{name}" for name in offer.methods_by_name)
 
 
 def advertised_address(address: str, target: Target, *, loopback: bool = False) -> str:

@@ -32,10 +32,11 @@ from libevrpc.protocols.http.pages import MonitorPage, Pages
 from libevrpc.server.adapters import open_adapters
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import running_call
-from libevrpc.server.calls.internal import Offer, internal_entries, signatures_of
+from libevrpc.server.calls.internal import internal_entries
 from libevrpc.server.calls.methods import MethodEntry, MethodTable
+from libevrpc.server.calls.offers import Offer
 from libevrpc.server.calls.policy import CallPolicy
-from libevrpc.server.calls.services import object_entries, service_entries
+from libevrpc.server.calls.services import object_service, service_entries
 from libevrpc.server.dispatch_thread import SharedPort
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.pages import services_text
@@ -269,10 +270,8 @@ class RpcServer:
         Raises:
             UsageError: no public method, or the name is served already.
         """
-        service = type(target).__name__ if name is None else name
-        entries = object_entries(target, service, inline=inline, methods=methods)
-        with_bytes = {each.method for each in entries if each.shape and each.shape.byte_arguments}
-        self._add(service, (service, signatures_of(target, entries), with_bytes), entries)
+        offer, entries = object_service(target, name, inline=inline, methods=methods)
+        self._add(offer.name, offer, entries)
 
     def _add(self, name: str, offer: Offer | None, entries: list[MethodEntry]) -> None:
         """Serve the methods of a service; without an `offer`, no registry or page names it."""

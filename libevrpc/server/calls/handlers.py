@@ -15,6 +15,7 @@ from typing import Any
 
 from google.protobuf.descriptor import MethodDescriptor
 
+from libevrpc.call.hooks import hook_kind
 from libevrpc.config.inifile import nearest
 from libevrpc.errors import UsageError, with_article
 
@@ -224,7 +225,9 @@ def public_methods(target: object, service: str, more: object) -> dict[str, Func
             f"{with_article(kind.__name__)} has no methods of yours: serve an object of a class"
         )
     names, skipped = [], []
-    for name in (each for each in sorted(dir(target)) if not each.startswith("_")):
+    for name in sorted(dir(target)):
+        if name.startswith("_") or hook_kind(target, name):
+            continue
         try:
             found = inspect.getattr_static(target, name)
         except AttributeError:  # only `__getattr__` has it, and may be as slow as a property

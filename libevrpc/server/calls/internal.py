@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Protocol
 
-from google.protobuf.descriptor import FileDescriptor, MethodDescriptor, ServiceDescriptor
+from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode
 from libevrpc.gen import internal_pb2
@@ -13,7 +13,8 @@ from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.server.calls.methods import MethodEntry
-from libevrpc.server.calls.services import service_entries, shown_signature
+from libevrpc.server.calls.offers import ObjectOffer, Offer
+from libevrpc.server.calls.services import service_entries
 
 if TYPE_CHECKING:
     from libevrpc.server.calls.authentication import PeerCredentials
@@ -21,10 +22,6 @@ if TYPE_CHECKING:
 _COMMANDS_WAITING_MAX = 64
 _INTERNAL_BYTES_MAX = 4096
 """Longest request of the internal service, whose messages hold a number or a name."""
-
-Offer = ServiceDescriptor | tuple[str, dict[str, str], set[str]]
-"""A service for its description: a protobuf service, or a plain object's name, its signatures, and
-the methods that take base64."""
 
 BlockingAnswer = Callable[[Callable[[object], None]], None]
 """What a handler returns if it must block: it is called with a function that sends the response,
@@ -157,11 +154,15 @@ def _describe(offers: dict[str, Offer], wanted: str) -> internal_pb2.DescribeRes
     for name in names:
         offer = offers[name]
         described = response.services.add(name=name)
-        if isinstance(offer, tuple):
+        if isinstance(offer, ObjectOffer):
             described.plain = True
-            for method, signature in offer[1].items():
+            for method, offered in offer.methods_by_name.items():
                 described.methods.add(
-                    name=method, signature=signature, takes_base64=method in offer[2]
+                    name=method,
+                    signature=offered.signature,
+                    takes_base64=offered.takes_base64,
+                    streams_requests=offered.streams[0],
+                    streams_responses=offered.streams[1],
                 )
             continue
         for each in offer.methods:
@@ -183,8 +184,3 @@ def _add_file(file: FileDescriptor, files: dict[str, bytes]) -> None:
     proto = FileDescriptorProto()
     file.CopyToProto(proto)
     files[file.name] = proto.SerializeToString()
-
-
-def signatures_of(target: object, entries: list[MethodEntry]) -> dict[str, str]:
-    """Return the signatures of a plain object's methods, for callers."""
-    return {entry.method: shown_signature(getattr(target, entry.method)) for entry in entries}

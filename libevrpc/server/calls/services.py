@@ -32,6 +32,7 @@ from libevrpc.server.calls.handlers import (
     with_controller,
 )
 from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.calls.offers import ObjectOffer, OfferedMethod
 
 if TYPE_CHECKING:
     from libevrpc.encoding.gob import Schema
@@ -167,14 +168,14 @@ def _unimplemented(method: MethodDescriptor) -> Any:
 # -- plain objects ---------------------------------------------------------------------------
 
 
-def object_entries(
+def object_service(
     target: object,
-    name: str,
+    name: str | None,
     *,
     inline: bool | Iterable[str] = False,
     methods: Iterable[str] | None = None,
-) -> list[MethodEntry]:
-    """Make the entries of a plain object: its public methods under the service `name`.
+) -> tuple[ObjectOffer, list[MethodEntry]]:
+    """Make the entries of a plain object: its public methods, under `name` or that of its class.
 
     A method with a parameter `controller` gets the controller there. If its only other parameter
     is a dataclass, it gets one, made of a map or of keyword arguments.
@@ -183,11 +184,12 @@ def object_entries(
         UsageError: the object has no public method, or one whose parameters or annotations cannot
             be read, the name is empty, or `inline` names an unknown method.
     """
+    name = type(target).__name__ if name is None else name
     if not name:
         raise UsageError("a plain object needs a service name, such as name='Foo'")
     functions = public_methods(target, name, methods)
     names = _inline_names(inline, functions, name)
-    entries = []
+    entries, offered = [], {}
     for attribute, function in functions.items():
         handler, takes_controller = _object_handler(function, f"{name}.{attribute}")
         _warn_of_options(function, f"{name}.{attribute}")
@@ -209,7 +211,9 @@ def object_entries(
                 streams=(False, _is_generator(function)),
             )
         )
-    return entries
+        streams, takes_base64 = entries[-1].streams, bool(shape.byte_arguments)
+        offered[attribute] = OfferedMethod(shown_signature(function), streams, takes_base64)
+    return ObjectOffer(name, offered), entries
 
 
 def _warn_of_options(function: Callable[..., Any], label: str) -> None:

@@ -1,0 +1,40 @@
+"""Marks for the methods of a served object that run when a process starts or stops serving."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+_Method = TypeVar("_Method", bound=Callable[..., Any])
+_MARK = "__evrpc_hook__"
+
+
+def on_start(method: _Method) -> _Method:
+    """Run this method, plain or async, in each process before that serves. It is not served."""
+    setattr(method, _MARK, "start")
+    return method
+
+
+def on_stop(method: _Method) -> _Method:
+    """Run this method, plain or async, in each process after its last call. It is not served."""
+    setattr(method, _MARK, "stop")
+    return method
+
+
+def hook_kind(owner: object, name: str) -> str:
+    """Return "start" or "stop" if an attribute is a hook, else an empty text.
+
+    A method that overrides a hook is one too: otherwise it would be served to every caller.
+    """
+    classes = (owner if isinstance(owner, type) else type(owner)).__mro__
+    for each in (owner, *classes):
+        found = getattr(each, "__dict__", {}).get(name)
+        for marked in (found, _wrapped(found)):
+            if kind := inspect.getattr_static(marked, _MARK, ""):
+                return str(kind)
+    return ""
+
+
+def _wrapped(found: object) -> object:
+    return found.__func__ if isinstance(found, staticmethod | classmethod) else None
