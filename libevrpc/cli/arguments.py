@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import math
+from pathlib import Path
 from typing import Any, NoReturn
 
 from libevrpc import RpcClient
@@ -98,7 +99,21 @@ def add_method_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="the .proto file of the service, for a server that does not describe its services",
     )
+    add_include(parser, "root of the imports of --proto, as for protoc")
     add_client_arguments(parser)
+
+
+def add_include(parser: argparse.ArgumentParser, purpose: str) -> None:
+    """Add the option of every command that compiles .proto files."""
+    parser.add_argument(
+        "-I",
+        "--include",
+        metavar="DIR",
+        action="append",
+        default=[],
+        type=Path,
+        help=f"{purpose}; may be given several times",
+    )
 
 
 def seconds(text: str) -> float:

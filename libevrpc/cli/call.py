@@ -153,7 +153,8 @@ def prepare(
     service, method = split_method(given.method)
     data = _read_json(given.data)
     if given.proto is not None:
-        return _protobuf_call(method_of(compiled_service(given.proto, given.method), method), data)
+        compiled = compiled_service(given.proto, given.method, given.include)
+        return _protobuf_call(method_of(compiled, method), data)
     same = found.servers == found.target
     with nullcontext(client) if same else open_client(found.servers, given) as asked:
         try:

@@ -2,29 +2,21 @@
 
 from __future__ import annotations
 
-import importlib.util
-import re
-import subprocess
-import sys
-import tempfile
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
-from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import DecodeError
 
 from libevrpc import RpcClient
+from libevrpc.cli.compiler import run_protoc
 from libevrpc.client.method import split_method
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.gen import internal_pb2
 
 _INTERNAL = internal_pb2.DESCRIPTOR.services_by_name["Internal"]
-_COMPILE_S = 60.0
-"""Longest run of the protobuf compiler."""
-_COMPILE_ERROR = re.compile(r"\S+\.proto:\d+:\d+: (?!warning)|\S+: (File|Import|Input)")
-"""Lines of the compiler's output that name an error; the others are its log."""
 
 
 def describe(client: RpcClient, service: str = "") -> internal_pb2.DescribeResponse:
@@ -67,19 +59,19 @@ def described_service(response: internal_pb2.DescribeResponse) -> ServiceDescrip
         raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
 
 
-def compiled_service(proto: str, method: str) -> ServiceDescriptor:
+def compiled_service(proto: str, method: str, roots: Collection[Path] = ()) -> ServiceDescriptor:
     """Compile the file `proto` and return the service that `method` names, in full or in short.
 
-    Imports are searched in the file's own folder and in the working directory.
+    Imports are searched below `roots`, in the file's own folder and in the working directory.
 
     Raises:
         UsageError: there is no such file or no compiler, the file has errors or no such service.
     """
     name, _ = split_method(method)
-    path = Path(proto)
-    if not path.is_file():
+    path = next(filter(Path.is_file, (each / proto for each in (Path(), *roots))), None)
+    if path is None:
         raise UsageError(f"--proto {proto}: no such file")
-    files = run_protoc(f"--proto {path}", f"-I{path.parent}", "-I.", str(path)).file
+    files = run_protoc(f"--proto {path}", [*roots, path.parent, Path()], str(path)).file
     pool = pool_of(each.SerializeToString() for each in files)
     known = {
         service.full_name: service
@@ -147,29 +139,3 @@ def pool_of(files: Iterable[bytes]) -> DescriptorPool:
         text = f"the server's description is damaged: {exc}"
         raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
     return pool
-
-
-def run_protoc(what: str, *arguments: str) -> FileDescriptorSet:
-    """Run the protobuf compiler, as a process because it writes errors to standard error.
-
-    Raises:
-        UsageError: it is missing or fails; the text begins with `what`.
-    """
-    if importlib.util.find_spec("grpc_tools") is None:
-        raise UsageError(f"{what} needs the protobuf compiler: pip install grpcio-tools")
-    with tempfile.TemporaryDirectory(prefix="libevrpc-") as folder:
-        out = Path(folder) / "set"
-        command = [sys.executable, "-m", "grpc_tools.protoc", *arguments]
-        command += ["--include_imports", f"--descriptor_set_out={out}"]
-        try:
-            done = subprocess.run(
-                command, capture_output=True, text=True, timeout=_COMPILE_S, check=False
-            )
-        except subprocess.TimeoutExpired:
-            text = f"{what}: the compiler did not end within {_COMPILE_S:g} s"
-            raise UsageError(text) from None
-        if done.returncode:
-            lines = done.stderr.splitlines()
-            errors = [line for line in lines if _COMPILE_ERROR.match(line)] or lines[-1:]
-            raise UsageError(f"{what}: {errors[0] if errors else 'does not compile'}")
-        return FileDescriptorSet.FromString(out.read_bytes())

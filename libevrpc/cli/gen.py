@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import argparse
-import re
+import os
 import sys
+import tempfile
+from collections.abc import Collection
 from pathlib import Path
 
-from libevrpc.cli.descriptions import run_protoc
+from libevrpc.cli.arguments import add_include
+from libevrpc.cli.compiler import is_installed, run_protoc
 from libevrpc.cli.output import ExitStatus, print_json, print_line
-from libevrpc.cli.stub_writer import StubWriter, import_line, stem_of
+from libevrpc.cli.repairs import repaired_module, repaired_types
+from libevrpc.cli.stub_writer import StubWriter, importable, stem_of
 from libevrpc.errors import UsageError
 
-_IMPORT = re.compile(r"^(?:from ([\w.]+) )?import (\w+_pb2) as (\w+)$", re.MULTILINE)
-_PUBLIC_IMPORT = re.compile(r"^from ([\w.]+_pb2) import ", re.MULTILINE)
-_FOR_MYPY = '# mypy: disable-error-code="type-arg"\n'
-"""protoc writes `Mapping` without its arguments, which strict mypy reports."""
 _FIRST_EDITION, _LAST_EDITION = 998, 9998
 """From proto2 on (descriptor.proto). Editions change how fields behave; stubs use only names."""
 
@@ -23,14 +23,7 @@ _FIRST_EDITION, _LAST_EDITION = 998, 9998
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments."""
     parser.add_argument("files", metavar="FILE.proto", nargs="+", type=Path)
-    parser.add_argument(
-        "-I",
-        "--include",
-        metavar="DIR",
-        action="append",
-        type=Path,
-        help="root of the files and their imports, as for protoc (default: this folder)",
-    )
+    add_include(parser, "root of the files and their imports, as for protoc (default: this folder)")
     parser.add_argument(
         "-o",
         "--out",
@@ -56,30 +49,22 @@ def run(given: argparse.Namespace) -> ExitStatus:
     roots, out = given.include or [Path()], given.out
     names = [_name_of(each, roots) for each in given.files]
     relative = given.relative or (out / "__init__.py").exists()
-    words = [*(f"-I{each}" for each in roots), f"--python_out={out}", f"--pyi_out={out}"]
     if len(set(names)) < len({each.resolve() for each in given.files}):
         raise UsageError(
             "two files have one name below their roots: pass their common folder as -I"
         )
-    # Their imports too, except Google's, which come with packages.
-    needed = run_protoc("gen", *(f"-I{each}" for each in roots), *names).file
-    names = [
-        each.name for each in needed if each.name in names or not each.name.startswith("google/")
-    ]
-    written = [out / f"{stem_of(name)}_pb2.{end}" for name in names for end in ("py", "pyi")]
+    texts = _modules(roots, names, relative)
+    written = [out / each for each in texts]
     try:
         out.mkdir(parents=True, exist_ok=True)
-        files = run_protoc("gen", *words, "--include_source_info", *names).file
-        stems = (f"{stem_of(each.name)}_pb2" for each in files)
-        local = {each for each in stems if relative and (out / f"{each}.py").exists()}
-        for path in written:
-            text = _relative(path.read_text("utf-8"), path.relative_to(out).as_posix(), local)
-            path.write_text(_FOR_MYPY * (path.suffix == ".pyi") + text, "utf-8")
-        for name, text in StubWriter(files, local).modules(names):
-            written.append(out / name)
-            written[-1].write_text(text, "utf-8")
+        for path, text in zip(written, texts.values(), strict=True):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text, "utf-8")
     except OSError as exc:
         raise UsageError(f"{exc.filename}: {exc.strerror}") from None
+    if not relative and (hidden := _hidden_folder(out, texts)):
+        note = f"libevrpc: Python's module {hidden} hides {out / hidden}: write into a package"
+        print_line(note, sys.stderr)
     if given.json:
         print_json({"written": list(map(str, written))})
     else:
@@ -89,25 +74,54 @@ def run(given: argparse.Namespace) -> ExitStatus:
 
 def _name_of(path: Path, roots: list[Path]) -> str:
     """Return the name by which a file is imported."""
-    for candidate in (path, *(root / path for root in roots)):
-        for root in roots:
-            if candidate.is_file() and candidate.resolve().is_relative_to(root.resolve()):
-                return candidate.resolve().relative_to(root.resolve()).as_posix()
+    for full in (os.path.realpath, os.path.abspath):  # a link may lead out of its root
+        for candidate in (path, *(root / path for root in roots)):
+            for root in roots:
+                if candidate.is_file() and Path(full(candidate)).is_relative_to(full(root)):
+                    return Path(full(candidate)).relative_to(full(root)).as_posix()
     raise UsageError(f"{path}: " + (f"add -I {path.parent}" if path.is_file() else "no such file"))
 
 
-def _relative(text: str, own: str, local: set[str]) -> str:
-    """Rewrite protoc's imports of `local` modules, which work only at the top level."""
+def _modules(roots: list[Path], names: list[str], relative: bool) -> dict[str, str]:
+    """Return the texts of the modules for the files `names` and their imports, by their paths."""
+    files = run_protoc("gen", roots, "--include_source_info", *names).file
+    # protobuf refuses a second, different definition of a file, so an installed one stays alone.
+    stems = {
+        each.name: f"{stem_of(each.name)}_pb2" for each in files if not is_installed(each.name)
+    }
+    owners: dict[str, str] = {}
+    for name, stem in stems.items():
+        if (other := owners.setdefault(importable(stem), name)) != name:
+            raise UsageError(f"{other} and {name} would have the same module: rename one")
+    local = set(owners if relative else ())
+    texts: dict[str, str] = {}
+    with tempfile.TemporaryDirectory(prefix="libevrpc-") as folder:
+        if stems:
+            run_protoc("gen", roots, f"--python_out={folder}", f"--pyi_out={folder}", *stems)
+        for stem in stems.values():
+            code, types = (
+                repaired_module(Path(folder, f"{stem}.{end}").read_text("utf-8"), stem, local)
+                for end in ("py", "pyi")
+            )
+            for each in (importable(stem), stem):  # importlib can load it from protoc's path
+                texts |= {f"{each}.py": code, f"{each}.pyi": repaired_types(types)}
+    # A program may import a file that it has named from its own package.
+    for stem in (f"{stem_of(each)}_pb2" for each in names if relative and each not in stems):
+        forward = f"from {stem.replace('/', '.')} import *\n"
+        texts |= {f"{stem}.py": forward, f"{stem}.pyi": repaired_types(forward)}
+    return texts | dict(
+        StubWriter(files, local, importable).modules(dict.fromkeys([*stems, *names]))
+    )
 
-    def plain(found: re.Match[str]) -> str:
-        module = ".".join(filter(None, found.group(1, 2))).replace(".", "/")
-        return import_line(module, found[3], own, local)
 
-    def public(found: re.Match[str]) -> str:
-        dots = "." * (own.count("/") + 1) * (found[1].replace(".", "/") in local)
-        return f"from {dots}{found[1]} import "
-
-    return _PUBLIC_IMPORT.sub(public, _IMPORT.sub(plain, text))
+def _hidden_folder(out: Path, paths: Collection[str]) -> str:
+    """Return a written folder that loses to a module of its name, wherever that is on the path."""
+    folders = {str(each) for path in paths for each in Path(path).parents[:-1]}
+    for folder in sorted(each for each in folders if not (out / each / "__init__.py").exists()):
+        rivals = (Path(each, folder + end) for each in sys.path for end in (".py", "/__init__.py"))
+        if folder in sys.stdlib_module_names or any(map(Path.exists, rivals)):
+            return folder
+    return ""
 
 
 def plugin_main() -> None:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import textwrap
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from keyword import iskeyword
 from typing import TYPE_CHECKING
 
@@ -30,7 +31,7 @@ if _typing.TYPE_CHECKING:
 '''
 _CLIENT = """
 
-class {prefix}{service}Client:
+class {prefix}{service}Client{suffix}:
 {doc}
 
     def __init__(self, client: {module}.RpcClient) -> None:
@@ -45,13 +46,13 @@ _CLIENT_METHOD = """
 """
 _BASE = """
 
-class {prefix}{service}Base:
+class {prefix}{service}Base{suffix}:
 {doc}
 
     DESCRIPTOR = {descriptor}
 """
 _BASE_METHOD = """
-    {define} {method}(self, {parameter}, controller: _rpc.ServerController, /) -> {result}:
+    {define} {handler}(self, {parameter}, controller: _rpc.ServerController, /) -> {result}:
 {doc}
 {body}        raise _rpc.RpcError(_rpc.StatusCode.UNIMPLEMENTED, "{label} is not implemented here")
 """
@@ -59,6 +60,10 @@ _NO_MESSAGES = """\
         for response in _builtins.list[{response}]():  # makes it a generator
             yield response
 """
+_UNTYPED = "  # type: ignore[import-untyped, attr-defined, unused-ignore]"
+"""Google's packages have no py.typed. mypy reports `attr-defined` if we wrote into their folder."""
+_NO_HANDLERS = ("DESCRIPTOR", "False", "None", "True")
+"""No method of a base class can have these names; a server looks for them in lower case too."""
 _KINDS = ("Stub", "ServerStreaming", "ClientStreaming", "BidiStreaming")
 _SERVICE_FIELD, _METHOD_FIELD = 6, 2
 """Their numbers in descriptor.proto, by which comments are located."""
@@ -69,6 +74,12 @@ def stem_of(proto: str) -> str:
     return proto.removesuffix(".proto").replace("-", "_").replace(".", "/")
 
 
+def importable(path: str) -> str:
+    """Return a module's path with an identifier for each part: `in/0` becomes `in_/_0`."""
+    parts = (re.sub(r"^(?=\d)|\W", "_", each) for each in path.split("/"))
+    return "/".join(each + "_" * iskeyword(each) for each in parts)
+
+
 def import_line(module: str, alias: str, own: str, local: Collection[str]) -> str:
     """Return how the module at the path `own` imports another one; a `local` one relatively."""
     *folders, name = module.split("/")
@@ -77,11 +88,20 @@ def import_line(module: str, alias: str, own: str, local: Collection[str]) -> st
 
 
 class StubWriter:
-    """Writes the modules for some of `files`, which include their imports; see `import_line`."""
+    """Writes the modules for some of `files`, which include their imports.
 
-    def __init__(self, files: Iterable[FileDescriptorProto], local: Collection[str]) -> None:
+    `import_line` explains `local`. `spell` turns protoc's path of a module into the one it has.
+    """
+
+    def __init__(
+        self,
+        files: Iterable[FileDescriptorProto],
+        local: Collection[str],
+        spell: Callable[[str], str] = str,
+    ) -> None:
         self._files = {each.name: each for each in files}
         self._local = local
+        self._spell = spell
         self._messages = {
             f".{file.package}.{name}".replace("..", "."): (file.name, name)
             for file in self._files.values()
@@ -97,7 +117,7 @@ class StubWriter:
             UsageError: a file has a name that Python cannot import.
         """
         for file in (self._files[each] for each in names if self._files[each].service):
-            own, self._aliases = f"{stem_of(file.name)}_evrpc.py", {}
+            own, self._aliases = self._spell(f"{stem_of(file.name)}_evrpc") + ".py", {}
             self._comments = {
                 tuple(each.path): each.leading_comments or each.trailing_comments
                 for each in file.source_code_info.location
@@ -106,7 +126,11 @@ class StubWriter:
             text = "".join(
                 self._classes(file, each, kind) for each in numbers for kind in ("", "Async")
             )
-            lines = (import_line(*each, own, self._local) for each in self._aliases.items())
+            lines = (
+                import_line(module, alias, own, self._local)
+                + _UNTYPED * bool(re.match("google/(?!protobuf/)", module))
+                for module, alias in self._aliases.items()
+            )
             yield own, _MODULE.format(name=file.name, imports="\n".join(lines)) + text
 
     def _classes(self, file: FileDescriptorProto, number: int, prefix: str) -> str:
@@ -115,6 +139,9 @@ class StubWriter:
         words = {
             "prefix": prefix,
             "service": service.name,
+            # The services Shop and AsyncShop would both have an AsyncShopClient.
+            "suffix": "_"
+            * any(each.name == f"Async{service.name}" for each in file.service if prefix),
             "module": "_aio" if prefix else "_rpc",
             "define": "async def" if prefix else "def",
             "descriptor": f'{self._alias(file.name)}.DESCRIPTOR.services_by_name["{service.name}"]',
@@ -124,8 +151,10 @@ class StubWriter:
         for index, method in enumerate(service.method):
             request, response = self._type(method.input_type), self._type(method.output_type)
             many = f"_typing.{prefix}Iterator"
+            handler = method.name.lower() if method.name in _NO_HANDLERS else method.name
             words |= {
                 "method": method.name + "_" * iskeyword(method.name),
+                "handler": handler + "_" * iskeyword(handler),
                 "label": f"{label}.{method.name}",
                 "kind": _KINDS[2 * method.client_streaming + method.server_streaming],
                 "request": request,
@@ -143,9 +172,11 @@ class StubWriter:
         return client + base
 
     def _alias(self, proto: str) -> str:
-        module = f"{stem_of(proto)}_pb2"
-        if not all(each.isidentifier() and not iskeyword(each) for each in module.split("/")):
-            raise UsageError(f"{proto}: Python cannot import {module}; rename the file or folder")
+        module = self._spell(f"{stem_of(proto)}_pb2")
+        if module != importable(module):
+            raise UsageError(
+                f"{proto}: Python cannot import {module}; rename it, or use libevrpc gen"
+            )
         alias = "_" + module.rpartition("/")[2].lstrip("_")
         if alias in self._aliases.values():  # of a file of the same name in another folder
             alias += f"_{len(self._aliases)}"

@@ -104,12 +104,12 @@ def test_mistakes_are_one_line(capsys):
     for line, words in (
         ("no.proto", "no such file"),
         ("program.py", "gen: "),
-        ("1.proto", "rename"),
         ("1.proto -I a", "add -I"),
         ("1.proto -o program.py", "exists"),
         ("-Ia -Ib a/types.proto b/types.proto", "one name"),
     ):
         assert main(["gen", *line.split()]) == 2
         assert words in capsys.readouterr().err
+    assert "rename" in python("-m", "grpc_tools.protoc", "-I.", "--libevrpc_out=.", "1.proto")
     assert main(["gen", "a/types.proto", "--json"]) == 0
     assert "a/types_pb2.pyi" in capsys.readouterr().out
