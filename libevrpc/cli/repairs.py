@@ -44,6 +44,7 @@ def repaired_module(text: str, own: str, local: Collection[str]) -> str:
 def repaired_types(text: str) -> str:
     """Return a .pyi that Python can parse, and in which no member hides the name of a type."""
     text = _KEYWORD_DEFINITION.sub("", text)
+    text = re.sub(r"\(self(?=(, .*)?, self: )", "(self_", text)  # grpcio-tools 1.66 repeats it
     members = set(re.findall(r"(?m)^ +(?:class )?(\w+)[:(]", text))
     for name in sorted(members & {*_SCALARS, *re.findall(r"(?m)^class (\w+)", text)}):
         text = re.sub(rf"(: |\[|, ){name}\b(?!:| as )", rf"\1_outer_{name}", text)
