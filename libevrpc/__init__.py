@@ -34,10 +34,12 @@ if TYPE_CHECKING:
     from libevrpc.call.hooks import on_start, on_stop
     from libevrpc.call.interception import Call
     from libevrpc.call.scope import detached
+    from libevrpc.call.service import service
     from libevrpc.call.stream import Stream
     from libevrpc.client.client import RpcClient
     from libevrpc.client.controller import ClientController
     from libevrpc.client.future import CallFuture
+    from libevrpc.client.proxy import as_blocking
     from libevrpc.client.streaming import StreamCall
     from libevrpc.client.stubs import (
         BidiStreamingMethod,
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
         StubMethod,
     )
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
+    from libevrpc.server.calls.call import current_controller
     from libevrpc.server.calls.controller import Deferred, ServerController
     from libevrpc.server.calls.handler_times import MethodStatistics
     from libevrpc.server.calls.services import inline, service_base
@@ -85,10 +88,13 @@ __all__ = [
     "StubMethod",
     "UsageError",
     "__version__",
+    "as_blocking",
+    "current_controller",
     "detached",
     "inline",
     "on_start",
     "on_stop",
+    "service",
     "service_base",
 ]
 
@@ -118,10 +124,13 @@ _MODULES = {
     "StreamCall": "client.streaming",
     "Stub": "client.stubs",
     "StubMethod": "client.stubs",
+    "as_blocking": "client.proxy",
+    "current_controller": "server.calls.call",
     "detached": "call.scope",
     "inline": "server.calls.services",
     "on_start": "call.hooks",
     "on_stop": "call.hooks",
+    "service": "call.service",
     "service_base": "server.calls.services",
 }
 """Modules of the public names, which are imported at first use: a server or a center never imports

@@ -11,10 +11,20 @@ import contextlib
 import contextvars
 import sys
 import threading
-from collections.abc import AsyncIterable, Awaitable, Callable, Iterable, Mapping
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Generator,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from functools import partial
 from time import monotonic
-from typing import Any, Generic, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, Unpack, cast, overload
 
 from google.protobuf.descriptor import ServiceDescriptor
 
@@ -27,11 +37,15 @@ from libevrpc.client.drivers import LoopDriver, send_oneway
 from libevrpc.client.future import CallFuture, Request, Response, cancel_error
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import new_call, run_async
+from libevrpc.client.proxy import Parameters, Proxy, ProxyArguments, Reraise, Result, Service
 from libevrpc.client.streaming import Exchange, StreamHandle, new_stream, offer_stream
 from libevrpc.client.stubs import CallArguments, MethodBase, StreamArguments
-from libevrpc.errors import RpcError
+from libevrpc.errors import RpcError, UsageError
 from libevrpc.net import background_loop
 from libevrpc.net.asyncio_bridge import Waiter, running_loop
+
+if TYPE_CHECKING:
+    from libevrpc.call.contract import MethodContract
 
 __all__ = [
     "BidiStreamingMethod",
@@ -41,6 +55,7 @@ __all__ = [
     "StreamCall",
     "Stub",
     "StubMethod",
+    "as_async",
 ]
 
 
@@ -262,12 +277,98 @@ class Stub(stubs.Stub):
         return super().__getattr__(name)
 
 
+class _Proxy(Proxy):
+    """A proxy whose methods are coroutines, or return async iterators."""
+
+    _waits = False
+
+    @staticmethod
+    def _function(
+        method: MethodContract, options: Callable[[], CallOptions], reraise: Reraise
+    ) -> Callable[..., Any]:
+        def begin(positional: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Exchange, Any]:
+            request, items = method.opening(positional, keywords)
+            if method.stream_name:
+                return Exchange(options(), None), _chained(request, items)
+            return Exchange(options(), request), None
+
+        async def call(*positional: Any, **keywords: Any) -> Any:
+            try:
+                if method.stream_name:
+                    return await _exchange(*begin(positional, keywords))
+                return await _call(options(), ((), method.by_name(positional, keywords)))
+            except RpcError as error:
+                reraise(error)
+                raise
+
+        def stream(*positional: Any, **keywords: Any) -> Any:
+            return _Responses(*begin(positional, keywords), reraise)
+
+        return stream if method.streams[1] else call
+
+
+async def _chained(first: Any, items: Iterable[Any] | AsyncIterable[Any]) -> AsyncIterator[Any]:
+    yield first
+    if isinstance(items, AsyncIterable):
+        async for each in items:
+            yield each
+    else:
+        for each in items:
+            yield each
+
+
+class _Responses(StreamCall[Any, Any]):
+    """The responses of a typed method; they end with its declared exception, if it raises one."""
+
+    def __init__(self, exchange: Exchange, requests: Any, reraise: Reraise) -> None:
+        super().__init__(exchange, requests)
+        self._reraise = reraise
+
+    async def __anext__(self) -> Any:
+        try:
+            return await super().__anext__()
+        except RpcError as error:
+            self._reraise(error)
+            raise
+
+    async def aclose(self) -> None:
+        """Cancel the call; a method may be declared to return an `AsyncGenerator`."""
+        await self.__aexit__()
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        """Return the responses. Type checkers want an `async def` without `yield` awaited."""
+        return asyncio.sleep(0, self).__await__()
+
+
+@overload
+def as_async(  # type: ignore[overload-overlap]
+    method: Callable[Parameters, Iterator[Result]],
+) -> Callable[Parameters, AsyncIterator[Result]]: ...
+@overload
+def as_async(
+    method: Callable[Parameters, Result],
+) -> Callable[Parameters, Coroutine[Any, Any, Result]]: ...
+def as_async(method: Any) -> Any:
+    """Return a method of a proxy for asyncio that is declared without `async`, typed as what it is.
+
+    Raises:
+        UsageError: it is no method of such a proxy.
+    """
+    if getattr(method, "waits", None) is not False:
+        raise UsageError("as_async takes a method of a proxy that libevrpc.aio.RpcClient has made")
+    return method
+
+
 class RpcClient(ClientBase):
     """Has the arguments and methods of `libevrpc.RpcClient`; use it with `async with`."""
 
     def stub(self, service: ServiceDescriptor) -> Stub:
         """Return the methods of a protobuf service."""
         return Stub(self, service)
+
+    def proxy(self, service: Callable[..., Service], **options: Unpack[ProxyArguments]) -> Service:
+        """See `libevrpc.RpcClient.proxy`; all methods are awaited, or read by `async for`."""
+        return cast(Service, _Proxy(self, service, options))
 
     @overload
     async def call(

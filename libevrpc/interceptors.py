@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.interception import Call
 from libevrpc.errors import ConfigError, RpcError, StatusCode
+from libevrpc.observe import exporters
 from libevrpc.observe.metrics import BUCKETS_S
 from libevrpc.observe.oneline import one_line
 
@@ -132,6 +133,8 @@ class Tracing:
         except ImportError:
             raise ConfigError("Tracing needs opentelemetry: pip install 'libevrpc[otel]'") from None
         self._tracer = trace.get_tracer("libevrpc", tracer_provider=provider)
+        if provider is not None:
+            exporters.providers.add(provider)
 
     def __call__(self, call: Call) -> Iterator[None]:
         """Surround one call."""

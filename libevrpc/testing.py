@@ -22,6 +22,7 @@ from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.controller import EndHooks, ServerController
 from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.policy import patterns_of
+from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.server import RpcServer
 
@@ -34,13 +35,16 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
     Environment variables of libevrpc do not apply, so a test never registers anywhere by them.
 
     Args:
-        services: plain objects, objects of service bases, or pairs (object, service descriptor).
+        services: typed services, plain objects, objects of service bases, or pairs of an object
+            and a service descriptor or a typed service's class.
         interceptors, settings: of the server.
     """
     defaults = asdict(ServerSettings(listen=("127.0.0.1:0",), drain_s=0.0, switch_interval_s=0.0))
     server = _Server(interceptors, defaults | settings)
     for each in services:
-        if isinstance(each, tuple):
+        if isinstance(each, tuple) and isinstance(each[-1], type):
+            server.add_object(*each)
+        elif isinstance(each, tuple):
             server.add_service(*each)
         elif hasattr(each, "DESCRIPTOR"):
             server.add_service(each)
@@ -230,6 +234,10 @@ class Controller(ServerController):
         self.run_cancel_hooks()
         self._local.run_end_hooks()
 
+    def stop_server(self) -> None:
+        """Let the handler find that its server is `stopping`."""
+        self._local.stop_notice.set()
+
     def disconnect(self) -> None:
         """Cancel the call, and run the hooks of `on_disconnect`."""
         self.cancel()
@@ -246,7 +254,7 @@ class _LocalCall:
         self.deadline_s, self.peer, self._identity = deadline_s, peer, identity
         self.cancelled = self.replied_early = False
         self.replies: list[Any] = []
-        self.end_hooks = EndHooks()
+        self.end_hooks, self.stop_notice = EndHooks(), StopNotice()
         self.auth_properties = PeerCredentials(None).properties
         self._at_end: list[Callable[[], object]] = []
 

@@ -118,9 +118,22 @@ def has_replaced(call: Call, failure: BaseException) -> bool:
 def is_async(function: Callable[..., Any]) -> bool:
     """Return whether a function, the one that it wraps, or an object's `__call__` is async."""
     return any(
-        inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each)
+        (inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each)) and _has_code(each)
         for each in (function, inspect.unwrap(function), type(function).__call__)
     )
+
+
+def is_generator(function: Callable[..., Any]) -> bool:
+    """Return True if a function, or the one that it wraps, yields."""
+    plain = inspect.unwrap(function)
+    return (inspect.isgeneratorfunction(plain) or inspect.isasyncgenfunction(plain)) and _has_code(
+        plain
+    )
+
+
+def _has_code(function: object) -> bool:
+    """Return False for a mock of a function: `inspect` finds every flag set in its mocked code."""
+    return isinstance(getattr(getattr(function, "__code__", None), "co_flags", 0), int)
 
 
 class Chain:

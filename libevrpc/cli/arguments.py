@@ -35,7 +35,7 @@ def add_client_arguments(parser: argparse.ArgumentParser) -> None:
         "--timeout",
         type=seconds,
         metavar="S",
-        help="longest duration of a call, in seconds (default: 5)",
+        help="longest duration of a call, in seconds (default: 5; of a stream: 3600)",
     )
     parser.add_argument(
         "--token-file",

@@ -97,6 +97,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
             stack.enter_context(open_client(found.target, given)) for _ in range(connections)
         ]
         prepared = prepare(clients[0], found, given)
+        if prepared.streams:
+            raise UsageError(f"{given.method} streams; bench measures only single calls")
         bound = [prepared.bind(client) for client in clients]
         connected = 0
         with progress("connecting", lambda: connected / connections):

@@ -17,7 +17,7 @@ from typing import Any
 from google.protobuf import json_format
 from google.protobuf.descriptor import MethodDescriptor
 
-from libevrpc import CallFuture, ClientController, RpcClient, StubMethod
+from libevrpc import CallFuture, ClientController, RpcClient, StreamCall, StubMethod
 from libevrpc.cli.arguments import add_method_arguments, open_client
 from libevrpc.cli.descriptions import (
     compiled_service,
@@ -25,18 +25,23 @@ from libevrpc.cli.descriptions import (
     described_service,
     method_of,
     refuse_service,
+    takes_stream,
     unknown_method,
 )
 from libevrpc.cli.lookup import FoundService, find_service
 from libevrpc.cli.output import ExitStatus, print_json, print_line
-from libevrpc.client.method import split_method
+from libevrpc.client import outgoing
+from libevrpc.client.method import MethodSpec, split_method
+from libevrpc.client.options import CallOptions
+from libevrpc.client.streaming import Exchange
 from libevrpc.config.textfile import decode_text, read_text
 from libevrpc.encoding.objects import BASE64_KEY
-from libevrpc.encoding.protobufs import check_parsed, message_class
+from libevrpc.encoding.protobufs import ContentType, check_parsed, message_class
 from libevrpc.errors import Errno, RpcError, UsageError, with_article
+from libevrpc.gen.internal_pb2 import MethodDescription, ServiceDescription
 
 _OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type", "result")
-"""Keywords that `RpcClient.call` takes for itself: no argument of the method can be named so."""
+"""Keywords that `RpcClient.call` takes for itself, so that no plain object can rely on them."""
 _BYTES_NOTE = "libevrpc: bytes are shown in base64, which -d reads only where `bytes` is annotated"
 
 
@@ -53,7 +58,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(given: argparse.Namespace) -> ExitStatus:
-    """Call the method and print the response.
+    """Call the method and print the response; those of a stream as they come, one on each line.
 
     Raises:
         EvrpcError: the call failed.
@@ -63,6 +68,12 @@ def run(given: argparse.Namespace) -> ExitStatus:
     found = find_service(given)
     with open_client(found.target, given) as client:
         prepared = prepare(client, found, given)
+        if prepared.streams:
+            with prepared.stream(client, given.timeout, controller) as responses:
+                for each in responses:
+                    print_json(prepared.to_json(each))
+                    sys.stdout.flush()
+            return ExitStatus.OK
         response = prepared.bind(client).wait(controller=controller)
     print_json(prepared.to_json(response), given.json)
     if sys.stderr is not None and sys.stderr.isatty() and _has_bytes(response):
@@ -98,6 +109,21 @@ class ProtobufCall:
         method: StubMethod = getattr(client.stub(self.method.containing_service), self.method.name)
         return BoundCall(partial(method, self.request), partial(method.future, self.request))
 
+    @property
+    def streams(self) -> bool:
+        """True if the method has a stream of responses."""
+        return bool(self.method.server_streaming)
+
+    def stream(
+        self, client: RpcClient, timeout_s: float | None, controller: ClientController
+    ) -> StreamCall[Any, Any]:
+        """Start the call of such a method."""
+        method = getattr(client.stub(self.method.containing_service), self.method.name)
+        started: StreamCall[Any, Any] = method(
+            self.request, timeout_s=timeout_s, controller=controller
+        )
+        return started
+
     def to_json(self, response: Any) -> Any:
         """Return the response message as values for JSON.
 
@@ -123,13 +149,32 @@ class ObjectCall:
     method: str
     positional: list[Any]
     named: dict[str, Any]
+    streams: bool
+    content_type: int
 
     def bind(self, client: RpcClient) -> BoundCall:
         """Return the call as `client` makes it."""
+        # Not by `client.call`, which would take an argument named `key` for its own.
+        spec, request = self._spec(client), (self.positional, self.named)
+
+        def options(controller: ClientController | None) -> CallOptions:
+            return client.call_options(spec, None, controller, None, None)
+
         return BoundCall(
-            partial(client.call, self.method, *self.positional, **self.named),
-            partial(client.future, self.method, *self.positional, **self.named),
+            lambda controller=None: outgoing.run(options(controller), request),
+            lambda: outgoing.start(options(None), request),
         )
+
+    def stream(
+        self, client: RpcClient, timeout_s: float | None, controller: ClientController
+    ) -> StreamCall[Any, Any]:
+        """See `ProtobufCall.stream`."""
+        options = client.call_options(self._spec(client), timeout_s, controller, None, None)
+        return StreamCall(Exchange(options, (self.positional, self.named)))
+
+    def _spec(self, client: RpcClient) -> MethodSpec:
+        spec = client.client_protocol.object_spec(self.method, self.content_type, None)
+        return spec.streaming((False, self.streams))
 
     def to_json(self, response: Any) -> Any:
         """Return the response: it consists of plain values already."""
@@ -171,10 +216,7 @@ def prepare(
         known = [each.name for each in described.methods]
         if method not in known:
             raise unknown_method(described.name, method, known)
-        call = _object_call(f"{described.name}.{method}", data)
-        if described.methods[known.index(method)].takes_base64:
-            call.named[BASE64_KEY] = True
-        return call
+        return _object_call(described, described.methods[known.index(method)], data)
     return _protobuf_call(method_of(described_service(response), method), data)
 
 
@@ -192,22 +234,24 @@ def _protobuf_call(method: MethodDescriptor, data: Any) -> ProtobufCall:
     return ProtobufCall(method, request)
 
 
-def _object_call(method: str, data: Any) -> ObjectCall:
-    if data is None:
-        return ObjectCall(method, [], {})
-    if isinstance(data, list):
-        return ObjectCall(method, data, {})
-    if not isinstance(data, dict):
+def _object_call(service: ServiceDescription, method: MethodDescription, data: Any) -> ObjectCall:
+    name = f"{service.name}.{method.name}"
+    if method.streams_requests:
+        raise takes_stream(name)
+    if not isinstance(data, list | dict | None):
         raise UsageError(
-            f"-d for {method}: write an array of arguments, or an object of named arguments"
+            f"-d for {name}: write an array of arguments, or an object of named arguments"
         )
-    reserved = [key for key in data if key in _OPTIONS]
-    if reserved:
+    positional, named = (data, {}) if isinstance(data, list) else ([], data or {})
+    if not service.typed and (reserved := [key for key in named if key in _OPTIONS]):
         raise UsageError(
-            f"-d for {method}: an argument called {reserved[0]!r} cannot be given by name; write an"
+            f"-d for {name}: an argument called {reserved[0]!r} cannot be given by name; write an"
             " array of all arguments"
         )
-    return ObjectCall(method, [], data)
+    if method.takes_base64:
+        named[BASE64_KEY] = True
+    content_type = ContentType.JSON if service.typed else ContentType.MSGPACK
+    return ObjectCall(name, positional, named, method.streams_responses, content_type)
 
 
 def _read_json(text: str | None) -> Any:

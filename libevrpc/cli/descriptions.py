@@ -95,9 +95,14 @@ def method_of(service: ServiceDescriptor, name: str) -> MethodDescriptor:
     method = service.methods_by_name.get(name)
     if method is None:
         raise unknown_method(service.full_name, name, list(service.methods_by_name))
-    if method.client_streaming or method.server_streaming:
-        raise UsageError(f"{method.full_name} streams; this program makes only single calls")
+    if method.client_streaming:
+        raise takes_stream(method.full_name)
     return method
+
+
+def takes_stream(method: str) -> UsageError:
+    """Return the error for a method with a stream of requests."""
+    return UsageError(f"{method} streams its requests; this program sends only one")
 
 
 def named(wanted: str, names: Collection[str]) -> list[str]:

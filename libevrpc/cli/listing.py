@@ -111,7 +111,8 @@ def _show(service: ListedService) -> None:
     """Print one service for people."""
     description = service.description
     is_object = description is not None and description.plain
-    print_line(f"{service.name}  (plain object)" if is_object else service.name)
+    kind = "typed service" if description is not None and description.typed else "plain object"
+    print_line(f"{service.name}  ({kind})" if is_object else service.name)
     for method in description.methods if description is not None else ():
         types = method.signature or f"({method.input_type}) -> {method.output_type}"
         print_line(f"  {method.name}{types}")

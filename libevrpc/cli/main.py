@@ -21,6 +21,7 @@ from libevrpc.cli import (
     listing,
     registry,
     routes,
+    serve,
     status,
     steer,
 )
@@ -40,9 +41,10 @@ class Command(Protocol):
 
 
 COMMANDS: dict[str, tuple[Command, str]] = {
+    "serve": (serve, "serve a class, an object, or what a function makes"),
     "call": (call, "call a method; the request is JSON"),
     "list": (listing, "list the services and methods of a server or of a cluster"),
-    "describe": (describe, "show a service, method, message or enum, and example calls"),
+    "describe": (describe, "show a service, method, message, class or enum, and example calls"),
     "health": (health, "ask every server of a target whether it serves"),
     "bench": (bench, "measure how fast calls of one method are answered"),
     "status": (status, "show the state of a cluster: its centers and servers"),
@@ -63,7 +65,7 @@ def parser() -> Parser:
     """Return the parser of the whole command line."""
     made = Parser(
         prog="libevrpc",
-        description="Call servers and inspect them, run the centers of a cluster, make keys.",
+        description="Run, call and inspect servers, run the centers of a cluster, make keys.",
         epilog="exit status: 0 ok, 1 the call failed, 2 usage or configuration, 3 unreachable,"
         " 130 interrupted",
     )
@@ -102,7 +104,7 @@ def _run(words: list[str], as_json: bool) -> int:
     try:
         if words[:1] == ["center"]:
             return _run_center(words[1:])
-        given = parser().parse_args(words)
+        given = parser().parse_args(words, argparse.Namespace(words=words))
         result: ExitStatus = given.run(given)
     except EvrpcError as exc:
         print_error(exc, as_json)

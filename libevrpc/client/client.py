@@ -9,13 +9,13 @@ import sys
 import threading
 import warnings
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from random import Random
 from threading import get_ident
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, Unpack, overload
+from typing import TYPE_CHECKING, Any, Self, Unpack, cast, overload
 
 from google.protobuf.descriptor import ServiceDescriptor
 
@@ -33,8 +33,9 @@ from libevrpc.client.broadcast import Mode, broadcast, refuse_key
 from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import send_oneway
 from libevrpc.client.future import CallFuture, Response, waited
-from libevrpc.client.method import MethodSpec, open_protocol
+from libevrpc.client.method import MethodSpec, open_protocol, typed_method
 from libevrpc.client.options import CallOptions, CallSettings, parse_options
+from libevrpc.client.proxy import Proxy, ProxyArguments, Service
 from libevrpc.client.router import Router
 from libevrpc.client.streaming import Exchange, StreamCall, new_stream, offer_stream
 from libevrpc.client.stubs import MethodBase, Stub
@@ -54,6 +55,7 @@ from libevrpc.registry.targets import parse_target
 if TYPE_CHECKING:
     import ssl
 
+    from libevrpc.call.contract import MethodContract
     from libevrpc.gen.arguments import ClientArguments
 
 _SPECS_KEPT_MAX = 1024
@@ -198,10 +200,20 @@ class ClientBase:
             return self.client_protocol.object_spec(method, content_type, result)
         if spec is None:
             spec = self.client_protocol.object_spec(method, content_type, result)
-            if len(self._object_specs) >= _SPECS_KEPT_MAX:
-                self._object_specs.clear()
-            self._object_specs[method, content_type, result] = spec
+            self._keep_spec((method, content_type, result), spec)
         return spec
+
+    def typed_spec(self, name: str, method: MethodContract, content_type: int | None) -> MethodSpec:
+        """Return the spec of a method of the typed service `name`."""
+        key = name, ContentType.MSGPACK if content_type is None else content_type, method
+        if (spec := self._object_specs.get(key)) is None:
+            self._keep_spec(key, spec := typed_method(self.client_protocol, name, method, key[1]))
+        return spec
+
+    def _keep_spec(self, key: tuple[str, int, Any], spec: MethodSpec) -> None:
+        if len(self._object_specs) >= _SPECS_KEPT_MAX:
+            self._object_specs.clear()
+        self._object_specs[key] = spec
 
     # -- connections --------------------------------------------------------------------
 
@@ -384,6 +396,20 @@ class RpcClient(ClientBase):
         ConfigError: target or setting is wrong, or a library is missing; the text says what
             would be right.
     """
+
+    # The class is annotated as a callable, since mypy takes no Protocol for a `type[...]`.
+    def proxy(self, service: Callable[..., Service], **options: Unpack[ProxyArguments]) -> Service:
+        """Return an object whose methods call a typed service; see docs/services.md.
+
+        Args:
+            service: a class that is marked by `libevrpc.service`.
+            options: of all its calls: `timeout_s`, `metadata`, `controller`, `key`, `idempotent`
+                and `content_type`, as in `call`; `name`, if the service is served under another.
+
+        Raises:
+            UsageError: the class is not marked, or has an annotation that cannot be carried.
+        """
+        return cast(Service, Proxy(self, service, options))
 
     @overload
     def call(

@@ -19,7 +19,7 @@ from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionFactory, ConnectionOptions
 from libevrpc.client.status_retries import StatusRetries
 from libevrpc.config.settings import ClientSettings
-from libevrpc.encoding.protobufs import message_class, parse_text, parser_of
+from libevrpc.encoding.protobufs import ContentType, message_class, parse_text, parser_of
 from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
 from libevrpc.protocols.engine import ClientEngine, Features, RequestEncoder, RequestExtras
 from libevrpc.protocols.events import UNARY, Streams
@@ -28,6 +28,7 @@ from libevrpc.protocols.prpc.codec import PrpcEncoder
 from libevrpc.registry.targets import Target
 
 if TYPE_CHECKING:
+    from libevrpc.call.contract import MethodContract
     from libevrpc.protocols.mprpc.codec import Order
     from libevrpc.protocols.tinyrpc.bodies import Body
 
@@ -179,18 +180,34 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
 
 def _typed(parse: Callable[[bytes], Any], label: str, hint: Any) -> Callable[[bytes], Any]:
     """Return a function that decodes a result and converts it to the type of a type hint."""
-    from libevrpc.encoding.gob import schema_of
-    from libevrpc.encoding.typed_values import to_type
+    from libevrpc.encoding.conversion import converter
 
-    schema = schema_of(hint)
+    convert = converter(hint)
 
     def parse_typed(body: bytes) -> Any:
         try:
-            return to_type(parse(body), schema)
+            return convert(parse(body))
         except ProtocolError as exc:
             raise RpcError.from_errno(Errno.BAD_RESPONSE, f"reply of {label}: {exc}") from None
 
     return parse_typed
+
+
+def typed_method(
+    protocol: ClientProtocol, service: str, method: MethodContract, content_type: int
+) -> MethodSpec:
+    """Return the spec of a typed service's method.
+
+    Raises:
+        UsageError: the protocol cannot carry its arguments and its exceptions.
+    """
+    spec = protocol.object_spec(f"{service}/{method.name}", content_type, None)
+    if not spec.features.metadata:
+        raise UsageError(f"{spec.label}: a proxy needs wire = prpc or grpc; use client.call(...)")
+    encode, parse = method.encode_request, method.result.decode
+    if content_type != ContentType.MSGPACK:  # their default, which saves each call two partials
+        encode, parse = (partial(each, content_type=content_type) for each in (encode, parse))
+    return replace(spec, encode=encode, parse=parse).streaming(method.streams)
 
 
 class ClientProtocol(Protocol):

@@ -166,6 +166,15 @@ class Exchange:
         settle(self.ended, None if error else offer.result(), error)
 
 
+def start_upload(exchange: Exchange, requests: Iterable[Any], here: bool) -> CallFuture[Any]:
+    """Start a call with a stream of requests, which this thread sends if `here`, else another."""
+    messages, outcome = iter(requests), exchange.begin()
+    outcome.add_done_callback(exchange.cancel)
+    if not outcome.done():
+        (exchange.send_all if here else exchange.send_on_thread)(messages)
+    return outcome
+
+
 class StreamHandle:
     """What the program holds of a streaming call. Dropping it cancels the call."""
 

@@ -19,7 +19,7 @@ from libevrpc.client.future import CallFuture, Request, Response, waited
 from libevrpc.client.method import ClientProtocol, MethodSpec
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import run, start
-from libevrpc.client.streaming import Exchange, StreamCall
+from libevrpc.client.streaming import Exchange, StreamCall, start_upload
 from libevrpc.errors import UsageError, with_article
 from libevrpc.native import accelerated
 
@@ -244,12 +244,7 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
     def _start(
         self, requests: Iterable[Request], here: bool, options: StreamArguments
     ) -> CallFuture[Response]:
-        exchange, messages = Exchange(self.options(**options), None), iter(requests)
-        outcome: CallFuture[Response] = exchange.begin()
-        outcome.add_done_callback(exchange.cancel)
-        if not outcome.done():
-            (exchange.send_all if here else exchange.send_on_thread)(messages)
-        return outcome
+        return start_upload(Exchange(self.options(**options), None), requests, here)
 
 
 class BidiStreamingMethod(MethodBase[Request, Response]):

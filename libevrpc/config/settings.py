@@ -239,9 +239,20 @@ class ServerSettings(Settings):
     reuse_port: bool = rules.setting(
         False, "other programs of the same user may listen on the ports too (SO_REUSEPORT)"
     )
+    process_timeout_s: float = rules.span(
+        10.0,
+        "one of several processes is killed and replaced if it is frozen for this long, or for six"
+        " times as long while it computes without releasing the GIL; 0: never",
+        0.0,
+    )
 
     def _check_together(self) -> None:
         require(bool(self.listen), "listen: at least one address", "listen")
+        require(
+            not 0.0 < self.process_timeout_s < 3.0,  # a process reports once a second
+            f"process_timeout_s = {self.process_timeout_s:g}: must be 0, or at least 3",
+            "process_timeout_s",
+        )
         require(
             (self.tls, self.tls_client_cert) != ("off", "required"),
             "tls_client_cert = required: no client has a certificate with tls = off; change one",

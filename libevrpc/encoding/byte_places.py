@@ -1,7 +1,7 @@
 """Finds the places where type hints declare bytes, and converts them to and from base64. Pure.
 
 JSON has no bytes, and a text does not show whether it is base64, so only a hint can decide. Unlike
-`typed_values`, this module takes any hint, and neither checks nor changes any other value.
+`conversion`, this module takes any hint, and neither checks nor changes any other value.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from functools import lru_cache
 from types import NoneType, UnionType
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints, is_typeddict
 
+from libevrpc.encoding.hints import hint_or
 from libevrpc.errors import ProtocolError
 
 _BYTES = (bytes, bytearray, memoryview)
@@ -127,13 +128,15 @@ def _parts(kind: type, args: tuple[Any, ...]) -> dict[Any, Any]:
     """Return the hints of a type whose items each have their own, by index or name."""
     if kind is tuple:
         return {} if ... in args else dict(enumerate(args))
+    if dataclasses.is_dataclass(kind):
+        names = {
+            each.metadata.get("gob", each.name): each.name for each in dataclasses.fields(kind)
+        }
+        return {sent: hint_or(kind, name, None) for sent, name in names.items()}
     try:
         hints = get_type_hints(kind)
     except (NameError, AttributeError, TypeError, SyntaxError):  # imported for a type checker only
         return {}
     if issubclass(kind, tuple):  # a NamedTuple
         return dict(enumerate(hints.values()))
-    if dataclasses.is_dataclass(kind):
-        fields = dataclasses.fields(kind)
-        return {each.metadata.get("gob", each.name): hints.get(each.name) for each in fields}
     return hints if is_typeddict(kind) else {}

@@ -25,7 +25,7 @@ from libevrpc.encoding.byte_places import (
     to_base64,
 )
 from libevrpc.encoding.protobufs import ContentType
-from libevrpc.encoding.values import BoundError, load_json, load_msgpack
+from libevrpc.encoding.values import BoundError, load_json, load_msgpack, unsupported
 from libevrpc.errors import Errno, ProtocolError, RpcError, with_article
 
 KEYWORDS_KEY = "**"
@@ -149,7 +149,7 @@ def _to_plain(value: Any) -> Any:
     """Return a value of another type as one that msgpack and JSON have, see `to_plain`."""
     from google.protobuf.message import Message
 
-    from libevrpc.encoding.typed_values import to_plain
+    from libevrpc.encoding.conversion import to_plain
 
     if isinstance(value, Message):
         text = "protobuf messages need client.stub(...), and add_service in the server"
@@ -178,7 +178,7 @@ def _pack(value: Any, content_type: int, errno: int, places: BytePlaces | None =
             return text.encode()
     except (TypeError, ValueError, OverflowError, RecursionError, ProtocolError) as exc:
         raise RpcError.from_errno(errno, f"value cannot be sent: {exc}") from None
-    raise _unsupported(content_type, errno)
+    raise unsupported(content_type, errno)
 
 
 def _unpack(payload: bytes, content_type: int, errno: int) -> Any:
@@ -193,9 +193,4 @@ def _unpack(payload: bytes, content_type: int, errno: int) -> Any:
         name = ContentType(content_type).name
         reason = str(exc) or type(exc).__name__
         raise RpcError.from_errno(errno, f"body is not {name}: {reason}") from None
-    raise _unsupported(content_type, errno)
-
-
-def _unsupported(content_type: int, errno: int) -> RpcError:
-    text = f"content_type {content_type} is not for plain objects; send 1001 (msgpack) or 1 (JSON)"
-    return RpcError.from_errno(errno, text)
+    raise unsupported(content_type, errno)

@@ -15,6 +15,8 @@ from typing import Any, Final
 
 import msgpack
 
+from libevrpc.errors import RpcError
+
 VALUES_MAX: Final = 4 * 1024 * 1024
 """Values in one message of any codec; each key and each container is one. Sixteen megabytes of
 JSON as people send it, records or numbers, have up to three million. They take at most 100 bytes
@@ -49,8 +51,7 @@ def load_msgpack(data: bytes) -> Any:
         ValueError, msgpack.UnpackException: it is no msgpack.
         TypeError: a key that no dict can have.
     """
-    if len(data) > VALUES_MAX:  # each value takes a byte or more
-        _check_msgpack(data)
+    check_msgpack(data)
     try:
         return msgpack.unpackb(data, strict_map_key=False)
     except (msgpack.StackError, RecursionError):
@@ -76,10 +77,17 @@ def check_json(data: bytes) -> None:
             if count > VALUES_MAX:
                 break
     if count > VALUES_MAX:
-        raise _too_many()
+        raise too_many()
 
 
-def _too_many() -> BoundError:
+def unsupported(content_type: int, errno: int) -> RpcError:
+    """Return the error for a body that is neither msgpack nor JSON."""
+    text = f"content_type {content_type} is not for plain objects; send 1001 (msgpack) or 1 (JSON)"
+    return RpcError.from_errno(errno, text)
+
+
+def too_many() -> BoundError:
+    """Return the error of a message with more than `VALUES_MAX` values."""
     return BoundError(f"more than {VALUES_MAX} values in one message")
 
 
@@ -158,8 +166,14 @@ def _group() -> re.Pattern[bytes]:
     return re.compile(b"(?:%b){%d}" % (b"|".join(parts), _GROUP_VALUES), re.DOTALL)
 
 
-def _check_msgpack(data: bytes) -> None:
-    """Count values by stepping from one to the next; the decoder finds what is wrong with them."""
+def check_msgpack(data: bytes) -> None:
+    """Count values by stepping from one to the next; the decoder finds what is wrong with them.
+
+    Raises:
+        BoundError: there are too many.
+    """
+    if len(data) <= VALUES_MAX:  # each value takes a byte or more
+        return
     match = _group().match
     pos = count = 0
     while pos < len(data):
@@ -171,7 +185,7 @@ def _check_msgpack(data: bytes) -> None:
             pos, counted = _step(data, pos)
             count += counted
         if count > VALUES_MAX:
-            raise _too_many()
+            raise too_many()
 
 
 def _step(data: bytes, pos: int) -> tuple[int, int]:

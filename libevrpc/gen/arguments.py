@@ -96,6 +96,8 @@ class ServerArguments(TypedDict, total=False):
     """how often the function ready_check is called"""
     reuse_port: bool | None
     """other programs of the same user may listen on the ports too (SO_REUSEPORT)"""
+    process_timeout_s: float | None
+    """one of several processes is killed and replaced if it is frozen for this long, or for six times as long while it computes without releasing the GIL; 0: never"""
 
 
 class ClientArguments(TypedDict, total=False):

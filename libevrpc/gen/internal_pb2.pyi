@@ -77,17 +77,31 @@ class SteerResponse(_message.Message):
     def __init__(self, drained: _Optional[bool] = ..., weight: _Optional[float] = ..., share_percent: _Optional[float] = ..., weight_adapts: _Optional[bool] = ..., stored: _Optional[bool] = ..., in_flight: _Optional[int] = ..., calls: _Optional[int] = ..., processes: _Optional[int] = ..., application_ready: _Optional[bool] = ...) -> None: ...
 
 class ServiceDescription(_message.Message):
-    __slots__ = ("name", "methods", "plain")
+    __slots__ = ("name", "methods", "plain", "typed", "doc", "types")
     NAME_FIELD_NUMBER: _ClassVar[int]
     METHODS_FIELD_NUMBER: _ClassVar[int]
     PLAIN_FIELD_NUMBER: _ClassVar[int]
+    TYPED_FIELD_NUMBER: _ClassVar[int]
+    DOC_FIELD_NUMBER: _ClassVar[int]
+    TYPES_FIELD_NUMBER: _ClassVar[int]
     name: str
     methods: _containers.RepeatedCompositeFieldContainer[MethodDescription]
     plain: bool
-    def __init__(self, name: _Optional[str] = ..., methods: _Optional[_Iterable[_Union[MethodDescription, _Mapping]]] = ..., plain: _Optional[bool] = ...) -> None: ...
+    typed: bool
+    doc: str
+    types: _containers.RepeatedCompositeFieldContainer[TypeDescription]
+    def __init__(self, name: _Optional[str] = ..., methods: _Optional[_Iterable[_Union[MethodDescription, _Mapping]]] = ..., plain: _Optional[bool] = ..., typed: _Optional[bool] = ..., doc: _Optional[str] = ..., types: _Optional[_Iterable[_Union[TypeDescription, _Mapping]]] = ...) -> None: ...
+
+class TypeDescription(_message.Message):
+    __slots__ = ("name", "definition")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    DEFINITION_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    definition: str
+    def __init__(self, name: _Optional[str] = ..., definition: _Optional[str] = ...) -> None: ...
 
 class MethodDescription(_message.Message):
-    __slots__ = ("name", "input_type", "output_type", "signature", "takes_base64", "streams_requests", "streams_responses")
+    __slots__ = ("name", "input_type", "output_type", "signature", "takes_base64", "streams_requests", "streams_responses", "doc", "example", "types")
     NAME_FIELD_NUMBER: _ClassVar[int]
     INPUT_TYPE_FIELD_NUMBER: _ClassVar[int]
     OUTPUT_TYPE_FIELD_NUMBER: _ClassVar[int]
@@ -95,6 +109,9 @@ class MethodDescription(_message.Message):
     TAKES_BASE64_FIELD_NUMBER: _ClassVar[int]
     STREAMS_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     STREAMS_RESPONSES_FIELD_NUMBER: _ClassVar[int]
+    DOC_FIELD_NUMBER: _ClassVar[int]
+    EXAMPLE_FIELD_NUMBER: _ClassVar[int]
+    TYPES_FIELD_NUMBER: _ClassVar[int]
     name: str
     input_type: str
     output_type: str
@@ -102,4 +119,7 @@ class MethodDescription(_message.Message):
     takes_base64: bool
     streams_requests: bool
     streams_responses: bool
-    def __init__(self, name: _Optional[str] = ..., input_type: _Optional[str] = ..., output_type: _Optional[str] = ..., signature: _Optional[str] = ..., takes_base64: _Optional[bool] = ..., streams_requests: _Optional[bool] = ..., streams_responses: _Optional[bool] = ...) -> None: ...
+    doc: str
+    example: str
+    types: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, name: _Optional[str] = ..., input_type: _Optional[str] = ..., output_type: _Optional[str] = ..., signature: _Optional[str] = ..., takes_base64: _Optional[bool] = ..., streams_requests: _Optional[bool] = ..., streams_responses: _Optional[bool] = ..., doc: _Optional[str] = ..., example: _Optional[str] = ..., types: _Optional[_Iterable[int]] = ...) -> None: ...

@@ -175,7 +175,7 @@ class Host(RpcServer):
     def wait_until_refusing(self) -> None:
         """Wait a moment until a stop has closed the ports."""
         if self.started:
-            self._threads.draining.wait(_REFUSING_WAIT_S)
+            self._policy.stop_notice.wait(_REFUSING_WAIT_S)
 
 
 class ServerBase:

@@ -21,7 +21,7 @@ from libevrpc.protocols.metadata import Metadatum
 from libevrpc.server.calls.call import call_of
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.methods import FALLBACK, FALLBACK_STREAMS, MethodEntry
-from libevrpc.server.calls.offers import Offer
+from libevrpc.server.calls.offers import ObjectOffer, Offer
 
 log = get_logger(__name__)
 
@@ -122,7 +122,10 @@ class Methods:
         entries = [
             self._entry(name, key, each, described.get(key)) for key, each in handlers.items()
         ]
-        return name, descriptor or (name, dict.fromkeys(handlers, "(bytes)"), set()), entries
+        offer = ObjectOffer.empty(name)
+        for each in entries:
+            offer.add_method(each.method, "(bytes)", each.streams)
+        return name, descriptor or offer, entries
 
     def _entry(
         self, service: str, method: str, handler: Handler | None, described: MethodDescriptor | None

@@ -7,7 +7,6 @@ the thread that runs the loop: its own, or a worker to which it was handed over 
 from __future__ import annotations
 
 import os
-import select
 import threading
 import time
 from collections import deque
@@ -15,7 +14,7 @@ from collections.abc import Callable
 from contextvars import Context
 from threading import get_ident
 
-from libevrpc.net.poller import READ, Poller, Watched
+from libevrpc.net.poller import READ, Poller, Watched, new_epoll
 from libevrpc.net.timers import Timer, TimerHeap
 from libevrpc.observe.failures import get_logger, log_failure
 
@@ -51,7 +50,7 @@ class EventLoop:
     def __init__(self, name: str) -> None:
         self.name = name
         self._end_turn: Callable[[], float | None] | None = None
-        self._epoll = select.epoll()  # `selectors` would double a turn's cost
+        self._epoll = new_epoll()  # `selectors` would double a turn's cost
         self.poller = Poller(self._epoll, self._report)
         self._wakeup = WakeupPipe()
         self._epoll.register(self._wakeup.fileno(), READ)

@@ -364,3 +364,12 @@ class Listener:
             host = str(peer[0]).removeprefix("::ffff:")
             return format_address(host, int(peer[1]))
         return f"peer of {self._endpoint.address}"
+
+
+def port_of(sock: socket.socket) -> int | str:
+    """Return the port of a socket's own end, or the path of a Unix socket; 0 if it is closed."""
+    try:
+        name = sock.getsockname()
+    except OSError:
+        return 0
+    return int(name[1]) if isinstance(name, tuple) else str(name)

@@ -8,6 +8,7 @@ each job, so that the loop's own thread, which stands by, can take over if the j
 from __future__ import annotations
 
 import select
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -15,10 +16,11 @@ from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import Any, Protocol
 
+from libevrpc.errors import UsageError
 from libevrpc.native import replaceable
 
-READ = select.EPOLLIN
-WRITE = select.EPOLLOUT
+READ, WRITE = 0x1, 0x4
+"""EPOLLIN and EPOLLOUT of <sys/epoll.h>; a library that patches `select` may remove those names."""
 _EVENTS_MAX = 256
 """Ready descriptors taken in one turn; the others are still ready in the next."""
 _CORKED_MAX = 16
@@ -40,6 +42,22 @@ class Job(Protocol):
 
     def run(self) -> None:
         """Do the work."""
+
+
+def new_epoll() -> select.epoll:
+    """Return an epoll set.
+
+    Raises:
+        UsageError: gevent has patched the process. A loop would then be a greenlet, and its wait
+            would stop all others.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    if not hasattr(select, "epoll") or (monkey and monkey.is_module_patched("threading")):
+        raise UsageError(
+            "libevrpc needs epoll and real threads, which the monkey patching of gevent or eventlet"
+            " takes away: use a process without it, as with gunicorn's workers sync and gthread"
+        )
+    return select.epoll()
 
 
 @replaceable

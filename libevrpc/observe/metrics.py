@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Any, Literal, NamedTuple
 
@@ -51,13 +51,72 @@ def single(name: str, text: str, value: float) -> Metric:
     return Metric("counter" if name.endswith("_total") else "gauge", name, text, (), {(): value})
 
 
-def exposition(metrics: Iterable[Metric]) -> bytes:
-    """Return these metrics and those of prometheus_client's default registry as its text.
+class Family(NamedTuple):
+    """Any family of prometheus_client in plain values; a sample is its name, labels and value."""
+
+    name: str
+    help: str
+    kind: str
+    samples: Sequence[tuple[str, Mapping[str, str], float]]
+
+
+def exposition(metrics: Iterable[Metric], families: Iterable[Family] | None = None) -> bytes:
+    """Return metrics as Prometheus's text, then `families` or else prometheus_client's own.
 
     Raises:
         ImportError: the extra `metrics` is missing.
     """
     from prometheus_client import REGISTRY, core, generate_latest
+
+    class Collector:
+        def collect(self) -> Iterator[Any]:
+            yield from _collected(metrics)
+            if families is None:
+                yield from REGISTRY.collect()
+            for each in families or ():
+                family = core.Metric(each.name, each.help, each.kind)
+                for name, labels, value in each.samples:
+                    family.add_sample(name, dict(labels), value)
+                yield family
+
+    return generate_latest(Collector())
+
+
+def families_of(metrics: Iterable[Metric]) -> list[Family]:
+    """Return these metrics and those of the default registry. Raises as `exposition`."""
+    from prometheus_client import REGISTRY
+
+    return [
+        Family(
+            each.name,
+            each.documentation,
+            each.type,
+            [(one.name, one.labels, float(one.value)) for one in each.samples],
+        )
+        for each in (*_collected(metrics), *REGISTRY.collect())
+    ]
+
+
+def joined_families(by_process: Mapping[int, Iterable[Family]]) -> list[Family]:
+    """Return each family once, with the label `process`: not every metric can be added up."""
+    joined: dict[str, Family] = {}
+    for number, families in by_process.items():
+        for each in families:
+            found = joined.get(each.name, each._replace(samples=()))
+            samples = (
+                (name, {**labels, _free_label(labels): str(number)}, value)
+                for name, labels, value in each.samples
+            )
+            joined[each.name] = found._replace(samples=[*found.samples, *samples])
+    return list(joined.values())
+
+
+def _free_label(labels: Mapping[str, str]) -> str:
+    return "libevrpc_process" if "process" in labels else "process"
+
+
+def _collected(metrics: Iterable[Metric]) -> Iterator[Any]:
+    from prometheus_client import core
 
     classes: dict[str, Any] = {
         "counter": core.CounterMetricFamily,
@@ -65,18 +124,12 @@ def exposition(metrics: Iterable[Metric]) -> bytes:
         "histogram": core.HistogramMetricFamily,
     }
     bounds = [*map(str, BUCKETS_S), "+Inf"]
-
-    class Collector:
-        def collect(self) -> Iterator[Any]:
-            for each in metrics:
-                family = classes[each.kind](f"libevrpc_{each.name}", each.help, labels=each.labels)
-                for labels, value in each.values.items():
-                    if isinstance(value, Histogram):
-                        counts, sum_s = value.read()
-                        family.add_metric(labels, list(zip(bounds, counts, strict=True)), sum_s)
-                    else:
-                        family.add_metric(labels, value)
-                yield family
-            yield from REGISTRY.collect()
-
-    return generate_latest(Collector())
+    for each in metrics:
+        family = classes[each.kind](f"libevrpc_{each.name}", each.help, labels=each.labels)
+        for labels, value in each.values.items():
+            if isinstance(value, Histogram):
+                counts, sum_s = value.read()
+                family.add_metric(labels, list(zip(bounds, counts, strict=True)), sum_s)
+            else:
+                family.add_metric(labels, value)
+        yield family

@@ -18,7 +18,6 @@ from libevrpc.net.pieces import Frame
 from libevrpc.protocols.events import Event, MessageLimits, Request, Streams
 
 if TYPE_CHECKING:
-    from libevrpc.encoding.gob.schema import Schema
     from libevrpc.encoding.objects import ByteArguments
 
 EXPIRED = "deadline reached before the handler finished"
@@ -182,16 +181,18 @@ class ObjectShape:
     Attributes:
         names: its positional parameters.
         single: it takes one value and nothing else.
-        argument: the schema of that value, None if it has no type hint.
-        result: the schema of what it returns, None if it has no type hint.
+        argument, result: the type hints of that value and of what it returns; None: it has none.
         byte_arguments: where its parameters have bytes; None for a dataclass in `argument`.
+        checked: of a typed service, whose arguments must all pass `Callee.decode`: returns a
+            result as its annotation has it, or raises RpcError.
     """
 
     names: tuple[str, ...]
     single: bool = False
-    argument: Schema | None = None
-    result: Schema | None = None
+    argument: Any = None
+    result: Any = None
     byte_arguments: ByteArguments | None = None
+    checked: Callable[[Any], Any] | None = None
 
     @property
     def takes_nothing(self) -> bool:

@@ -142,11 +142,12 @@ class PageRequest:
     """A request for a page that takes long to make; no call.
 
     Attributes:
-        start: takes a function, and calls it with the page, on any thread.
+        start: takes a function, and the port or path of the connection's own end. It calls the
+            function with the page, on any thread.
         answer: a step of the engine that takes the page.
     """
 
-    start: Callable[[Callable[[Any], object]], object]
+    start: Callable[[Callable[[Any], object], int | str], object]
     answer: Callable[[Any], object]
 
 

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import logging
 import os
 import sys
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import astuple
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, Unpack
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, Unpack
 
 from google.protobuf.descriptor import ServiceDescriptor
 
@@ -25,7 +26,7 @@ from libevrpc.encoding.protobufs import JsonRules
 from libevrpc.errors import EvrpcError, UsageError
 from libevrpc.gen.internal_pb2 import SteerRequest
 from libevrpc.net.eventloop import on_any_loop
-from libevrpc.net.listener import is_loopback, unbind
+from libevrpc.net.listener import is_loopback, port_of, unbind
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.http.pages import MonitorPage, Pages
@@ -36,8 +37,9 @@ from libevrpc.server.calls.internal import internal_entries
 from libevrpc.server.calls.methods import MethodEntry, MethodTable
 from libevrpc.server.calls.offers import Offer
 from libevrpc.server.calls.policy import CallPolicy
-from libevrpc.server.calls.services import object_service, service_entries
+from libevrpc.server.calls.services import object_services, service_entries
 from libevrpc.server.dispatch_thread import SharedPort
+from libevrpc.server.hooks import Hook, Hooks
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.pages import services_text
 from libevrpc.server.ports import Ports, Sockets, bound_addresses, bound_host
@@ -53,6 +55,9 @@ if TYPE_CHECKING:
     from libevrpc.gen.arguments import ServerArguments
     from libevrpc.net.tls import ServerTls
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
+    from libevrpc.server.monitoring.figures import Figures
+    from libevrpc.server.monitoring.monitor import Monitor
+    from libevrpc.server.processes.child import Parent
     from libevrpc.server.processes.group import ProcessGroup
 
 log = logging.getLogger(__name__)
@@ -63,6 +68,7 @@ _WITHDRAW_MAX_S, _WITHDRAW_QUIET_S = 2.0, 0.25
 """A service that is being removed is served for this long, or until it has had no call for that."""
 _REDIRECT_S = 90.0
 """Then its callers are sent to other servers: by this time all have the registry's new list."""
+_SIGNAL_CHECK_S = 0.05
 
 _servers: weakref.WeakSet[RpcServer] = weakref.WeakSet()
 
@@ -74,6 +80,15 @@ def _in_child() -> None:
 
 
 os.register_at_fork(after_in_child=_in_child)
+
+
+class _ChildPlace(NamedTuple):
+    """Which of several processes this one is; `ports` are those that it has alone."""
+
+    number: int
+    address: str
+    ports: list[int | str]
+    parent: Parent
 
 
 class RpcServer:
@@ -101,6 +116,8 @@ class RpcServer:
         ssl_context: for TLS, instead of the settings `tls_*_file`.
         ready_check: called every second in each process, plain or async; the server is not ready
             until it returns True, and while it returns False, raises or hangs. See `set_ready`.
+        on_start, on_stop: called in each process, plain or async, before it serves and after its
+            last call; around the hooks of its objects. See docs/serving.md.
         settings: further keys of `ServerSettings` by name.
 
     Arguments override ``LIBEVRPC_SERVER_*`` in the environment, which override the file.
@@ -123,6 +140,8 @@ class RpcServer:
         interceptors: Iterable[Interceptor] = (),
         ssl_context: ssl.SSLContext | None = None,
         ready_check: ReadyCheck | None = None,
+        on_start: Hook | None = None,
+        on_stop: Hook | None = None,
         **settings: Unpack[ServerArguments],
     ) -> None:
         given = {
@@ -143,14 +162,10 @@ class RpcServer:
             tls = self._open_tls(ssl_context)
             self._policy = CallPolicy(self.settings, interceptors)
             self._ports = Ports(self.settings, bool(path or (tls and tls.authenticates)))
-        self._limits = MessageLimits(
-            self.settings.body_bytes_max,
-            self.settings.header_bytes_max,
-            self.settings.inflated_bytes_max,
-        )
         self._offers: dict[str, Offer] = {}
         self._leaving: set[str] = set()  # withdrawn from the registries, and still served
         self._readiness = Readiness(ready_check, self._announce_now)
+        self._hooks = Hooks(on_start, on_stop)
         self._ready_calls = 0  # of `set_ready`, so that children notice each one
         self._applied: dict[str, Any] = {}  # in a child: the parent's last state
         self._steering = Steering(self._as_steered())
@@ -161,6 +176,8 @@ class RpcServer:
         self._change_lock = threading.Lock()  # services are added and removed one at a time
         self._threads = ServerThreads(self.settings, self._policy, self._authenticator, tls)
         self._group: ProcessGroup | None = None  # in the parent of several processes
+        self._child: _ChildPlace | None = None  # in one of its children
+        self._interrupted: Callable[[], bool] = bool  # whether `run` has got a signal
         self._shut_down: Callable[[float], None] | None = None  # while it runs
         self._registration: Registration | None = None
         self._addresses: tuple[str, ...] = ()
@@ -172,15 +189,27 @@ class RpcServer:
 
     def _make_pages(self) -> Pages:
         def make(request: HttpRequest) -> HttpReply:
-            from libevrpc.server.monitoring.monitor import Monitor
+            child, whole = self._child, None
+            if child is not None and request.port not in child.ports:
+                whole = self.address, child.parent.gather
+            return self._monitor().page(request, pages, whole)
 
-            monitor = Monitor(self.address, self._threads.pool, self.statistics(), self._standing())
-            return monitor.page(request, pages)
+        def openapi(request: HttpRequest) -> HttpReply:
+            from libevrpc.server.openapi import openapi_page
+
+            return openapi_page(self._offers.values(), self._authenticator is not None)
 
         pages = Pages()
         if self.settings.monitor_pages:
             pages.monitors = {f"/{name}": MonitorPage(make) for name in ("", *pages.menu)}
+        pages.monitors["/openapi.json"] = MonitorPage(openapi)
         return pages
+
+    def _monitor(self) -> Monitor:
+        from libevrpc.server.monitoring.monitor import Monitor
+
+        number, address = self._child[:2] if self._child else (0, self.address)
+        return Monitor(address, number, self._threads.pool, self.statistics(), self._standing())
 
     def _open_tls(self, context: ssl.SSLContext | None) -> ServerTls | None:
         if context is not None and self.settings.tls == "auto":
@@ -193,9 +222,9 @@ class RpcServer:
 
     def _adapter_context(self) -> AdapterContext:
         """Return what the adapters of other protocols than PRPC need of this server."""
-        authenticator = self._authenticator
+        authenticator, own = self._authenticator, self.settings
         return AdapterContext(
-            limits=self._limits,
+            limits=MessageLimits(own.body_bytes_max, own.header_bytes_max, own.inflated_bytes_max),
             find_method=lambda service, method: self._methods.find(service, method),
             services_text=lambda: services_text(self._offers, self.statistics(), self.settings),
             stopping=self._stopping,
@@ -241,7 +270,7 @@ class RpcServer:
                 ' echo_pb2.DESCRIPTOR.services_by_name["EchoService"]'
             )
         entries = service_entries(descriptor, implementation, inline=inline, json=self._json)
-        self._add(descriptor.full_name, descriptor, entries)
+        self._add_with_hooks(implementation, [(descriptor.full_name, descriptor, entries)])
 
     @property
     def _json(self) -> JsonRules:
@@ -253,25 +282,43 @@ class RpcServer:
     def add_object(
         self,
         target: object,
-        name: str | None = None,
+        name: str | type | None = None,
         *,
         inline: bool | Iterable[str] = False,
         methods: Iterable[str] | None = None,
     ) -> None:
-        """Serve the public methods of a plain object, without a .proto file; see `add_service`.
+        """Serve a typed service, or the public methods of a plain object; see `add_service`.
 
         Args:
             target: the object; a method with a parameter ``controller`` gets the controller there.
-            name: service name; the class's name if left out.
+            name: service name; that of its `libevrpc.service` or of its class if left out. For an
+                object that implements a typed service without inheriting from it: that class.
             inline: as in `add_service`.
             methods: names of other callables to serve as well, such as a function that is kept
                 in an attribute. Without this argument, such attributes are skipped with a warning.
 
         Raises:
-            UsageError: no public method, or the name is served already.
+            UsageError: no public method, an annotation of a typed service that cannot be carried,
+                or the name is served already.
         """
-        offer, entries = object_service(target, name, inline=inline, methods=methods)
-        self._add(offer.name, offer, entries)
+        services = object_services(target, name, inline=inline, methods=methods)
+        self._add_with_hooks(target, [(offer.name, offer, entries) for offer, entries in services])
+
+    def _add_with_hooks(
+        self, target: object, services: list[tuple[str, Offer, list[MethodEntry]]]
+    ) -> None:
+        """Serve the services of one object; in a running server, after its start hooks."""
+        hooks = self._hooks.of(target)
+        for name, _, _ in services:
+            if name in self._offers:  # before a hook runs, or another of them is served
+                raise UsageError(f"service {name!r} is served already")
+        serves = self._shut_down is not None and self.settings.processes == 1
+        if hooks and serves:
+            self._hooks.start(self._threads.wait_for, hooks)
+        for each in services:
+            self._add(*each)
+        if hooks and not serves:
+            self._hooks.add(hooks)
 
     def _add(self, name: str, offer: Offer | None, entries: list[MethodEntry]) -> None:
         """Serve the methods of a service; without an `offer`, no registry or page names it."""
@@ -466,14 +513,6 @@ class RpcServer:
             return "drained"
         return "" if self._readiness.ready else "not ready"
 
-    def _wait_for(self, result: Awaitable[object]) -> object:
-        """Return the result of an async `ready_check`, which runs beside the async handlers."""
-        with self._change_lock:
-            if self._shut_down is not None:
-                self._threads.start_runner()
-        assert self._threads.runner is not None
-        return self._threads.runner.wait_for(result)
-
     # -- start and stop -----------------------------------------------------------------
 
     @property
@@ -502,20 +541,46 @@ class RpcServer:
 
         Raises:
             ConfigError: the server cannot listen on an address, or must not advertise it; or a rule
-                of `allow` nearly matches a service.
+                of `allow` nearly matches a service; or one of several processes cannot start.
             UsageError: it was started before, or has to fork while other threads run.
+            Exception: what a start hook has raised. The server then counts as stopped.
         """
-        if self._addresses or self._stopped.is_set():
-            raise UsageError("start() is for a server that was never started")
-        self._policy.check_services(self._methods.by_name.values())
+        self._check_start()
         if self.settings.processes > 1:
             self._start_processes()
         else:
-            sockets = self._ports.open(self._adapters)
-            self._prepare_registration(sockets, self.settings.advertise)
+            self._start_hooks()  # first: until then, a refused connection sends clients elsewhere
+            with self._stopping_hooks_on_error():
+                sockets = self._ports.open(self._adapters)
+                self._prepare_registration(sockets, self.settings.advertise)
             self._addresses = bound_addresses(sockets)
             self._serve(sockets)
         log.info("listening on %s", " ".join(self._addresses))
+
+    def _check_start(self) -> None:
+        if self._addresses or self._stopped.is_set():
+            raise UsageError("start() is for a server that was never started")
+        self._policy.check_services(self._methods.by_name.values())
+
+    def _start_hooks(self) -> None:
+        with self._stopping_hooks_on_error():
+            self._hooks.start(self._threads.wait_for)
+        if self._stopping():
+            raise UsageError("the server was stopped while its start hooks ran")
+
+    @contextlib.contextmanager
+    def _stopping_hooks_on_error(self) -> Iterator[None]:
+        """Stop a server that cannot start, if it has hooks; another one may be started again."""
+        try:
+            yield
+        except BaseException:
+            runner = self._threads.runner
+            if self._hooks.have_run and not (runner and runner.is_current()):  # see `__aenter__`
+                self.stop(0.0)
+            raise
+
+    def _stop_hooks(self) -> None:
+        self._hooks.stop(self._threads.wait_for, self._stop_now)
 
     def _prepare_registration(self, sockets: Sockets, advertise: str) -> None:
         """Make the registration of the first address; close the sockets if that fails."""
@@ -544,7 +609,7 @@ class RpcServer:
         if self._registration is not None:
             with self._change_lock:
                 self._registration.start(self._offers, self._standing())
-        self._readiness.start(self.settings.ready_check_s, self._wait_for)
+        self._readiness.start(self.settings.ready_check_s, self._threads.wait_for)
 
     def after_fork(self) -> None:
         """Leave the server to the parent process. In a forked child, where it counts as stopped."""
@@ -595,6 +660,8 @@ class RpcServer:
         elif stopping:  # by another thread
             self._stopped.wait()
         else:
+            if self._hooks.have_run and not self._stopped.is_set():  # its start has failed
+                self._threads.stop(0.0, self._stop_now, self._stop_hooks)
             self._stopped.set()
 
     def _stopping(self) -> bool:
@@ -604,26 +671,57 @@ class RpcServer:
         self._readiness.stop()
         if self._registration is not None:
             self._registration.withdraw()
-        self._threads.stop(drain_s, self._stop_now)
+        self._threads.stop(drain_s, self._stop_now, self._stop_hooks)
         log.info("stopped")
 
-    def run(self) -> None:
+    def run(self, *, started: Callable[[], object] | None = None) -> None:
         """Start, serve until SIGTERM or SIGINT, then drain and stop. Main thread only.
 
         A second signal stops at once. The handlers of both signals are restored at the end. It
         also returns once another thread or a handler has stopped the server.
 
+        Args:
+            started: called once the server serves and the signals are handled.
+
         Raises:
             EvrpcError: the server has stopped itself, since it cannot replace its processes.
         """
-        with StopSignals(self._stop_now.set) as signals:
+        signals = StopSignals(self._stop_now.set)
+        if not self._addresses and self.settings.processes == 1:
+            self._check_start()
+            self._start_hooks()  # while the signals still end a hook that hangs
+        with signals:
+            self._interrupted = lambda: signals.received
             if not self._addresses:
                 self.start()
-            signals.wait(self._stopping)
-            log.info("stopping")
-            self.stop()
+            try:
+                if started is not None and not signals.received:
+                    started()
+                signals.wait(self._stopping)
+            finally:
+                log.info("stopping")
+                self.stop()
         if self._group is not None and self._group.failure:
             raise EvrpcError(self._group.failure)
+
+    async def run_async(self) -> None:
+        """Do `run` on the running asyncio loop, which also runs the async handlers and hooks.
+
+        If the task is cancelled, the server drains and stops too.
+        """
+        import asyncio
+
+        signals = StopSignals(self._stop_now.set, waits=False)
+        if not self._addresses:
+            await self.__aenter__()
+        with signals:
+            try:
+                # As in uvicorn: a signal that another thread gets does not wake the loop.
+                while not (signals.received or self._stopping()):
+                    await asyncio.sleep(_SIGNAL_CHECK_S)
+            finally:
+                log.info("stopping")
+                await self.stop_async()
 
     def __enter__(self) -> RpcServer:
         self.start()
@@ -638,8 +736,15 @@ class RpcServer:
 
         if self.settings.processes > 1:
             raise UsageError("a running asyncio loop cannot be forked: use run() with processes")
+        self._check_start()
         self._threads.start_runner(asyncio.get_running_loop())
-        self.start()
+        try:
+            await self._hooks.start_async()
+            self.start()
+        except BaseException:
+            if self._hooks.have_run:
+                await self.stop_async(0.0)
+            raise
         return self
 
     async def __aexit__(self, *exception: object) -> None:
@@ -663,15 +768,16 @@ class RpcServer:
     def statistics(self) -> ServerStatistics:
         """Return an immutable snapshot of the counters; in the parent of processes, their sum."""
         if self._group is not None:
-            return self._group.statistics()
+            return self._group.figures().counts
         return self._threads.statistics(self._methods)
 
     # -- several processes --------------------------------------------------------------
 
     def _start_processes(self) -> None:
         """Open the common sockets and fork the processes that serve them."""
+        from libevrpc.server.processes.child import ChildServer
         from libevrpc.server.processes.fork_server import require_one_thread
-        from libevrpc.server.processes.group import ChildServer, ProcessGroup
+        from libevrpc.server.processes.group import ProcessGroup
 
         size = self.settings.processes
         require_one_thread(size)
@@ -680,11 +786,12 @@ class RpcServer:
         common = SharedPort(self._ports.open(self._adapters), size)
         self._addresses = bound_addresses(common.sockets)
         child = ChildServer(
+            start_hooks=self._start_hooks,
             start=partial(self._start_child, common),
             apply=self._apply,
             stop=self.stop,
             wait=self.wait,
-            statistics=self.statistics,
+            figures=self._figures,
             abort=self._stop_now.set,
             stop_drain_s=lambda: self._drain_s,
             ended=lambda number: common.leave(number - 1),
@@ -693,23 +800,35 @@ class RpcServer:
         )
         try:
             try:
-                self._group = ProcessGroup(size, child, self._state())
+                self._group = ProcessGroup(
+                    size, child, self._state(), self.settings.process_timeout_s
+                )
             finally:  # after the fork: neither is for the children's copy of this server
                 self._shut_down = partial(self._stop_processes, common)
                 _servers.add(self)
-            self._group.start()
+            self._group.start(self._interrupted)
         except BaseException:
             self.stop(0.0)
             raise
 
-    def _start_child(self, common: SharedPort, number: int) -> str:
+    def _start_child(self, common: SharedPort, number: int, parent: Parent) -> str:
         """Serve the common sockets and an own one; return the address of that. In a child."""
         endpoint, advertise = self._ports.of_process(number)
         sockets = self._ports.bind([endpoint], self._adapters, own=True)
         self._prepare_registration(sockets, advertise)
         common.index = number - 1
+        ports = [port_of(sock) for sock, _ in sockets]
+        self._child = _ChildPlace(number, bound_addresses(sockets)[0], ports, parent)
         self._serve(sockets, common)
-        return bound_addresses(sockets)[0]
+        return self._child.address
+
+    def _figures(self, with_families: bool) -> Figures:
+        """See `ChildServer`."""
+        from libevrpc.server.monitoring.figures import Figures
+
+        if not self._threads.pool:
+            return Figures()
+        return self._monitor().figures(self._pages if with_families else None)
 
     def _stop_processes(self, common: SharedPort, drain_s: float) -> None:
         for each in common.sockets:

@@ -11,6 +11,7 @@ from typing import Any
 from libevrpc.call.binding import Binding
 from libevrpc.errors import Errno, ProtocolError, RpcError
 from libevrpc.native import replaceable
+from libevrpc.net.listener import port_of
 from libevrpc.net.pieces import LONG_BYTES
 from libevrpc.net.poller import Poller
 from libevrpc.net.transport import Transport
@@ -235,7 +236,7 @@ class Session(SessionCore):
             self.timers.last_read_s = self.poller.now_s  # the connection is idle from here on
             binding.act(page.answer, made)
 
-        page.start(binding.poster(answer))
+        page.start(binding.poster(answer), port_of(self.transport.sock))
 
     def _break(self, error: ProtocolError, notified: bool = False) -> None:
         log.warning("closing peer=%s: %s", self.transport.peer, error)

@@ -6,11 +6,12 @@ import resource
 import sys
 import threading
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ServerSettings
+from libevrpc.errors import UsageError
 from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import ServerCall, running_call
@@ -44,7 +45,6 @@ class ServerThreads:
     Attributes:
         pool: empty before `start`.
         runner: of async handlers; there is one before a call for them can come.
-        draining: set once a stop has closed the ports, and new calls are refused.
         tls: of new connections; it can be replaced before `start`.
     """
 
@@ -59,7 +59,7 @@ class ServerThreads:
         self.runner: CoroutineRunner | None = None
         self._settings, self._policy = settings, policy
         self._authenticator, self.tls = authenticator, tls
-        self.draining = threading.Event()
+        self._runner_lock, self._ended = threading.Lock(), False
         self._workers = WorkerPool(settings.workers, settings.queue_max)
         self._dispatch_thread: DispatchThread | None = None
 
@@ -99,21 +99,40 @@ class ServerThreads:
 
     def start_runner(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         """Run async handlers on this loop, or on a new one, unless they have one already."""
-        if self.runner is None:
-            from libevrpc.server.executors.coroutines import CoroutineRunner  # loads asyncio
+        from libevrpc.server.executors.coroutines import CoroutineRunner  # loads asyncio
 
-            self.runner = CoroutineRunner(loop)
+        with self._runner_lock:
+            if self.runner is None and not self._ended:
+                self.runner = CoroutineRunner(loop)
+
+    def wait_for(self, awaitable: Awaitable[object]) -> object:
+        """Return the result of an async hook or `ready_check`, which runs beside the handlers.
+
+        Raises:
+            UsageError: the caller is that loop, or the server has stopped.
+        """
+        self.start_runner()
+        if self.runner is None or self._ended or self.runner.is_current():
+            getattr(awaitable, "close", bool)()  # or Python warns that it was never awaited
+            text = "an async hook needs the loop of the handlers: add its object on another thread"
+            raise UsageError("the server has stopped" if self._ended else text)
+        return self.runner.wait_for(awaitable)
 
     def _start_tasks(self, calls: list[ServerCall]) -> bool:
         return self.runner is not None and self.runner.submit(calls)
 
-    def stop(self, drain_s: float, hurry: threading.Event) -> None:
-        """Finish the running calls, until `drain_s` is over or `hurry` is set; end all threads."""
+    def stop(
+        self, drain_s: float, hurry: threading.Event, after_calls: Callable[[], object]
+    ) -> None:
+        """Finish the running calls, until `drain_s` is over or `hurry` is set; end all threads.
+
+        `after_calls` is called when the handlers are done, and can still use their asyncio loop.
+        """
         if self._dispatch_thread is not None:
             self._dispatch_thread.stop(_JOIN_S)
         own_call = running_call()  # if a handler stops the server
         drained = [thread.drain(own_call) for thread in self.pool]
-        self.draining.set()
+        self._policy.stop_notice.set()
         until_s = monotonic_s() + drain_s
         _wait_for_all(drained, until_s, hurry)
         closed = [thread.close_connections() for thread in self.pool]
@@ -122,6 +141,11 @@ class ServerThreads:
         for thread in self.pool:
             thread.stop(_JOIN_S)
         self._workers.stop(0.0 if hurry.is_set() else _JOIN_S)
+        if self.runner is not None:
+            self.runner.finish(0.0 if hurry.is_set() else _JOIN_S)
+        after_calls()
+        with self._runner_lock:
+            self._ended = True
         if self.runner is not None:
             self.runner.stop(0.0 if hurry.is_set() else _JOIN_S)
         self._policy.callbacks.finish(0.0 if hurry.is_set() else _JOIN_S)

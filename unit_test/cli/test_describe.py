@@ -64,7 +64,8 @@ def test_text_and_example(
     serving.server.add_service(handler, compiled_service(str(path), "Shop.Put"))
     lines = run("describe", serving.address, "Shop").out.splitlines()
     assert [each for each in lines if each and each[0] != "/"] == source.splitlines()
-    (example,) = (each for each in lines if each.startswith("// libevrpc"))
+    example, *streamed = (each for each in lines if each.startswith("// libevrpc"))
+    assert ["Shop/Follow" in each for each in streamed] == [True] * source.count("(stream Item)")
     assert int(run(*shlex.split(example)[2:]).json["id"]) == 0
     assert "Follow" not in run("describe", serving.address, "shop.Shop/Put").out
     assert run("describe", serving.address, "Item").out.startswith("// shop.Item, in shop.proto")

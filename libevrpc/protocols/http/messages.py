@@ -58,10 +58,11 @@ def path_and_query(target: str) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class HttpRequest:
-    """A whole request: its head and its body."""
+    """A whole request: head and body. A `MonitorPage` also gets the server's port or path."""
 
     head: HttpHead
     body: bytes
+    port: int | str = 0
 
 
 @dataclass(frozen=True, slots=True)

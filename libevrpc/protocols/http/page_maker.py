@@ -22,12 +22,14 @@ class PageMaker:
 
     def __init__(self) -> None:
         self._thread = SerialThread("libevrpc-pages")
-        self._kept: dict[tuple[str, ...], tuple[float, HttpReply]] = {}
+        self._kept: dict[tuple[object, ...], tuple[float, HttpReply]] = {}
 
-    def start(self, page: Page, request: HttpRequest, send: Callable[[HttpReply], object]) -> None:
+    def start(
+        self, page: Page, request: HttpRequest, send: Callable[[HttpReply], object], port: int | str
+    ) -> None:
         """Call `send` with the reply, now or on another thread. `page` must not raise."""
-        key = request.head.path, request.head.query, request.head.headers.get("accept", "")
-        request = HttpRequest(request.head, b"")
+        key = request.head.path, request.head.query, request.head.headers.get("accept", ""), port
+        request = HttpRequest(request.head, b"", port)
 
         def make() -> None:
             until_s, reply = self._kept.get(key, (0.0, None))

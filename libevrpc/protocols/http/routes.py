@@ -156,7 +156,10 @@ class HttpRoutes:
         service, _, method = head.path[1:].rpartition("/")
         if not (head.path.startswith("/") and service and method) or "/" in service:
             text = f"no page {head.path} here; calls are POST /package.Service/Method"
-            if head.path[1:] in self._context.pages.menu and not self._context.pages.monitors:
+            if (
+                head.path[1:] in self._context.pages.menu
+                and "/" not in self._context.pages.monitors
+            ):
                 text = f"no page {head.path} here: the setting monitor_pages is off"
             return refusal(Errno.NO_SERVICE, text)
         if head.method != "POST":

@@ -15,12 +15,14 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sized
+from collections.abc import Callable, Sized
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Final, Protocol
 
 import msgpack
 
+from libevrpc.encoding.conversion import converter, to_plain, to_plain_json
 from libevrpc.encoding.gob import (
     EncodedValue,
     GobReader,
@@ -34,15 +36,15 @@ from libevrpc.encoding.gob import (
     record_schema,
     schema_of,
 )
-from libevrpc.encoding.typed_values import to_plain, to_plain_json, to_type
 from libevrpc.encoding.values import BoundError, load_json, load_msgpack
-from libevrpc.errors import ProtocolError
+from libevrpc.errors import ProtocolError, UsageError
 
 GOB: Final = "application/gob"
 JSON: Final = "application/json"
 MSGPACK: Final = "application/msgpack"
 CODECS: Final = (GOB, JSON, MSGPACK)
 
+_HINTS_KEPT_MAX = 4096
 _UINT64_MAX = 0xFFFFFFFFFFFFFFFF
 
 
@@ -243,7 +245,7 @@ class PlainBody:
         value = _loaded(self.data, packed=self.packed)
         if hint is None:
             return value
-        return to_type(value, schema_of(hint), zeros=True)
+        return converter_with_zeros(hint)(value)
 
     @property
     def named(self) -> bool:
@@ -252,6 +254,33 @@ class PlainBody:
         if self.packed:
             return b"\x80" <= first <= b"\x8f" or first in (b"\xde", b"\xdf")
         return first == b"{"
+
+
+def gob_schema(hint: Any) -> Schema | None:
+    """Return the schema of a hint; None if there is no hint, or gob has no type for it."""
+    try:
+        return None if hint in (None, type(None)) else _known_schema(hint)
+    except TypeError:  # it has no hash
+        return None
+
+
+@lru_cache(maxsize=_HINTS_KEPT_MAX)
+def _known_schema(hint: Any) -> Schema | None:
+    try:
+        return schema_of(hint)
+    except UsageError:  # this is kept too, since each try uses up ids of types
+        return None
+
+
+@lru_cache(maxsize=_HINTS_KEPT_MAX)
+def converter_with_zeros(hint: Any, lenient: bool = False) -> Callable[[Any], Any]:
+    """Return a `converter` for which a required field that was not sent is zero, as in Go."""
+
+    def zero(field: Any) -> tuple[Callable[[], Any], int] | None:
+        schema = gob_schema(field)
+        return None if schema is None else (schema.zero, schema.weight)
+
+    return converter(hint, lenient=lenient, zero=zero)
 
 
 def _loaded(data: bytes, *, packed: bool) -> Any:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from libevrpc.encoding.hints import is_record
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, ProtocolError, RpcError
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import (
@@ -25,7 +26,7 @@ from libevrpc.protocols.engine import (
 )
 from libevrpc.protocols.events import Broken, Close, Handshake, Head, Rejected, Request
 from libevrpc.protocols.http.pages import Upgrade
-from libevrpc.protocols.tinyrpc.bodies import Body, PlainBody
+from libevrpc.protocols.tinyrpc.bodies import Body, PlainBody, converter_with_zeros, gob_schema
 from libevrpc.protocols.tinyrpc.codec import (
     DIALECTS,
     FEATURES,
@@ -154,8 +155,12 @@ class TinyServer(ServerEngine):
             raise RpcError.from_errno(Errno.BAD_REQUEST, text)
         if shape.takes_nothing:
             return [], {}
+        hint = shape.argument if gob_schema(shape.argument) else None
         try:
-            value = call.body.decode(shape.argument if shape.single else None)
+            value = call.body.decode(hint)
+            if hint is None and is_record(shape.argument) and not shape.checked:
+                empty = value is None and call.body.named
+                value = converter_with_zeros(shape.argument, True)({} if empty else value)
         except ProtocolError as exc:
             text = f"argument of {call.name}: {exc}"
             raise RpcError.from_errno(Errno.BAD_REQUEST, text) from None
@@ -163,7 +168,12 @@ class TinyServer(ServerEngine):
         positional = [] if by_name else [value]
         keywords: dict[str, Any] = value if by_name else {}
         is_json = isinstance(call.body, PlainBody) and not call.body.packed
-        if is_json and shape.argument is None and shape.byte_arguments:
+        if shape.checked:
+            from libevrpc.encoding.typed.codec import JSON, MSGPACK, encode
+
+            kind = JSON if is_json else MSGPACK
+            return entry.decode(encode(positional or keywords or {}, kind), kind)  # type: ignore[no-any-return]
+        if is_json and hint is None and shape.byte_arguments:
             return shape.byte_arguments.from_json(positional, keywords)
         return positional, keywords
 
@@ -171,7 +181,12 @@ class TinyServer(ServerEngine):
         self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
     ) -> Response:
         """See `ServerEngine`."""
-        hint = None if entry.shape is None else entry.shape.result
+        shape = entry.shape
+        hint = shape and gob_schema(shape.result)
+        if shape and shape.checked:
+            from libevrpc.encoding.typed.codec import to_builtins
+
+            result = shape.checked(result) if hint else to_builtins(shape.checked(result))
         try:
             body = self._codec.encode_body(result, hint)
         except ProtocolError as exc:

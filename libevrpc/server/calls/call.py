@@ -12,7 +12,14 @@ from typing import Any, Protocol, cast
 from libevrpc.call.interception import Call
 from libevrpc.call.scope import SCOPE, CallScope, current_scope
 from libevrpc.config.settings import ServerSettings
-from libevrpc.errors import ERROR_TEXT_BYTES_MAX, STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
+from libevrpc.errors import (
+    ERROR_TEXT_BYTES_MAX,
+    STATUS_ERRNO_BASE,
+    Errno,
+    RpcError,
+    StatusCode,
+    UsageError,
+)
 from libevrpc.native import replaceable
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
@@ -380,8 +387,8 @@ class ServerCall(CallCore):
         try:
             if self.stream is not None:
                 self.stream.on_handler_error()
-            if isinstance(exc, RpcError):
-                error = exc
+            if isinstance(sent := exc if in_reply else self.entry.sent_for(exc), RpcError):
+                error = sent
             elif failure is not None and controller and controller.code_is_set:
                 error = failure  # as with grpcio's base classes, which set a code and then raise
             elif in_reply and isinstance(exc, Exception):
@@ -462,6 +469,17 @@ def running_call() -> ServerCall | None:
     scope = current_scope()
     call: ServerCall | None = None if scope is None else scope.call
     return call
+
+
+def current_controller() -> ServerController:
+    """Return the controller of the call that is being served, without a parameter for it.
+
+    Raises:
+        UsageError: this is not a handler, or its call is over.
+    """
+    if (call := running_call()) is None:
+        raise UsageError("current_controller() is for a handler, while it serves its call")
+    return call.controller or call.new_controller()
 
 
 def call_of(controller: ServerController) -> ServerCall:

@@ -45,7 +45,7 @@ def _intercept(chain: Chain, call: ServerCall, arguments: Any) -> Any:
                 return result
             seen.response = None if seen.streams_responses else result
     except BaseException as exc:  # noqa: BLE001 - raised again, unless an interceptor catches it
-        chain.leave(seen, _cause(seen, exc))
+        chain.leave(seen, _cause(call, seen, exc))
     else:
         chain.leave(seen, None)
     return _response(call, seen)
@@ -59,7 +59,7 @@ async def _intercept_async(chain: Chain, call: ServerCall, arguments: Any) -> An
             result = await _serve_async(call, seen.request)
             seen.response = None if seen.streams_responses else result
     except BaseException as exc:  # noqa: BLE001 - raised again, unless an interceptor catches it
-        await chain.leave_async(seen, _cause(seen, exc))
+        await chain.leave_async(seen, _cause(call, seen, exc))
     else:
         await chain.leave_async(seen, None)
     return _response(call, seen)
@@ -83,10 +83,10 @@ def _goes_on(call: ServerCall, seen: Call) -> bool:
     return not seen.answered
 
 
-def _cause(seen: Call, exc: BaseException) -> BaseException:
-    """Return the error of an abort in place of the exception that grpcio's contexts raise."""
+def _cause(call: ServerCall, seen: Call, exc: BaseException) -> BaseException:
+    """Return the error that is sent for a declared exception, or for an abort of grpcio's."""
     hides_abort = seen.controller.aborted and not isinstance(exc, RpcError)
-    return seen.controller.failure if hides_abort else exc
+    return seen.controller.failure if hides_abort else call.entry.sent_for(exc)
 
 
 def _response(call: ServerCall, seen: Call) -> Any:

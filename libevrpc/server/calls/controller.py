@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import threading
 import time
@@ -46,6 +47,7 @@ class ServerController(GrpcioContext):
     _call: Controlled
     _cancel_hooks: list[Callable[[], object]] | None = None
     _cancel_event: threading.Event | None = None  # made when needed: it is expensive
+    _stop_event: threading.Event | None = None
     deferred = False  # not the `Deferred` itself, which would make a cycle
     response_attachment = b""
     """Raw bytes to send beside the reply."""
@@ -166,6 +168,36 @@ class ServerController(GrpcioContext):
         has ended already or has 64 hooks.
         """
         return bool(self._call.owner.end_hooks.add(key, isolated(hook)))
+
+    # -- the server's stop --------------------------------------------------------------
+
+    @property
+    def stopping(self) -> bool:
+        """True once the server takes no new calls; those that run have `drain_s` to end."""
+        return bool(self._call.owner.stop_notice.is_set())
+
+    def wait_stopping(self, timeout_s: float | None = None) -> bool:
+        """Block until the server is `stopping` or the call is cancelled; then return True.
+
+        Return False if `timeout_s` is over before.
+        """
+        event = self._stop_event
+        if event is None:
+            event = self._stop_event = threading.Event()
+            self.on_cancel(event.set)
+        with self._call.owner.stop_notice.waking(event.set):
+            return event.wait(timeout_s)
+
+    async def wait_stopping_async(self, timeout_s: float | None = None) -> bool:
+        """See `wait_stopping`; for an async handler, whose task is cancelled with its call."""
+        import asyncio
+
+        from libevrpc.net.asyncio_bridge import Waiter
+
+        waiter = Waiter()
+        with self._call.owner.stop_notice.waking(waiter.wake), contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(waiter, timeout_s)
+        return self.stopping
 
     # -- the outcome --------------------------------------------------------------------
 

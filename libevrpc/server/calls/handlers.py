@@ -30,7 +30,14 @@ _CONTROLLER_TYPE = re.compile(r"\b(ServerController|ServicerContext)\b")
 _METHOD_MAKERS = (classmethod, functools.partialmethod, functools.singledispatchmethod)
 """Descriptors that give a method and are not callable themselves."""
 _UNIMPLEMENTED = frozenset({"NotImplementedError", "UNIMPLEMENTED", "NO_METHOD"})
+_CONSTANT_LOADS = ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT")
 _DECORATORS_MAX = 8
+INLINE_MARK = "__evrpc_inline__"
+
+
+def is_inline(handler: Function) -> bool:
+    """Return True for a handler that `libevrpc.inline` has marked."""
+    return getattr(handler, INLINE_MARK, False) is True
 
 
 # -- protobuf services -----------------------------------------------------------------------
@@ -100,6 +107,15 @@ def _is_placeholder(function: Function) -> bool:
     generic = function.__module__ == "google.protobuf.service_reflection"  # py_generic_services
     unimplemented = "RAISE_VARARGS" in operations and not _UNIMPLEMENTED.isdisjoint(code.co_names)
     return empty or generic or (unimplemented and not returns)
+
+
+def has_no_body(function: Function) -> bool:
+    """Return True for a declaration: it is a placeholder, and returns no constant but None."""
+    function = inspect.unwrap(function)
+    if not _is_placeholder(function):
+        return False
+    loads = (each for each in dis.get_instructions(function) if each.opname in _CONSTANT_LOADS)
+    return bool(function.__code__.co_names) or all(each.argval is None for each in loads)
 
 
 def with_controller(handler: Function, method: MethodDescriptor) -> tuple[Function, bool]:

@@ -153,18 +153,10 @@ def _describe(offers: dict[str, Offer], wanted: str) -> internal_pb2.DescribeRes
     files: dict[str, bytes] = {}
     for name in names:
         offer = offers[name]
-        described = response.services.add(name=name)
         if isinstance(offer, ObjectOffer):
-            described.plain = True
-            for method, offered in offer.methods_by_name.items():
-                described.methods.add(
-                    name=method,
-                    signature=offered.signature,
-                    takes_base64=offered.takes_base64,
-                    streams_requests=offered.streams[0],
-                    streams_responses=offered.streams[1],
-                )
+            response.services.append(offer.description)
             continue
+        described = response.services.add(name=name)
         for each in offer.methods:
             request, result = types_of(each)
             described.methods.add(name=each.name, input_type=request, output_type=result)

@@ -42,6 +42,7 @@ class MethodEntry:
         decode, encode, shape: see `Callee`.
         handler: takes the arguments, and the controller if `takes_controller`.
         around: runs the handler within interceptors, streams or a task; see `chain.compose`.
+        declared: returns the error for an exception that its service declares; see `sent_for`.
         is_async, streams: the kind of its handler.
         callers: identities that may call it; None: all.
         limiter: of its calls at once.
@@ -62,6 +63,7 @@ class MethodEntry:
         "around",
         "callers",
         "calls",
+        "declared",
         "decode",
         "encode",
         "fast",
@@ -106,6 +108,7 @@ class MethodEntry:
         if streams[1]:
             self.encode = lambda each, kind: b"" if each is END_OF_STREAM else encode(each, kind)
         self.around: Callable[[Any, Any], Any] | None = None
+        self.declared: Callable[[BaseException], BaseException] | None = None
         self.callers: frozenset[str] | None = None
         self.limiter: Limiter | None = None
         self.screened = any(streams)
@@ -124,6 +127,10 @@ class MethodEntry:
         # A stream waits for its peer, however fast its last handler was.
         self.fast = self._mean_s < FAST_HANDLER_S and not any(self.streams)
         self.unremarkable_s = max(0.0, FAST_HANDLER_S - 2.0 * self._mean_s)
+
+    def sent_for(self, exc: BaseException) -> BaseException:
+        """Return the `RpcError` that carries a declared exception; any other one as it is."""
+        return exc if self.declared is None else self.declared(exc)
 
     def note_overdue(self) -> None:
         """Count as slow until the next run is measured: one has kept a loop waiting."""

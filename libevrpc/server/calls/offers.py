@@ -2,34 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from google.protobuf.descriptor import ServiceDescriptor
 
+from libevrpc.gen.internal_pb2 import MethodDescription, ServiceDescription
 from libevrpc.protocols.events import Streams
 
-
-@dataclass(frozen=True, slots=True)
-class OfferedMethod:
-    """A method of a plain object.
-
-    Attributes:
-        signature: for callers, so without the controller.
-        takes_base64: its parameters declare bytes, and it takes the keyword `BASE64_KEY`.
-    """
-
-    signature: str
-    streams: Streams
-    takes_base64: bool = False
+if TYPE_CHECKING:
+    from libevrpc.call.contract import Contract
 
 
 @dataclass(frozen=True, slots=True)
 class ObjectOffer:
-    """A plain object; `methods_by_name` is named as in a `ServiceDescriptor`."""
+    """A plain object, or with a `contract` a typed service. It is not changed once it is served."""
 
-    name: str
-    methods_by_name: Mapping[str, OfferedMethod]
+    description: ServiceDescription
+    contract: Contract | None = None
+
+    @classmethod
+    def empty(cls, name: str, contract: Contract | None = None) -> ObjectOffer:
+        """Return an offer without methods."""
+        return cls(ServiceDescription(name=name, plain=True, typed=bool(contract)), contract)
+
+    def add_method(self, name: str, signature: str, streams: Streams) -> MethodDescription:
+        """Add a method and return its description. `signature` leaves the controller out."""
+        return self.description.methods.add(
+            name=name,
+            signature=signature,
+            streams_requests=streams[0],
+            streams_responses=streams[1],
+        )
+
+    @property
+    def name(self) -> str:
+        """The name of the service."""
+        return self.description.name
+
+    @property
+    def methods_by_name(self) -> dict[str, MethodDescription]:
+        """Its methods, as a `ServiceDescriptor` has them."""
+        return {each.name: each for each in self.description.methods}
 
 
 Offer = ServiceDescriptor | ObjectOffer

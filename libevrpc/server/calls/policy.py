@@ -20,6 +20,7 @@ from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
 from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.calls.stop_notice import StopNotice
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +43,7 @@ class CallPolicy:
 
     Attributes:
         context: the context variables at the server's start; each call runs in a copy.
+        stop_notice: set once a stop has closed the ports, and new calls are refused.
         lock: of the limiters.
         callbacks: runs those that handlers have added for the end of their calls.
         gate: for `libevrpc.testing`: gets a call's method and what closes its connection, and
@@ -54,6 +56,7 @@ class CallPolicy:
     def __init__(self, settings: ServerSettings, interceptors: Iterable[Interceptor]) -> None:
         self.chain = Chain(interceptors)
         self.context = contextvars.Context()
+        self.stop_notice = StopNotice()
         self.lock = threading.Lock()
         self.gate: Callable[[MethodEntry, Callable[[str], None]], RpcError | None] | None = None
         self.callbacks = SerialThread("libevrpc-callbacks", linger_s=0.2)

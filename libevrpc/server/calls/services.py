@@ -7,14 +7,15 @@ import logging
 import sys
 from collections.abc import Callable, Iterable
 from functools import partial
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar, get_type_hints
+from typing import Any, TypeVar
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, EncodeError
 
-from libevrpc.call.interception import is_async
+from libevrpc.call.interception import is_async, is_generator
+from libevrpc.call.service import services_in
 from libevrpc.config.inifile import nearest
+from libevrpc.encoding.hints import UnreadableHintError, hint_of, hint_or, is_record
 from libevrpc.encoding.protobufs import (
     JsonRules,
     format_text,
@@ -26,21 +27,19 @@ from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode, UsageErr
 from libevrpc.protocols.engine import ObjectShape
 from libevrpc.server.calls.chain import is_non_blocking, start_non_blocking
 from libevrpc.server.calls.handlers import (
+    INLINE_MARK,
+    is_inline,
     protobuf_handler,
     public_methods,
     signatures_behind,
     with_controller,
 )
 from libevrpc.server.calls.methods import MethodEntry
-from libevrpc.server.calls.offers import ObjectOffer, OfferedMethod
-
-if TYPE_CHECKING:
-    from libevrpc.encoding.gob import Schema
+from libevrpc.server.calls.offers import ObjectOffer
 
 log = logging.getLogger(__name__)
 
 _Handler = TypeVar("_Handler", bound=Callable[..., Any])
-_INLINE_MARK = "__evrpc_inline__"
 _USUAL_JSON = JsonRules()
 _CALL_OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type", "result", "mode")
 """Arguments of a client's `call`, beside those of the method; see docs/guide.md."""
@@ -76,7 +75,7 @@ def service_entries(
         called, takes_controller = with_controller(handler, method)
         if method.server_streaming and is_non_blocking(handler):
             called, takes_controller = partial(_start_non_blocking, handler), True
-        if _is_generator(handler) and not method.server_streaming:
+        if is_generator(handler) and not method.server_streaming:
             raise UsageError(f"{method.full_name} is a generator, and the .proto has one response")
         entries.append(
             MethodEntry(
@@ -84,7 +83,7 @@ def service_entries(
                 method.name,
                 called,
                 takes_controller=takes_controller,
-                inline=method.name in names or _is_inline(handler),
+                inline=method.name in names or is_inline(handler),
                 decode=_protobuf_decoder(method, json),
                 encode=_protobuf_encoder(method, json),
                 is_async=is_async(handler),
@@ -168,28 +167,52 @@ def _unimplemented(method: MethodDescriptor) -> Any:
 # -- plain objects ---------------------------------------------------------------------------
 
 
-def object_service(
+def object_services(
     target: object,
-    name: str | None,
+    name: str | type | None,
     *,
     inline: bool | Iterable[str] = False,
     methods: Iterable[str] | None = None,
+) -> list[tuple[ObjectOffer, list[MethodEntry]]]:
+    """Make the entries of each typed service that an object implements, or of a plain object.
+
+    The arguments and errors are those of `RpcServer.add_object`.
+    """
+    own = target if isinstance(target, type) else type(target)
+    kinds = [name] if isinstance(name, type) else services_in(own)
+    if not kinds:
+        assert not isinstance(name, type)
+        return [_plain_service(target, name, inline, methods)]
+    from libevrpc.call.contract import contract_of  # loads msgspec
+    from libevrpc.server.calls.typed_services import typed_service
+
+    contracts = list(map(contract_of, kinds))
+    names = " and ".join(each.name for each in contracts)
+    if methods is not None:
+        raise UsageError(f"methods: {names} is typed, so only the methods of its class are served")
+    if isinstance(name, str) and (contracts[1:] or not name):
+        raise UsageError(f"name = {name!r} cannot be the name of {names}")
+    inlined = _inline_names(inline, [key for each in contracts for key in each.methods], names)
+    return [
+        typed_service(target, each, name if isinstance(name, str) else each.name, inlined)
+        for each in contracts
+    ]
+
+
+def _plain_service(
+    target: object, name: str | None, inline: bool | Iterable[str], methods: Iterable[str] | None
 ) -> tuple[ObjectOffer, list[MethodEntry]]:
     """Make the entries of a plain object: its public methods, under `name` or that of its class.
 
     A method with a parameter `controller` gets the controller there. If its only other parameter
     is a dataclass, it gets one, made of a map or of keyword arguments.
-
-    Raises:
-        UsageError: the object has no public method, or one whose parameters or annotations cannot
-            be read, the name is empty, or `inline` names an unknown method.
     """
     name = type(target).__name__ if name is None else name
     if not name:
         raise UsageError("a plain object needs a service name, such as name='Foo'")
     functions = public_methods(target, name, methods)
     names = _inline_names(inline, functions, name)
-    entries, offered = [], {}
+    offer, entries = ObjectOffer.empty(name), []
     for attribute, function in functions.items():
         handler, takes_controller = _object_handler(function, f"{name}.{attribute}")
         _warn_of_options(function, f"{name}.{attribute}")
@@ -203,17 +226,17 @@ def object_service(
                 attribute,
                 handler,
                 takes_controller=takes_controller,
-                inline=attribute in names or _is_inline(function),
+                inline=attribute in names or is_inline(function),
                 decode=_arguments_decoder(shape),
                 encode=_result_encoder(function),
                 shape=shape,
                 is_async=is_async(function),
-                streams=(False, _is_generator(function)),
+                streams=(False, is_generator(function)),
             )
         )
-        streams, takes_base64 = entries[-1].streams, bool(shape.byte_arguments)
-        offered[attribute] = OfferedMethod(shown_signature(function), streams, takes_base64)
-    return ObjectOffer(name, offered), entries
+        described = offer.add_method(attribute, shown_signature(function), entries[-1].streams)
+        described.takes_base64 = bool(shape.byte_arguments)
+    return offer, entries
 
 
 def _warn_of_options(function: Callable[..., Any], label: str) -> None:
@@ -225,7 +248,7 @@ def _warn_of_options(function: Callable[..., Any], label: str) -> None:
         and each.name != "controller"
     ]
     if len(names) == 1:  # the fields of a sole dataclass may be passed as keywords
-        names += getattr(_annotation(function, names[0])[0], "__dataclass_fields__", ())
+        names += getattr(hint_or(function, names[0], None), "__dataclass_fields__", ())
     for name in filter(_CALL_OPTIONS.__contains__, names):
         log.warning(
             "%s: %s= is an option of a client's %s and does not reach the method; rename the"
@@ -305,12 +328,14 @@ def shown_signature(function: Callable[..., Any]) -> str:
 
 
 def _shape_of(function: Callable[..., Any]) -> ObjectShape:
-    """Read a method's signature; annotations that gob cannot express are left out.
+    """Read a method's signature.
 
     Raises:
         UsageError: the annotation of its only parameter cannot be read. Without it, the method
             would get a dict instead of a dataclass.
     """
+    from libevrpc.encoding.objects import ByteArguments
+
     parameters = [
         each for each in inspect.signature(function).parameters.values()
         if each.name != "controller"
@@ -319,23 +344,17 @@ def _shape_of(function: Callable[..., Any]) -> ObjectShape:
         p.name for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)
     )
     single = len(names) == len(parameters) == 1
-    argument = None
-    if single:
-        annotation, problem = _annotation(function, names[0])
-        if problem:
-            raise UsageError(
-                f"parameter {names[0]}: its annotation cannot be read: {problem}; import it where"
-                " the program runs, not for a type checker alone, or leave the annotation out"
-            )
-        argument = _schema(annotation)
+    try:
+        argument = hint_of(function, names[0]) if single else None
+    except UnreadableHintError as exc:
+        raise UsageError(
+            f"parameter {names[0]}: its annotation cannot be read: {exc}; import it where"
+            " the program runs, not for a type checker alone, or leave the annotation out"
+        ) from None
     takes = names if len(names) == len(parameters) else (*names, "*")
-    result = _schema(_annotation(function, "return")[0])
-    if argument is not None and argument.is_struct:
-        return ObjectShape(takes, single, argument, result)
-    from libevrpc.encoding.objects import ByteArguments
-
-    hinted = [(each, _annotation(function, each.name)[0]) for each in parameters]
-    return ObjectShape(takes, single, argument, result, ByteArguments(hinted))
+    hinted = [(each, hint_or(function, each.name, None)) for each in parameters]
+    byte_arguments = None if is_record(argument) else ByteArguments(hinted)
+    return ObjectShape(takes, single, argument, hint_or(function, "return", None), byte_arguments)
 
 
 def _result_encoder(function: Callable[..., Any]) -> Callable[[Any, int], bytes]:
@@ -343,37 +362,12 @@ def _result_encoder(function: Callable[..., Any]) -> Callable[[Any, int], bytes]
     from libevrpc.encoding.byte_places import places_of
     from libevrpc.encoding.objects import encode_value
 
-    places = places_of(_annotation(function, "return")[0])
-    if places is not None and _is_generator(function):
+    places = places_of(hint_or(function, "return", None))
+    if places is not None and is_generator(function):
         places = places.rest
     if places is None:
         return encode_value
     return lambda result, content_type: encode_value(result, content_type, places)
-
-
-def _annotation(function: Callable[..., Any], name: str) -> tuple[Any, str]:
-    """Return the annotation of a parameter, or of "return", and why it cannot be read."""
-    function = inspect.unwrap(getattr(function, "__func__", function))
-    try:
-        annotations = getattr(function, "__annotations__", {})
-        if name not in annotations:
-            return None, ""
-        alone = SimpleNamespace(__annotations__={name: annotations[name]})
-        known = getattr(function, "__globals__", {})
-        return get_type_hints(alone, known, include_extras=True)[name], ""
-    except (NameError, AttributeError, TypeError, SyntaxError) as exc:
-        return None, str(exc)
-
-
-def _schema(annotation: Any) -> Schema | None:
-    if annotation in (None, type(None)):
-        return None
-    from libevrpc.encoding.gob import schema_of  # for objects with annotations only
-
-    try:
-        return schema_of(annotation)
-    except (UsageError, TypeError):
-        return None
 
 
 def _arguments_decoder(
@@ -386,12 +380,11 @@ def _arguments_decoder(
     """
     from libevrpc.encoding.objects import decode_arguments
 
-    schema = shape.argument
-    if schema is None or not schema.is_struct:
+    if not is_record(shape.argument):
         return shape.byte_arguments.decode if shape.byte_arguments else decode_arguments
-    from libevrpc.encoding.typed_values import to_type
+    from libevrpc.encoding.conversion import converter
 
-    [name] = shape.names
+    [name], convert = shape.names, converter(shape.argument, lenient=True)
 
     def decode(payload: bytes, content_type: int) -> tuple[list[Any], dict[str, Any]]:
         positional, keywords = decode_arguments(payload, content_type)
@@ -400,7 +393,7 @@ def _arguments_decoder(
             keywords = {}
         if len(positional) == 1 and not keywords:
             try:
-                positional = [to_type(positional[0], schema)]
+                positional = [convert(positional[0])]
             except ProtocolError as exc:
                 raise RpcError.from_errno(Errno.BAD_REQUEST, f"argument {name}: {exc}") from None
         return positional, keywords
@@ -417,7 +410,7 @@ def inline(function: _Handler) -> _Handler:
     This saves two thread switches a call. Only for handlers that finish within a fraction of
     a millisecond: while one runs, every connection of its pool thread waits.
     """
-    setattr(function, _INLINE_MARK, True)
+    setattr(function, INLINE_MARK, True)
     return function
 
 
@@ -435,12 +428,3 @@ def _inline_names(inline: object, methods: Iterable[str], service: str) -> froze
     for name in names - known:
         raise UsageError(f"{service} has no method {name!r} to inline{nearest(str(name), known)}")
     return names
-
-
-def _is_inline(handler: Callable[..., Any]) -> bool:
-    return bool(getattr(handler, _INLINE_MARK, False))
-
-
-def _is_generator(function: Callable[..., Any]) -> bool:
-    plain = inspect.unwrap(function)
-    return inspect.isgeneratorfunction(plain) or inspect.isasyncgenfunction(plain)

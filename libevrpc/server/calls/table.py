@@ -32,6 +32,7 @@ from libevrpc.server.calls.history import CallHistory
 from libevrpc.server.calls.internal import check_internal
 from libevrpc.server.calls.methods import MethodEntry, MethodTable
 from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.executors.executors import Executors
 
@@ -424,6 +425,11 @@ class CallTable(TableCore):
         with self.host.policy.lock:
             self._end_hooks = self._end_hooks or EndHooks()
             return self._end_hooks
+
+    @property
+    def stop_notice(self) -> StopNotice:
+        """For `ServerController.stopping`."""
+        return self.host.policy.stop_notice
 
     def identities(self, call: ServerCall) -> tuple[str, ...]:
         """See `CallOwner`."""

@@ -51,12 +51,20 @@ class CoroutineRunner:
 
     def wait_for(self, awaitable: Awaitable[object]) -> object:
         """Await something on the loop, and return its result. For any other thread."""
-        return asyncio.run_coroutine_threadsafe(
-            asyncio.wait_for(awaitable, None), self._loop
-        ).result()
 
-    def stop(self, timeout_s: float) -> None:
-        """Wait until the handlers have ended, then end an own loop. For any other thread."""
+        async def run() -> tuple[object, BaseException | None]:
+            try:
+                return await awaitable, None
+            except (SystemExit, KeyboardInterrupt) as exc:  # asyncio would end the loop's run
+                return None, exc
+
+        result, error = asyncio.run_coroutine_threadsafe(run(), self._loop).result()
+        if error is not None:
+            raise error
+        return result
+
+    def finish(self, timeout_s: float) -> None:
+        """Wait until the handlers have ended. For any other thread."""
         ended = threading.Event()
 
         def wait() -> None:
@@ -66,6 +74,10 @@ class CoroutineRunner:
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(wait)
             ended.wait(timeout_s)
+
+    def stop(self, timeout_s: float) -> None:
+        """Cancel the handlers that are left, and end an own loop. For any other thread."""
+        with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._end)
         if self._thread is not None:
             self._thread.join(timeout_s)

@@ -5,52 +5,89 @@ from __future__ import annotations
 import os
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from time import monotonic
 from typing import Any
 
 from libevrpc import native
-from libevrpc.observe.metrics import BUCKETS_S, Metric, exposition, single
+from libevrpc.errors import RpcError
+from libevrpc.observe.metrics import BUCKETS_S, Histogram, Metric, exposition, families_of, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.protocols.http.report import Report, Table, render
 from libevrpc.server.calls.history import PastCall
-from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.monitoring.figures import Figures, MethodFigures, ProcessRow
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.registration import Standing
 from libevrpc.server.thread_pool import PoolThread
 
+Whole = tuple[str, Callable[[bool], Figures]]
+"""The common address of several processes, and what returns their sum; see `Parent.gather`."""
+
 
 class Monitor:
-    """Reads a running server for one page, without a lock."""
+    """Reads a running server for one page, without a lock.
+
+    Args:
+        address: at which this process alone is reached.
+        number: of this process among several, from 1; 0: there is only one.
+    """
 
     def __init__(
-        self, address: str, pool: Sequence[PoolThread], counts: ServerStatistics, standing: Standing
+        self,
+        address: str,
+        number: int,
+        pool: Sequence[PoolThread],
+        counts: ServerStatistics,
+        standing: Standing,
     ) -> None:
-        self._address, self._pool, self._counts, self._standing = address, pool, counts, standing
+        self._address = f"{address} (process {number})" if number else address
+        self._pool, self._counts, self._standing = pool, counts, standing
         self._settings = pool[0].calls.settings
-        self._entries = {
-            k: each for k, each in pool[0].calls.methods.by_name.items() if not each.internal
-        }
         self._sessions = [
             (n, each) for n, thread in enumerate(pool) for each in list(thread.sessions)
         ]
-        self._running = Counter(
+
+    def figures(self, pages: Pages | None = None) -> Figures:
+        """Return the figures of this process; with `pages` also the program's own metrics."""
+        running = Counter(
             c.entry for _, each in self._sessions for c in list(each.calls.in_flight.values())
         )
-        self._errors: Counter[tuple[str, str, str]] = Counter()
-        for thread in pool:
-            self._errors.update(dict(thread.calls.history.errors))
+        errors: Counter[tuple[str, str, str]] = Counter()
+        for thread in self._pool:
+            errors.update(dict(thread.calls.history.errors))
+        methods = {
+            name: MethodFigures(
+                "inline" if each.inline else "asyncio" if each.is_async else "workers",
+                each.calls,
+                running[each],
+                each.limiter.limit if each.limiter else None,
+                list(each.latency.counts),
+                each.latency.sum_s,
+            )
+            for name, each in self._pool[0].calls.methods.by_name.items()
+            if not each.internal
+        }
+        families = families_of(each for read in pages.metrics for each in read()) if pages else ()
+        return Figures(self._counts, self._state(), methods, dict(errors), families)
 
-    def page(self, request: HttpRequest, pages: Pages) -> HttpReply:
-        """Return the page that the request names."""
-        if request.head.path != "/metrics":
-            reports = {"/connections": self._connections, "/rpcz": self._past_calls}
-            return render(request, reports.get(request.head.path, self._status)(), pages.menu)
+    def page(self, request: HttpRequest, pages: Pages, whole: Whole | None = None) -> HttpReply:
+        """Return the page that the request names; with `whole`, that of all processes."""
+        path = request.head.path
+        if path in ("/connections", "/rpcz"):
+            report = self._connections() if path == "/connections" else self._past_calls()
+            return render(request, report, pages.menu)
         try:
-            text = exposition(each for read in (self._metrics, *pages.metrics) for each in read())
+            figures = whole[1](path == "/metrics") if whole else self.figures()
+            if path != "/metrics":
+                title = f"Server {whole[0] if whole else self._address}"
+                return render(request, self._status(title, figures), pages.menu)
+            own = () if whole else (each for read in pages.metrics for each in read())
+            text = exposition([*self._metrics(figures), *own], figures.families if whole else None)
         except ImportError:
             return HttpReply.text(501, "/metrics needs: pip install 'libevrpc[metrics]'\n")
+        except RpcError as error:
+            return HttpReply.text(503, f"{error.text}; ask each process at its own port\n")
         return HttpReply(200, text, (("Content-Type", "text/plain; version=0.0.4; charset=utf-8"),))
 
     def _state(self) -> str:
@@ -60,12 +97,12 @@ class Monitor:
             return "DRAINING"
         return "SERVING" if self._standing.ready else "NOT_READY"
 
-    def _status(self) -> Report:
-        counts, errors = self._counts, Counter[tuple[str, ...]]()
-        for key, number in self._errors.items():
+    def _status(self, title: str, figures: Figures) -> Report:
+        counts, errors = figures.counts, Counter[tuple[str, ...]]()
+        for key, number in figures.errors.items():
             errors[key[:2]] += number
         facts = {
-            "state": self._state(),
+            "state": figures.state,
             "connections": counts.connections,
             "in_flight": counts.in_flight,
             "waiting": counts.waiting,
@@ -78,18 +115,22 @@ class Monitor:
         rows = [
             (
                 "/".join(name),
-                "inline" if each.inline else "asyncio" if each.is_async else "workers",
+                each.runs,
                 each.calls,
                 errors[name],
-                self._running[each],
-                each.limiter and each.limiter.limit,
-                *_latency_ms(each),
+                each.in_flight,
+                each.limit,
+                *_latency_ms(each.latency()),
             )
-            for name, each in sorted(self._entries.items())
+            for name, each in sorted(figures.methods.items())
         ]
         columns = "method runs calls errors in_flight limit mean_ms p50_below_ms p99_below_ms"
-        table = Table("methods", columns, rows, "Since the start of this process.")
-        return Report(f"Server {self._address}", facts, [table])
+        if not figures.processes:
+            table = Table("methods", columns, rows, "Since the start of this process.")
+            return Report(title, facts, [table])
+        table = Table("methods", columns, rows, "Of all processes, since the start of the server.")
+        processes = Table("processes", " ".join(ProcessRow._fields), figures.processes)
+        return Report(title, facts, [table, processes])
 
     def _connections(self) -> Report:
         names = "accepted", "overflowed", "timed_out"
@@ -125,18 +166,18 @@ class Monitor:
         facts = {name: getattr(self._counts, name) for name in names}
         return Report(f"Recent calls of {self._address}", facts, tables)
 
-    def _metrics(self) -> Iterator[Metric]:
-        counts, entries, by = self._counts, self._entries.items(), ("service", "method")
-        calls = {name: each.calls for name, each in entries}
-        running = {name: self._running[each] for name, each in entries}
-        times = {name: each.latency for name, each in entries if each.calls}
-        limits = {name: each.limiter.limit for name, each in entries if each.limiter}
+    def _metrics(self, figures: Figures) -> Iterator[Metric]:
+        counts, methods, by = figures.counts, figures.methods.items(), ("service", "method")
+        calls = {name: each.calls for name, each in methods}
+        running = {name: each.in_flight for name, each in methods}
+        times = {name: each.latency() for name, each in methods if each.calls}
+        limits = {name: each.limit for name, each in methods if each.limit is not None}
         loops = {(str(number),): each for number, each in enumerate(counts.connections_per_loop)}
         names = "workers", "queue_max", "connections_max", "calls_per_connection_max"
         settings = {(name,): getattr(self._settings, name) for name in names}
         yield Metric("counter", "server_calls_total", "Calls admitted", by, calls)
         yield Metric(
-            "counter", "server_errors_total", "Failed or refused", (*by, "code"), self._errors
+            "counter", "server_errors_total", "Failed or refused", (*by, "code"), figures.errors
         )
         yield Metric("histogram", "server_call_seconds", "From request to result", by, times)
         yield Metric("gauge", "server_calls_in_flight", "Calls not answered yet", by, running)
@@ -146,16 +187,16 @@ class Monitor:
         for name in ("accepted", "overflowed", "timed_out"):
             yield single(f"server_connections_{name}_total", "Connections", getattr(counts, name))
         yield single(
-            "server_ready", "0: drained, not ready or stopping", self._state() == "SERVING"
+            "server_ready", "0: drained, not ready or stopping", figures.state == "SERVING"
         )
         yield single("server_calls_waiting", "Calls that wait for a worker", counts.waiting)
         yield single("server_worker_threads", "Workers started", counts.worker_threads)
         yield single("server_worker_busy_seconds_total", "Time in calls", counts.worker_busy_s)
 
 
-def _latency_ms(entry: MethodEntry) -> list[float | None]:
+def _latency_ms(latency: Histogram) -> list[float | None]:
     """Return the mean, and the bounds of the buckets with the median and the 99th percentile."""
-    counts, sum_s = entry.latency.read()
+    counts, sum_s = latency.read()
     if not counts[-1]:
         return [None] * 3
     bounds = [*(each * 1000.0 for each in BUCKETS_S), None]

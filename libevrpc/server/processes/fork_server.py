@@ -20,6 +20,7 @@ from functools import partial
 import psutil
 
 from libevrpc.errors import UsageError
+from libevrpc.observe import exporters
 from libevrpc.observe.failures import get_logger
 from libevrpc.server.processes.forks import exit_now, flush_output
 
@@ -37,13 +38,15 @@ def require_one_thread(processes: int) -> None:
     others = [
         each.name
         for each in threading.enumerate()
-        if each is not threading.current_thread() and each.name != _LOG_THREAD
+        if each is not threading.current_thread()
+        and each.name != _LOG_THREAD
+        and not each.name.startswith(exporters.THREAD_PREFIX)
     ]
     if others:
         raise UsageError(
             f"processes = {processes} forks, and other threads run ({', '.join(others[:3])}):"
-            " start the server before centers, clients and threads of your own; a program can have"
-            " one such server"
+            " start the server before centers, clients and threads of your own, or start those in"
+            " a hook, on_start; a program can have one such server"
         )
 
 
@@ -83,6 +86,12 @@ class ForkServer:
         with contextlib.suppress(psutil.Error):
             self._children[pid] = psutil.Process(pid)
         return pid, ours
+
+    def processor_s(self, pid: int) -> float:
+        """Return the processor time that a child has used; 0 if that cannot be read."""
+        with contextlib.suppress(KeyError, psutil.Error):
+            return float(sum(self._children[pid].cpu_times()[:2]))
+        return 0.0
 
     def end(self, pid: int) -> str:
         """Kill a child unless it has exited; return how it ended. Once for each child.
@@ -165,7 +174,7 @@ def _fork(run: Callable[[], None], unused: socket.socket) -> int:
     """Call `run` in a new process, which never returns into the program; return its id."""
     flush_output()  # or both processes would write what is buffered
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # about `_LOG_THREAD`, from 3.12 on
+        warnings.simplefilter("ignore", DeprecationWarning)  # about those threads, from 3.12 on
         pid = os.fork()
     if pid:
         return pid

@@ -3,25 +3,18 @@
 Parent and child exchange msgpack arrays over a socket pair. The end of that stream is the end of
 the other process.
 
-    to the child:   state STATE (first, and at each change) | report NUMBER | stop DRAIN_S | abort
-                    | steered NUMBER CODE RESPONSE_OR_TEXT
-    to the parent:  ready ADDRESS | error TEXT | statistics NUMBER FIELDS | stopping DRAIN_S
-                    | steer NUMBER REQUEST WHO
+    to the child:   state STATE (first, and at each change) | report NUMBER WITH_FAMILIES
+                    | stop DRAIN_S | abort | answer NUMBER CODE BYTES_OR_TEXT
+    to the parent:  hooks RUNNING | ready ADDRESS | error TEXT | figures NUMBER FIELDS
+                    | stopping DRAIN_S | steer NUMBER REQUEST WHO | gather NUMBER WITH_FAMILIES
 """
 
 from __future__ import annotations
 
-import contextlib
-import itertools
 import logging
-import os
-import queue
-import select
-import signal
-import socket
 import threading
-from collections.abc import Callable
-from dataclasses import astuple, dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -29,62 +22,35 @@ import msgpack
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, RpcError, StatusCode
-from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
+from libevrpc.gen.internal_pb2 import SteerRequest
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.net.transport import Transport
-from libevrpc.server.calls.handler_times import MethodStatistics
+from libevrpc.observe.metrics import Family, joined_families
 from libevrpc.server.calls.internal import outcome_of
-from libevrpc.server.monitoring.statistics import ServerStatistics, summed, totals_of
+from libevrpc.server.monitoring.figures import Figures, ProcessRow, added
+from libevrpc.server.processes.child import CHECK_S, REPORT_S, ChildServer, run_child
 from libevrpc.server.processes.fork_server import ForkServer
-from libevrpc.server.processes.forks import reset_signals_in_children
-from libevrpc.server.steering import Steering
 
 log = logging.getLogger(__name__)
 
 _START_S = 30.0
-"""How long children may take until they listen."""
-_REPORT_S = 1.0
-"""How often a child sends its counters unasked, and how long the parent waits for new ones."""
-_CHECK_S = 0.1
-"""How often a child checks for SIGTERM and for the end of its server."""
+"""How long a child may be silent until it listens, beside its start hooks."""
+_TURN_S = 0.5
+"""How often the parent looks for frozen children."""
+_SILENT_S = 2.0
+"""A child that has been silent for this long has missed a report."""
 _REPLACE_S_MIN, _REPLACE_S_MAX = 0.05, 10.0
 """Delay before a child is replaced; it doubles while children live shorter than the maximum."""
 _EXIT_S = 10.0
 """How long a child may take beyond `drain_s`, for its registry and its threads, until SIGKILL."""
 _ABORT_S = 1.0
 """The same after the second signal."""
-_STEER_S = 60.0
-"""How long a child waits for the parent to carry out a command."""
+_BUSY_FACTOR = 6
+"""A silent child that computes gets so many times `process_timeout_s`: one long call of C code can
+hold the GIL."""
 _UNSENT_BYTES_MAX = 16 * 1024 * 1024
 """A child that leaves this much unread is killed."""
-
-
-@dataclass(frozen=True, slots=True)
-class ChildServer:
-    """The server as a child process uses it; `stop` is also what the parent stops itself by.
-
-    Attributes:
-        start: begins to serve as the child with this number, from 1; returns its own address.
-        apply: takes over what the parent has changed since the fork.
-        stop, wait, statistics: as those of `RpcServer`.
-        abort: makes a stop end at once.
-        stop_drain_s: returns the `drain_s` of the stop; None until `stop` is called.
-        ended: called in the parent with the number of a child that has ended.
-        release: closes this process's descriptors of the common listening sockets.
-        steering: that of a child passes commands on to that of the parent.
-    """
-
-    start: Callable[[int], str]
-    apply: Callable[[dict[str, Any]], None]
-    stop: Callable[[float | None], None]
-    wait: Callable[[float], bool]
-    statistics: Callable[[], ServerStatistics]
-    abort: Callable[[], None]
-    stop_drain_s: Callable[[], float | None]
-    ended: Callable[[int], None]
-    release: Callable[[], None]
-    steering: Steering
 
 
 class _Child:
@@ -96,7 +62,11 @@ class _Child:
         self.transport = transport
         self.started_s = monotonic_s()
         self.address = self.error = ""
-        self.statistics = summed([])
+        self.figures = Figures()
+        self.families: Sequence[Family] = ()  # the last ones that it has sent
+        self.in_hooks = False
+        self.silent_s = 0.0
+        self.used_s = self.computed_s = 0.0  # its processor time, and when in its silence that grew
         self.reported = 0  # number of the last `report` that it has answered
         self._group = group
         self._unpacker = msgpack.Unpacker(use_list=False)
@@ -104,6 +74,20 @@ class _Child:
     def send(self, *message: object) -> None:
         if not self.transport.send(msgpack.packb(message)):
             self.transport.close("it does not read")
+
+    def row(self, report: int) -> ProcessRow:
+        """Return it for the table of processes, after it was asked for this `report`."""
+        counts, missing = self.figures.counts, self.address and self.reported < report
+        state = "UNREACHABLE" if missing else self.figures.state
+        return ProcessRow(
+            self.number,
+            self.pid,
+            self.address,
+            state,
+            counts.connections,
+            counts.in_flight,
+            counts.calls,
+        )
 
     def on_bytes(self, data: bytes) -> None:
         self._unpacker.feed(data)
@@ -123,28 +107,34 @@ class ProcessGroup:
 
     It forks when it is made: no other thread may run then.
 
+    Args:
+        timeout_s: the setting `process_timeout_s`.
+
     Attributes:
         failure: why the group has stopped the server; empty: it has not.
     """
 
-    def __init__(self, size: int, server: ChildServer, state: dict[str, Any]) -> None:
+    def __init__(
+        self, size: int, server: ChildServer, state: dict[str, Any], timeout_s: float
+    ) -> None:
         self.failure = ""
-        self._forks = ForkServer(partial(_run_child, server), server.release)
+        self._forks = ForkServer(partial(run_child, server), server.release)
         server.release()
-        self._size = size
+        self._size, self._timeout_s = size, timeout_s
         self._server = server
         self._loop = EventLoop("libevrpc-processes")
         self._commands = SerialThread("libevrpc-commands")
+        self._pages = SerialThread("libevrpc-pages")
         self._changed = threading.Condition()  # of all that follows
         self._state = state
         self._children: dict[int, _Child] = {}
         self._delays_s: dict[int, float] = {}
-        self._totals = summed([])  # of children that have ended
+        self._totals = added([])  # of children that have ended
         self._reports = 0
         self._started = self._stopping = False
 
-    def start(self) -> None:
-        """Start the children; return once all listen.
+    def start(self, interrupted: Callable[[], bool]) -> None:
+        """Start the children; return once all listen, or `interrupted` returns True.
 
         Raises:
             ConfigError: one cannot start; the caller stops the others.
@@ -152,12 +142,12 @@ class ProcessGroup:
         self._loop.start()
         for number in range(1, self._size + 1):
             self._loop.post(partial(self._start_child, number))
+        self._loop.post(self._check_silence)
         with self._changed:
-            in_time = self._changed.wait_for(
-                lambda: self.failure or len(self.addresses()) == self._size, _START_S
-            )
-            if self.failure or not in_time:
-                raise ConfigError(self.failure or f"processes did not start in {_START_S:g} s")
+            while not (self.failure or len(self.addresses()) == self._size or interrupted()):
+                self._changed.wait(CHECK_S)
+            if self.failure:
+                raise ConfigError(self.failure)
             self._started = True
 
     def addresses(self) -> tuple[str, ...]:
@@ -172,16 +162,27 @@ class ProcessGroup:
             self._state = state
             self._send("state", state)
 
-    def statistics(self) -> ServerStatistics:
-        """Return the sum over all children; a silent one counts with its last report."""
+    def figures(self, with_families: bool = False) -> Figures:
+        """Return the sum over all children so far; a silent one counts with its last report.
+
+        Args:
+            with_families: ask for the metrics that the program has added, too.
+        """
         with self._changed:
             self._reports = number = self._reports + 1
-            self._send("report", number)
-            children = self._children.values()
-            self._changed.wait_for(
-                lambda: all(child.reported >= number for child in children), _REPORT_S
+            self._send("report", number, with_families)
+            listening = (self._children[each] for each in sorted(self._children))
+            asked = [each for each in listening if each.address and each.silent_s < _SILENT_S]
+            self._changed.wait_for(lambda: all(each.reported >= number for each in asked), REPORT_S)
+            children = [self._children[each] for each in sorted(self._children)]
+            rows = [each.row(number) for each in children]
+            shown = (
+                replace(each.figures, state=row.state)
+                for each, row in zip(children, rows, strict=True)
             )
-            return summed([self._totals, *(child.statistics for child in children)])
+            total = added([self._totals, *shown])
+            families = joined_families({each.number: each.families for each in children})
+        return replace(total, families=families if with_families else (), processes=rows)
 
     def stop(self, drain_s: float, abort: threading.Event) -> None:
         """Drain all children together, until `abort` is set; kill those that do not end. Once."""
@@ -189,9 +190,12 @@ class ProcessGroup:
             self._stopping = True
             self._loop.post(self._forks.release)
             self._send("stop", drain_s)
+            for child in list(self._children.values()):
+                if child.in_hooks:  # it has no calls, and reads no message before they return
+                    child.transport.close("it is still starting")
             until_s = monotonic_s() + drain_s + _EXIT_S
             while self._children and not abort.is_set() and monotonic_s() < until_s:
-                self._changed.wait(_CHECK_S)
+                self._changed.wait(CHECK_S)
             self._send("abort")
             self._changed.wait_for(lambda: not self._children, _ABORT_S)
             for child in self._children.values():
@@ -243,16 +247,21 @@ class ProcessGroup:
     def on_message(self, child: _Child, message: tuple[Any, ...]) -> None:
         """Take a message of a child."""
         with self._changed:
+            child.silent_s = 0.0
             match message:
                 case "ready", address:
                     child.address = address
                     log.info("process %d pid=%d listens on %s", child.number, child.pid, address)
                 case "error", text:
                     child.error = text
-                case "statistics", number, (*counters, methods):
+                case "hooks", running:
+                    child.in_hooks = running
+                case "figures", number, fields:
                     child.reported = max(child.reported, number)
-                    counters.append(tuple(MethodStatistics(*each) for each in methods))
-                    child.statistics = ServerStatistics(*counters)
+                    child.figures = Figures.unpacked(fields)
+                    child.families = child.figures.families or child.families
+                case "gather", number, with_families:
+                    self._pages.run(partial(self._gather, child, number, with_families))
                 case "stopping", drain_s:
                     self._stop_server(drain_s)
                 case "steer", number, request, who:
@@ -263,9 +272,40 @@ class ProcessGroup:
         """Carry out a command that a child has received. On a thread that may block."""
         outcome = outcome_of(self._server.steering.steer, SteerRequest.FromString(request), who)
         if isinstance(outcome, RpcError):
-            child.send("steered", number, int(outcome.code), outcome.text)
+            child.send("answer", number, int(outcome.code), outcome.text)
         else:
-            child.send("steered", number, 0, outcome.SerializeToString())
+            child.send("answer", number, 0, outcome.SerializeToString())
+
+    def _gather(self, child: _Child, number: int, with_families: bool) -> None:
+        """Send a child the figures for a page of the common port. On a thread that may block."""
+        packed = msgpack.packb(self.figures(with_families).packed())
+        if len(packed) <= _UNSENT_BYTES_MAX // 2:
+            child.send("answer", number, 0, packed)
+        else:
+            text = f"the figures of all processes have more than {_UNSENT_BYTES_MAX // 2} bytes"
+            child.send("answer", number, int(StatusCode.RESOURCE_EXHAUSTED), text)
+
+    def _check_silence(self) -> None:
+        """Kill the children that are frozen.
+
+        Silence is counted in turns of this loop: if all processes were frozen, as by Ctrl-Z or the
+        pause of a container, the clock would show a long one for every child.
+        """
+        with self._changed:
+            for child in list(self._children.values()):
+                if self._stopping or child.in_hooks:  # a hook may load a model for minutes
+                    continue
+                child.silent_s += _TURN_S
+                limit_s = self._timeout_s if child.address else _START_S
+                if child.silent_s >= _SILENT_S:
+                    used_s = self._forks.processor_s(child.pid)
+                    if child.silent_s == _SILENT_S or used_s > child.used_s:
+                        child.used_s, child.computed_s = used_s, child.silent_s - _SILENT_S
+                idle_s = child.silent_s - child.computed_s if child.silent_s >= _SILENT_S else 0.0
+                if limit_s and (idle_s > limit_s or child.silent_s > _BUSY_FACTOR * limit_s):
+                    child.error = f"pid={child.pid} is frozen: silent for {child.silent_s:.0f} s"
+                    child.transport.close("it is frozen")
+        self._loop.call_at(monotonic_s() + _TURN_S, self._check_silence)
 
     def on_end(self, child: _Child) -> None:
         """Keep the counters of a child that has ended, and replace it."""
@@ -273,7 +313,7 @@ class ProcessGroup:
         self._server.ended(child.number)
         with self._changed:
             del self._children[child.number]
-            self._totals = summed([self._totals, totals_of(child.statistics)])
+            self._totals = added([self._totals, child.figures.ended()])
             self._changed.notify_all()
             drained = child.address and how == "exit status 0"
             if drained or monotonic_s() - child.started_s >= _REPLACE_S_MAX:
@@ -297,91 +337,4 @@ class ProcessGroup:
         """Stop the whole server, on a thread that may wait for this loop. Under the lock."""
         self._stopping = True
         self._changed.notify_all()
-        _stop_aside(self._server, drain_s)
-
-
-def _stop_aside(server: ChildServer, drain_s: float | None) -> None:
-    threading.Thread(target=server.stop, args=(drain_s,), name="libevrpc-stop", daemon=True).start()
-
-
-class _Parent:
-    """A child's end of the socket to its parent. Thread-safe."""
-
-    def __init__(self, sock: socket.socket) -> None:
-        self._sock = sock
-        self._lock = threading.Lock()
-        self._numbers = itertools.count()
-        self.answers: dict[int, queue.SimpleQueue[tuple[int, Any]]] = {}
-
-    def send(self, *message: object) -> None:
-        with self._lock, contextlib.suppress(OSError):  # the next read finds that it has ended
-            self._sock.sendall(msgpack.packb(message, unicode_errors="backslashreplace"))
-
-    def steer(self, request: SteerRequest, who: str) -> SteerResponse:
-        """See `Steering.steer`; this process has the new state before the answer."""
-        number = next(self._numbers)
-        self.answers[number] = queue.SimpleQueue()
-        try:
-            self.send("steer", number, request.SerializeToString(), who)
-            code, answer = self.answers[number].get(timeout=_STEER_S)
-        except queue.Empty:
-            raise RpcError(StatusCode.UNAVAILABLE, "the parent process does not answer") from None
-        finally:
-            del self.answers[number]
-        if code:
-            raise RpcError(StatusCode(code), answer)
-        return SteerResponse.FromString(answer)
-
-
-def _run_child(server: ChildServer, number: int, sock: socket.socket) -> None:
-    """Serve and answer the parent until the server has stopped. Main thread of a child."""
-    # If a handler's child kept the socket, the parent would not notice the end of this process.
-    os.register_at_fork(after_in_child=sock.close)
-    reset_signals_in_children(True)
-    sock.settimeout(None)
-    stops: list[float | None] = []  # requests to stop, each with its `drain_s`
-    signal.signal(signal.SIGTERM, lambda *_: stops.append(None))
-    poll, unpacker = select.poll(), msgpack.Unpacker()
-    poll.register(sock, select.POLLIN)
-    parent = _Parent(sock)
-    send, server.steering.ask_parent = parent.send, parent.steer
-    started = stopping = False
-    report_at_s = 0.0
-    while not (stopping and server.wait(0.0)):
-        if poll.poll(_CHECK_S * 1000.0):
-            data = b""
-            with contextlib.suppress(ConnectionError):
-                data = sock.recv(65536)
-            unpacker.feed(data)
-            if not data:
-                poll.unregister(sock)
-                stops.append(None)
-        for message in unpacker:
-            match message:
-                case "state", state:
-                    server.apply(state)
-                    if not (started or stopping):
-                        started = True
-                        try:
-                            send("ready", server.start(number))
-                        except ConfigError as exc:
-                            send("error", str(exc))
-                            return
-                case "report", asked:
-                    send("statistics", asked, astuple(server.statistics()))
-                case "steered", asked, code, answer if answers := parent.answers.get(asked):
-                    answers.put((code, answer))
-                case "stop", drain_s:
-                    stops.append(drain_s)
-                case ["abort"]:
-                    server.abort()
-        if not stopping and server.stop_drain_s() is not None:  # a handler stops the whole server
-            stopping = True
-            send("stopping", server.stop_drain_s())
-        elif not stopping and stops:
-            stopping = True
-            _stop_aside(server, stops[0])
-        if monotonic_s() >= report_at_s:
-            report_at_s = monotonic_s() + _REPORT_S
-            send("statistics", 0, astuple(server.statistics()))
-    send("statistics", 0, astuple(server.statistics()))
+        self._server.stop_aside(drain_s)

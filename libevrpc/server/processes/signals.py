@@ -25,24 +25,26 @@ class StopSignals:
 
     Args:
         on_second: called for each signal after the first one.
+        waits: `wait` is used. Otherwise the pipe is left to asyncio, which has one of its own.
     """
 
-    def __init__(self, on_second: Callable[[], object]) -> None:
-        self._on_second = on_second
+    def __init__(self, on_second: Callable[[], object], *, waits: bool = True) -> None:
+        self._on_second, self._waits = on_second, waits
         self._count = 0
         self._before: dict[signal.Signals, Any] = {}
         self._wakeup_before = -1
-
-    def __enter__(self) -> StopSignals:
         if threading.current_thread() is not threading.main_thread():
             raise UsageError(
                 "signals can be handled on the main thread only: call run() there, or start(),"
                 " wait() and stop()"
             )
+
+    def __enter__(self) -> StopSignals:
         reset_signals_in_children(True)
         self._read_fd, self._write_fd = os.pipe()
         os.set_blocking(self._write_fd, False)
-        self._wakeup_before = signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
+        if self._waits:
+            self._wakeup_before = signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
         for number in (signal.SIGTERM, signal.SIGINT):
             self._before[number] = signal.signal(number, self._on_signal)
         return self
@@ -55,10 +57,16 @@ class StopSignals:
     ) -> None:
         for number, handler in self._before.items():
             signal.signal(number, handler)
-        signal.set_wakeup_fd(self._wakeup_before)
+        if self._waits:
+            signal.set_wakeup_fd(self._wakeup_before)
         reset_signals_in_children(False)
         os.close(self._read_fd)
         os.close(self._write_fd)
+
+    @property
+    def received(self) -> bool:
+        """True once one of the two signals has come."""
+        return self._count > 0
 
     def wait(self, or_until: Callable[[], bool] = lambda: False) -> None:
         """Block until one of the two signals has come, or `or_until` returns True."""

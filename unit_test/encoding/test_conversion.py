@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import enum
 import sys
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from datetime import datetime
+from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NewType
 
 import pytest
 
-from libevrpc.encoding import typed_values
-from libevrpc.encoding.gob import GobEncoded, Typed, Uint, schema_of
-from libevrpc.encoding.typed_values import to_plain, to_plain_json, to_type
+from libevrpc import RpcClient, RpcError, UsageError, testing
+from libevrpc.encoding import conversion
+from libevrpc.encoding.conversion import converter, to_plain, to_plain_json
+from libevrpc.encoding.gob import GobEncoded, Typed, Uint
 from libevrpc.errors import ProtocolError
+from libevrpc.protocols.tinyrpc.bodies import converter_with_zeros
 
 
 @dataclass
@@ -66,7 +72,7 @@ class Outer:
     ],
 )
 def test_values_take_the_shape_of_their_hint(value: Any, hint: Any, wanted: Any) -> None:
-    found = to_type(value, schema_of(hint), zeros=True)
+    found = converter_with_zeros(hint)(value)
     assert found == wanted
     assert type(found) is type(wanted)
 
@@ -97,13 +103,13 @@ def test_values_take_the_shape_of_their_hint(value: Any, hint: Any, wanted: Any)
 )
 def test_values_of_another_shape_are_refused_by_name(value: Any, hint: Any, named: str) -> None:
     with pytest.raises(ProtocolError) as caught:
-        to_type(value, schema_of(hint))
+        converter(hint)(value)
     assert str(caught.value) == named
 
 
 def test_an_int_too_large_for_a_float_is_none() -> None:
     with pytest.raises(ProtocolError, match=r"^1000.* is no float"):
-        to_type(10**400, schema_of(float))
+        converter(float)(10**400)
 
 
 @dataclass
@@ -116,8 +122,8 @@ def test_the_depth_of_nested_values_is_limited() -> None:
     for _ in range(sys.getrecursionlimit()):
         value = {"Next": value}
     with pytest.raises(ProtocolError, match="a Node that is nested too deeply"):
-        to_type(value, schema_of(Node))
-    assert to_type({"Next": {"Next": {}}}, schema_of(Node)) == Node(Node(Node()))
+        converter(Node)(value)
+    assert converter(Node)({"Next": {"Next": {}}}) == Node(Node(Node()))
 
 
 def test_fields_that_were_not_sent_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,13 +134,13 @@ def test_fields_that_were_not_sent_are_counted(monkeypatch: pytest.MonkeyPatch) 
         Second: Inner
 
     # two of them: the pair, its parts and theirs are seven, then come one, and three
-    monkeypatch.setattr(typed_values, "VALUES_MAX", 22)
-    schema = schema_of(list[Nine])
-    assert len(to_type([{}, {}], schema, zeros=True)) == 2
-    monkeypatch.setattr(typed_values, "VALUES_MAX", 21)
+    monkeypatch.setattr(conversion, "VALUES_MAX", 22)
+    convert = converter_with_zeros(list[Nine])
+    assert len(convert([{}, {}])) == 2
+    monkeypatch.setattr(conversion, "VALUES_MAX", 21)
     with pytest.raises(ProtocolError, match="more than 21 values in one message"):
-        to_type([{}, {}], schema, zeros=True)
-    assert len(to_type([{"First": 1}, {}], schema, zeros=True)) == 2
+        convert([{}, {}])
+    assert len(convert([{"First": 1}, {}])) == 2
 
 
 def test_a_dataclass_may_refuse_its_fields() -> None:
@@ -146,7 +152,7 @@ def test_a_dataclass_may_refuse_its_fields() -> None:
             raise ValueError("never")
 
     with pytest.raises(ProtocolError, match="Picky refuses this: never"):
-        to_type({"A": 1}, schema_of(Picky))
+        converter(Picky)({"A": 1})
 
 
 def test_dataclasses_and_namespaces_are_maps_for_encoders() -> None:
@@ -160,3 +166,52 @@ def test_dataclasses_and_namespaces_are_maps_for_encoders() -> None:
     for value, named in ((Inner, "a type"), (object(), "an object"), ({1}, "a set")):
         with pytest.raises(TypeError, match=f"^{named}$"):  # behind "value cannot be sent: "
             to_plain(value)
+
+
+Colour = enum.Enum("Colour", {"RED": "red"})
+Number = NewType("Number", int)
+
+
+@dataclass
+class Rich:
+    colour: Colour
+    due: dict[Colour, list[datetime]] = field(metadata={"gob": "Due"})
+    inners: Sequence[Inner]
+    pair: tuple[Number, bytes]
+    tags: set[str]
+    path: Path
+    hidden: Missing  # noqa: F821
+
+
+class Shop:
+    def echo(self, rich: Rich | None):
+        assert isinstance(rich, Rich)
+        return rich
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    "options",
+    [{"content_type": 1}, {"content_type": 1001}, {"wire": "tinyrpc", "codec": "json"}],
+    ids=str,
+)
+def test_a_sole_dataclass_arrives_as_one_whatever_its_fields(options: dict[str, Any]) -> None:
+    due = datetime.fromisoformat("2030-01-31T12:00:00+01:00")
+    rich = Rich(Colour.RED, {Colour.RED: [due]}, [Inner()], (Number(1), b"\xff"), {"a"}, "p", [1])
+    call_options = {} if "wire" in options else options
+    settings = options if "wire" in options else {}
+    with testing.serve(Shop()) as served, RpcClient(served.address, **settings) as client:
+        sent = client.call("Shop.echo", rich, **call_options)
+        assert (sent["Due"], sent["tags"], sent["path"]) == ({"red": [due.isoformat()]}, ["a"], "p")
+        again = client.call("Shop.echo", sent | {"inners": None}, **call_options)
+        assert again == sent | {"inners": []}
+        with pytest.raises(RpcError, match=r"Rich\.colour: Invalid enum value 'blue'"):
+            client.call("Shop.echo", sent | {"colour": "blue"}, **call_options)
+
+
+def test_a_result_may_have_the_types_of_typed_services() -> None:
+    assert converter(list[datetime])(["2030-01-31T12:00:00"]) == [datetime(2030, 1, 31, 12)]
+    with pytest.raises(UsageError, match=r"Rich\.path: Path cannot be carried"):
+        converter(Rich)
+    with pytest.raises(ProtocolError, match="two keys are the same int"):
+        converter(dict[int, int])({"1": 1, "01": 1})

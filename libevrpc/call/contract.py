@@ -1,0 +1,283 @@
+"""The contract of a typed service: its methods, and how their messages are read and written.
+
+Requests are those of plain objects (`libevrpc.encoding.objects`); a proxy sends a map of all
+arguments by name. Where a method takes a stream, that map is the stream's first message, and each
+item follows as an array of one element.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import abc
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Any, NamedTuple, get_args, get_origin
+
+import msgspec
+from msgspec import UNSET, Raw
+from msgspec.structs import asdict
+
+from libevrpc.call.declared_errors import DeclaredErrors
+from libevrpc.call.hooks import hook_kind
+from libevrpc.call.interception import is_generator
+from libevrpc.call.service import mark_of, services_in
+from libevrpc.encoding.hints import UnreadableHintError, bare, hint_of, shown
+from libevrpc.encoding.objects import KEYWORDS_KEY
+from libevrpc.encoding.typed.codec import MSGPACK, Codec
+from libevrpc.encoding.typed.definitions import own_doc, shown_default
+from libevrpc.encoding.typed.parts import IMPORT_IT, check_hint
+from libevrpc.errors import Errno, RpcError, UsageError
+
+_ASYNC_STREAMS = (abc.AsyncIterator, abc.AsyncIterable, abc.AsyncGenerator)
+_STREAMS = (abc.Iterator, abc.Iterable, abc.Generator, *_ASYNC_STREAMS)
+_ARRAY_STARTS = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
+"""The first bytes of msgpack's arrays."""
+_CALL_OPTIONS = frozenset({"timeout_s", "metadata", "controller", "key", "idempotent"})
+_ELEMENTS = Codec(list[Raw])
+_KEYWORDS = Codec(dict[str, dict[str, Raw]])
+
+
+class Arguments(NamedTuple):
+    """The first message of a stream of requests: the method's other arguments."""
+
+    positional: tuple[()]
+    keywords: dict[str, Any]
+
+
+class MethodContract:
+    """One method of a typed service. Immutable, any thread.
+
+    Attributes:
+        signature: as callers see it, without `self` and `controller`.
+        hints: of the parameters that are sent in the request, by name.
+        written: the annotation of each parameter and of "return".
+        stream_name: the parameter that takes a stream of `item`; empty: there is none.
+        arguments, result: the codecs of a Struct of `hints`, and of the result or each response.
+        declares_async: one of its streams is annotated as asynchronous.
+
+    Raises:
+        UsageError: an annotation is missing, or cannot be carried.
+    """
+
+    def __init__(
+        self, service: str, name: str, function: Callable[..., Any], is_static: bool
+    ) -> None:
+        self.name, self.function, self.doc = name, function, inspect.getdoc(function) or ""
+        parameters = list(inspect.signature(function).parameters.values())[not is_static :]
+        self.signature = inspect.Signature([p for p in parameters if p.name != "controller"])
+        self.hints: dict[str, Any] = {}
+        self.declares_async, self.stream_name = False, ""
+        self.written: dict[str, Any] = {}
+        for each in self.signature.parameters.values():
+            self._add_parameter(each)
+        hint, streams_responses = self._read("return")
+        if not streams_responses and is_generator(function):
+            raise UsageError(f"it is a generator: annotate its result as Iterator[{shown(hint)}]")
+        self.streams = bool(self.stream_name), streams_responses
+        self.result = Codec(hint, "result", Errno.BAD_RESPONSE)
+        every = self.signature.parameters
+        self.required = frozenset(
+            key for key in every if every[key].default is inspect.Parameter.empty
+        )
+        self.positional = tuple(key for key in every if every[key].kind < every[key].KEYWORD_ONLY)
+        fields = [
+            (key, hint) if key in self.required else (key, hint, UNSET)
+            for key, hint in self.hints.items()
+        ]
+        options: dict[str, Any] = {"kw_only": True, "forbid_unknown_fields": True}
+        self.arguments = Codec(msgspec.defstruct(f"{service}.{name}", fields, **options))
+        self._has_optional = not self.required.issuperset(self.hints)
+
+    def _add_parameter(self, parameter: inspect.Parameter) -> None:
+        name = parameter.name
+        if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
+            raise UsageError(
+                f"parameter {name}: * and ** cannot be carried; write a list or a dict"
+            )
+        hint, streams = self._read(name)
+        if not streams:
+            self.hints[name] = hint
+        elif self.stream_name:
+            raise UsageError(f"{self.stream_name} and {name} are both streams; a method takes one")
+        else:
+            self.stream_name = name
+            self.item = Codec(tuple[hint], name, boxed=True)  # type: ignore[valid-type]
+
+    def _read(self, name: str) -> tuple[Any, bool]:
+        """Return the hint of a parameter or of "return", or of its items if it is a stream."""
+        label = "the result" if name == "return" else f"parameter {name}"
+        try:
+            hint = self.written[name] = hint_of(self.function, name, UNSET)
+            if hint is UNSET:
+                raise UsageError("it has no annotation; write Any to take what is sent")
+            kind = get_origin(bare(hint)) or hint
+            if streams := kind in _STREAMS:
+                self.declares_async |= kind in _ASYNC_STREAMS
+                hint = next(iter(get_args(bare(hint))), Any)
+            check_hint(hint)
+        except UnreadableHintError as exc:
+            raise UsageError(f"{label}: {exc}; {IMPORT_IT}") from None
+        except UsageError as exc:
+            raise UsageError(f"{label}: {exc}") from None
+        return hint, streams
+
+    def shown_signature(self) -> str:
+        """Return the signature as it is written: ``(lines: list[Line]) -> Receipt``."""
+        parameters = [
+            each.replace(
+                annotation=_Verbatim(shown(self.written[each.name])),
+                default=each.empty
+                if each.name in self.required
+                else _Verbatim(shown_default(each.default)),
+            )
+            for each in self.signature.parameters.values()
+        ]
+        result = _Verbatim(shown(self.written["return"]))
+        return str(inspect.Signature(parameters, return_annotation=result))
+
+    # -- the client ---------------------------------------------------------------------
+
+    def by_name(self, positional: tuple[Any, ...], keywords: dict[str, Any]) -> dict[str, Any]:
+        """Return the arguments of a call by their names.
+
+        Raises:
+            TypeError: they do not fit the signature.
+        """
+        named = dict(zip(self.positional, positional, strict=False), **keywords)
+        fits = len(named) == len(positional) + len(keywords)
+        if fits and self.required <= named.keys() <= self.signature.parameters.keys():
+            return named
+        try:  # `bind` is too slow for each call, and words the error as Python does
+            return dict(self.signature.bind(*positional, **keywords).arguments)
+        except TypeError as exc:
+            options = (keywords.keys() & _CALL_OPTIONS) - self.signature.parameters.keys()
+            hint = f"; pass {min(options)} to client.proxy(...)" if options else ""
+            raise TypeError(f"{self.name}{self.shown_signature()}: {exc}{hint}") from None
+
+    def opening(self, positional: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Any, Any]:
+        """Return the first request of a streaming call, and the items that follow it."""
+        named = self.by_name(positional, keywords)
+        items = named.pop(self.stream_name, ())
+        return Arguments((), named), items
+
+    def encode_request(self, request: Any, content_type: int = MSGPACK) -> bytes:
+        """Write `(positional, keywords)`, or one message of a stream of requests."""
+        if self.stream_name and type(request) is not Arguments:
+            return self.item.encode([request], content_type)
+        positional, keywords = request
+        if positional:  # an interceptor has replaced the request
+            keywords = self.signature.bind_partial(*positional, **keywords).arguments
+        return self.arguments.encode(keywords, content_type)
+
+    # -- the server ---------------------------------------------------------------------
+
+    def decode_request(self, payload: bytes, content_type: int) -> tuple[list[Any], dict[str, Any]]:
+        """Read and validate the arguments; all become keywords, and absent ones are left out.
+
+        Raises:
+            RpcError: 1003, they do not fit.
+        """
+        try:
+            keywords = asdict(self.arguments.decode(payload, content_type))
+        except RpcError:
+            if not _is_array(payload, content_type):
+                raise
+            return self.decode_request(self._by_name(payload, content_type), content_type)
+        if self._has_optional:
+            keywords = {name: value for name, value in keywords.items() if value is not UNSET}
+        return [], keywords
+
+    def decode_message(self, payload: bytes, content_type: int) -> Any:
+        """Read and validate a message of a stream of requests: `Arguments`, or an item."""
+        if _is_array(payload, content_type):
+            return self.item.decode(payload, content_type)[0]
+        return Arguments((), self.decode_request(payload, content_type)[1])
+
+    def _by_name(self, payload: bytes, content_type: int) -> bytes:
+        """Return a request with positional arguments as a map, without decoding their values."""
+        elements, named = _ELEMENTS.decode(payload, content_type), {}
+        try:
+            last = _KEYWORDS.decode(bytes(elements[-1]) if elements else b"", content_type)
+        except RpcError:
+            last = {}
+        if last.keys() == {KEYWORDS_KEY}:
+            named, elements = last[KEYWORDS_KEY], elements[:-1]
+        given = dict(zip(self.positional, elements, strict=False))
+        if len(given) < len(elements) or not given.keys().isdisjoint(named):
+            problem = "too many arguments" if len(given) < len(elements) else "one is given twice"
+            text = f"arguments do not fit {self.name}{self.shown_signature()}: {problem}"
+            raise RpcError.from_errno(Errno.BAD_REQUEST, text)
+        given |= named
+        return (
+            msgspec.msgpack.encode(given) if content_type == MSGPACK else msgspec.json.encode(given)
+        )
+
+
+class _Verbatim(str):
+    """A text that a signature shows without quotes."""
+
+    __slots__ = ()
+    __repr__ = str.__str__
+
+
+def _is_array(payload: bytes, content_type: int) -> bool:
+    if content_type == MSGPACK:
+        return bool(payload) and payload[0] in _ARRAY_STARTS
+    return payload.lstrip().startswith(b"[")
+
+
+class Contract:
+    """A class that is marked by `service`. Immutable, any thread; made by `contract_of`.
+
+    Attributes:
+        errors: those that it and its marked bases declare.
+    """
+
+    def __init__(self, kind: type) -> None:
+        marks = [mark for each in reversed(kind.__mro__) if (mark := mark_of(each))]
+        self.kind, self.name, self.doc = kind, marks[-1].name, own_doc(kind)
+        try:
+            self.errors = DeclaredErrors([each.errors for each in marks])
+        except UsageError as exc:
+            raise UsageError(f"{self.name}: {exc}") from None
+        self.methods: Mapping[str, MethodContract] = dict(self._methods())
+        if not self.methods:
+            raise UsageError(f"{self.name} has no public method to serve")
+
+    def _methods(self) -> abc.Iterator[tuple[str, MethodContract]]:
+        for name in dict.fromkeys(key for each in self.kind.__mro__[::-1] for key in vars(each)):
+            found = inspect.getattr_static(self.kind, name)
+            function = found.__func__ if isinstance(found, staticmethod | classmethod) else found
+            is_method = callable(function) and hasattr(type(function), "__get__")
+            if not is_method or name.startswith("_") or hook_kind(self.kind, name):
+                continue
+            try:
+                yield (
+                    name,
+                    MethodContract(self.name, name, function, isinstance(found, staticmethod)),
+                )
+            except UsageError as exc:
+                raise UsageError(f"{self.name}.{name}: {exc}") from None
+
+
+def contract_of(kind: object) -> Contract:
+    """Return the contract of a marked class, or of the one that a class implements.
+
+    Annotations are read only now, so they may name classes that are defined later in the module.
+
+    Raises:
+        UsageError: there is no such class, or its annotations cannot be carried.
+    """
+    if not isinstance(kind, type):
+        raise UsageError(f"pass the class of the service, not {kind!r:.60}")
+    return _contract_of(kind)
+
+
+@lru_cache(maxsize=4096)
+def _contract_of(kind: type) -> Contract:
+    marked = services_in(kind)
+    if len(marked) != 1:
+        names = " or ".join(each.__name__ for each in marked)
+        advice = f"pass {names}" if marked else "write @libevrpc.service above it"
+        raise UsageError(f"{kind.__name__} is not one typed service: {advice}")
+    return Contract(kind) if marked == [kind] else _contract_of(marked[0])

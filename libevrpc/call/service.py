@@ -1,0 +1,68 @@
+"""`service`: the mark of a class whose annotations are its contract."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar, overload
+from weakref import WeakKeyDictionary
+
+from libevrpc.errors import StatusCode, UsageError
+
+_Class = TypeVar("_Class", bound=type)
+_Error = TypeVar("_Error", bound=type[Exception])
+
+
+@dataclass(frozen=True, slots=True)
+class Mark:
+    """The arguments of `service`, which are checked when the contract is read."""
+
+    name: str
+    errors: tuple[Any, ...] | Mapping[Any, Any]
+
+
+@overload
+def service(kind: _Class, /) -> _Class: ...
+@overload
+def service(
+    *, name: str | None = None, errors: Iterable[type[Exception]] | Mapping[_Error, StatusCode] = ()
+) -> Callable[[_Class], _Class]: ...
+def service(kind: Any = None, /, *, name: str | None = None, errors: Any = ()) -> Any:
+    """Make a class a typed service: `add_object` serves it, and `RpcClient.proxy` calls it.
+
+    Every parameter and result of its public methods is validated and converted by its annotation.
+    The class may be a Protocol or a base class; see docs/services.md.
+
+    Args:
+        name: of the service; that of the class if left out.
+        errors: the classes of exceptions that callers get as they were raised. Their status is
+            FAILED_PRECONDITION, unless a mapping gives another one.
+    """
+    if not isinstance(errors, Iterable) or isinstance(errors, str | type):
+        raise UsageError(f"errors = {errors!r}: write a list, such as errors=[OutOfStock]")
+    if name is not None and not (isinstance(name, str) and name and "/" not in name):  # type: ignore[redundant-expr]
+        raise UsageError(f"name = {name!r}: write a text without a slash, such as 'shop.Orders'")
+    declared = dict(errors) if isinstance(errors, Mapping) else tuple(errors)
+
+    def mark(kind: Any) -> Any:
+        if not isinstance(kind, type):
+            raise UsageError(f"@service is for a class, not for {kind!r}; a name is name='...'")
+        _marks[kind] = Mark(name or kind.__name__, declared)
+        return kind
+
+    return mark if kind is None else mark(kind)
+
+
+_marks: WeakKeyDictionary[type, Mark] = WeakKeyDictionary()
+"""Not an attribute of the class: that would be a member of a Protocol, and be inherited."""
+
+
+def mark_of(kind: type) -> Mark | None:
+    """Return the arguments with which this very class was marked; None: it was not."""
+    return _marks.get(kind)
+
+
+def services_in(kind: type) -> list[type]:
+    """Return the marked classes that a class is or implements, without their own marked bases."""
+    marked = [each for each in kind.__mro__ if each in _marks]
+    return [each for each in marked if not any(each in other.__mro__[1:] for other in marked)]

@@ -1,0 +1,244 @@
+"""`libevrpc serve`: serve the classes and objects of a program's modules."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import functools
+import importlib
+import inspect
+import logging
+import os
+import subprocess
+import sys
+import threading
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from libevrpc.cli.arguments import add_log_level
+from libevrpc.cli.output import ExitStatus, print_line
+from libevrpc.config.inifile import nearest
+from libevrpc.config.loading import load_settings, parse_value
+from libevrpc.config.settings import ServerSettings, rules_of
+from libevrpc.errors import ConfigError, EvrpcError, UsageError
+
+if TYPE_CHECKING:
+    from libevrpc.server.server import RpcServer
+
+_RELOADER_FD = "--reloader-fd"
+_EXIT_S = 15.0
+"""How long a server may take beyond `drain_s` to stop for a reload, until it is killed."""
+_CHECK_MS = 200
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the command's arguments."""
+    parser.allow_abbrev = False  # a later setting would make an abbreviation ambiguous
+    parser.add_argument(
+        "targets",
+        nargs="+",
+        metavar="MODULE:NAME",
+        help="a class, an object, or a function that returns one or a list of them; or an"
+        " RpcServer. MODULE is imported from the current folder, or is the path of a file",
+    )
+    parser.add_argument(
+        "--reload",
+        action="store_true",
+        help="start again when a Python file below the current folder changes; for development",
+    )
+    parser.add_argument("--config", metavar="FILE", help="ini file with settings, section [server]")
+    parser.add_argument(_RELOADER_FD, type=int, help=argparse.SUPPRESS)
+    add_log_level(parser)
+    group = parser.add_argument_group(
+        "settings", "They override LIBEVRPC_SERVER_* and --config. A list is written with commas."
+    )
+    defaults = ServerSettings()
+    for name, rule in rules_of(ServerSettings).items():
+        default = getattr(defaults, name)
+        is_list = isinstance(default, tuple)
+        shown = ", ".join(default) if is_list else str(default).lower()
+        kind: dict[str, Any] = {"action": "append"} if is_list or name == "registry" else {}
+        if isinstance(default, bool):
+            kind = {"action": argparse.BooleanOptionalAction}
+        else:
+            kind["metavar"] = "{" + ",".join(rule.choices) + "}" if rule.choices else "VALUE"
+        text = f"{rule.about} (default: {shown or 'empty'})".replace("%", "%%")
+        group.add_argument(f"--{name.replace('_', '-')}", help=text, **kind)
+
+
+def run(given: argparse.Namespace) -> ExitStatus:
+    """Serve until SIGTERM or SIGINT.
+
+    Raises:
+        UsageError: a target or a setting is wrong.
+    """
+    settings = _settings_in(given)
+    drain_s = load_settings(ServerSettings, config=given.config, arguments=settings).drain_s
+    if given.reload and given.reloader_fd is None:
+        return _keep_reloading(given, drain_s + _EXIT_S)
+    sys.path.insert(0, os.getcwd())
+    try:
+        found = [each for target in given.targets for each in _load(target)]
+        # Only now, so that a program's own set-up of logging counts.
+        form = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+        logging.basicConfig(level=given.log_level.upper(), stream=sys.stderr, format=form)
+        logging.getLogger("libevrpc.config.loading").handlers.clear()
+        server = _server_for(found, given.config, settings)
+        server.run(started=functools.partial(_on_started, server, given.reloader_fd))
+    except EvrpcError:
+        raise
+    except Exception:  # noqa: BLE001 - it is the program's own, and `main` would hide some kinds
+        traceback.print_exc()
+        return ExitStatus.FAILED
+    return ExitStatus.OK
+
+
+def _settings_in(given: argparse.Namespace) -> dict[str, Any]:
+    """Return the settings that flags have set, as arguments of `RpcServer`."""
+    found = {}
+    for name in rules_of(ServerSettings):
+        if (value := getattr(given, name)) is None:
+            continue
+        if isinstance(value, list):
+            value = (" " if name == "registry" else ",").join(value)
+        try:
+            is_parsed = isinstance(getattr(ServerSettings(), name), int | float)
+            found[name] = parse_value(ServerSettings, name, str(value)) if is_parsed else value
+        except ConfigError as exc:
+            raise ConfigError(f"--{name.replace('_', '-')}: {exc}") from None
+    return found
+
+
+def _load(target: str) -> list[Any]:
+    """Return the objects that ``MODULE:NAME`` stands for."""
+    where, _, path = target.rpartition(":")
+    if not (where and path):
+        raise UsageError(f"{target}: write MODULE:NAME, such as orders:Orders")
+    if where.endswith(".py"):
+        if not Path(where).is_file():
+            raise UsageError(f"{where}: no such file")
+        sys.path.insert(0, str(Path(where).resolve().parent))
+        where = Path(where).stem
+    try:
+        found: Any = importlib.import_module(where)
+    except (ModuleNotFoundError, TypeError) as exc:
+        missing = getattr(exc, "name", None)
+        if not (where.startswith(".") or f"{where}.".startswith(f"{missing}.")):
+            raise  # the module is there, and fails itself
+        raise UsageError(f"{target}: no module {where!r} in {os.getcwd()} or installed") from None
+    for name in path.split("."):
+        if not hasattr(found, name):
+            hint = nearest(name, [each for each in dir(found) if not each.startswith("_")])
+            source = getattr(found, "__file__", None) or getattr(found, "__name__", where)
+            raise UsageError(f"{target}: {source} has no {name!r}{hint}")
+        found = getattr(found, name)
+    made = _called(found, target) if _is_factory(found) else found
+    return list(made) if type(made) in (list, tuple) else [made]
+
+
+def _is_factory(found: object) -> bool:
+    return isinstance(found, type | functools.partial) or inspect.isroutine(inspect.unwrap(found))  # type: ignore[arg-type]
+
+
+def _called(factory: Callable[[], Any], target: str) -> Any:
+    """Return what a class or a factory makes."""
+    if inspect.iscoroutinefunction(factory):
+        raise UsageError(f"{target} is async: await what it needs in a hook, @libevrpc.on_start")
+    if inspect.isabstract(factory) or getattr(factory, "_is_protocol", False):
+        raise UsageError(f"{target} only declares a service: name a class that implements it")
+    try:
+        inspect.signature(factory).bind()
+    except TypeError as exc:
+        raise UsageError(f"{target}: {exc}; name a function that makes the object") from None
+    except ValueError:  # a builtin that hides its signature
+        pass
+    return factory()
+
+
+def _server_for(found: list[Any], config: str | None, settings: dict[str, Any]) -> RpcServer:
+    from libevrpc.server.server import RpcServer
+
+    if servers := [each for each in found if isinstance(each, RpcServer)]:
+        if found[1:] or config or settings:
+            raise UsageError(
+                "an RpcServer has its services and settings already: give no other target and no"
+                " setting. It reads the variables LIBEVRPC_SERVER_*"
+            )
+        return servers[0]
+    if not found:
+        raise UsageError("there is nothing to serve: the list is empty")
+    server = RpcServer(config=config, **settings)
+    for each in found:
+        (server.add_service if hasattr(each, "DESCRIPTOR") else server.add_object)(each)
+    return server
+
+
+def _on_started(server: RpcServer, reloader_fd: int | None) -> None:
+    print(f"listening on {server.address}", flush=True)
+
+    def stop_for_reload(descriptor: int) -> None:
+        os.read(descriptor, 1)
+        server.stop()
+
+    if reloader_fd is not None:
+        threading.Thread(target=stop_for_reload, args=[reloader_fd], daemon=True).start()
+
+
+# -- reloading ------------------------------------------------------------------------------
+
+
+def _keep_reloading(given: argparse.Namespace, exit_s: float) -> ExitStatus:
+    """Run the server as a child, and another one after each change; also after one has failed."""
+    try:
+        import watchfiles
+    except ImportError:
+        raise ConfigError("--reload needs watchfiles: pip install 'libevrpc[cli]'") from None
+    from libevrpc.server.processes.signals import StopSignals
+
+    files = (Path(each.rpartition(":")[0]) for each in given.targets)
+    folders = {Path.cwd(), *(each.resolve().parent for each in files if each.is_file())}
+    changes = watchfiles.watch(
+        *folders,
+        watch_filter=watchfiles.PythonFilter(),
+        rust_timeout=_CHECK_MS,
+        yield_on_timeout=True,
+        ignore_permission_denied=True,
+    )
+    child: _Child | None = None
+    with (
+        StopSignals(lambda: child.process.kill() if child else None) as signals,
+        contextlib.closing(changes),
+    ):
+        for changed in changes:  # the first round has begun to watch, so no change is missed
+            if child is not None and (changed or signals.received):
+                if changed:
+                    print_line(f"libevrpc: {min(changed)[1]} has changed; reloading", sys.stderr)
+                child.stop(exit_s)
+                child = None
+            if signals.received:
+                break
+            child = child or _Child(given.words)
+    return ExitStatus.OK
+
+
+class _Child:
+    """A server that stops when its pipe is closed.
+
+    A signal would not do: Ctrl-C reaches the child anyway, and a second signal skips its drain.
+    """
+
+    def __init__(self, words: list[str]) -> None:
+        theirs, self._pipe = os.pipe()
+        # Without -B, a file that changes twice within a second could run from its old bytecode.
+        command = [sys.executable, "-B", "-m", "libevrpc.cli", words[0], _RELOADER_FD, str(theirs)]
+        self.process = subprocess.Popen([*command, *words[1:]], pass_fds=[theirs])
+        os.close(theirs)
+
+    def stop(self, timeout_s: float) -> None:
+        os.close(self._pipe)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.process.wait(timeout_s)
+        self.process.kill()
+        self.process.wait()

@@ -1,0 +1,178 @@
+"""Proxies: the methods of a typed service, called like those of a local object."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
+
+from libevrpc.client.controller import ClientController
+from libevrpc.client.future import waited
+from libevrpc.client.method import MethodSpec
+from libevrpc.client.options import CallOptions
+from libevrpc.client.outgoing import run
+from libevrpc.client.streaming import Exchange, StreamCall, start_upload
+from libevrpc.client.stubs import CallArguments
+from libevrpc.config.inifile import nearest
+from libevrpc.errors import RpcError, UsageError
+
+if TYPE_CHECKING:
+    from libevrpc.call.contract import Contract, MethodContract
+
+Service = TypeVar("Service")
+Parameters = ParamSpec("Parameters")
+Result = TypeVar("Result")
+_OPTIONS = ("timeout_s", "controller", "key", "idempotent", "metadata", "content_type", "name")
+
+
+class ProxyArguments(CallArguments, total=False):
+    """The options of all calls of a proxy; see `RpcClient.proxy`."""
+
+    content_type: int
+    name: str
+
+
+class ProxyOwner(Protocol):
+    """The client of a proxy; see `ClientBase`."""
+
+    def typed_spec(self, name: str, method: MethodContract, content_type: int | None) -> MethodSpec:
+        """Return the spec of a method of the service `name`."""
+
+    def call_options(
+        self,
+        spec: MethodSpec,
+        timeout_s: float | None,
+        controller: ClientController | None,
+        key: bytes | str | None,
+        idempotent: bool | None,
+        waits: bool = False,
+        metadata: Mapping[str, str] | None = None,
+    ) -> CallOptions:
+        """Return the options of a call."""
+
+
+class Proxy:
+    """Has a function for each method of a typed service, and nothing else. Any thread.
+
+    It is no subclass of the service's class, whose other members would run without their object.
+    A function is made at its first use, so that a proxy for the options of one call is cheap.
+    """
+
+    _waits = True
+
+    def __init__(self, client: ProxyOwner, service: Any, options: Mapping[str, Any]) -> None:
+        from libevrpc.call.contract import contract_of  # loads msgspec
+
+        for name in options.keys() - _OPTIONS:
+            raise TypeError(f"no option {name!r} of a proxy{nearest(name[:64], _OPTIONS)}")
+        self._contract: Contract = contract_of(service)
+        self._client, self._options = client, options
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        if (method := self._contract.methods.get(name)) is None:
+            known = self._contract.methods
+            hint = nearest(name[:64], known) or f"; methods: {', '.join(known)}"
+            raise AttributeError(f"service {self._contract.name} has no method {name!r}{hint}")
+        given = self._options.get
+        service = given("name") or self._contract.name
+        spec = self._client.typed_spec(service, method, given("content_type"))
+        options = partial(
+            self._client.call_options, spec, given("timeout_s"), given("controller"), given("key"),
+            given("idempotent"), self._waits and not method.streams[1], given("metadata"),
+        )  # fmt: skip
+        function = self._function(method, options, self._contract.errors.reraise)
+        function.__name__, function.__qualname__, function.__doc__ = name, spec.label, method.doc
+        vars(function).update(__signature__=method.signature, waits=self._waits)
+        vars(self)[name] = function
+        return function
+
+    @staticmethod
+    def _function(
+        method: MethodContract, options: Callable[[], CallOptions], reraise: Reraise
+    ) -> Callable[..., Any]:
+        """Return what calls a method. It must not refer to the proxy, which would be a cycle."""
+        names = method.positional
+        whole = len(names) if method.required.issubset(names) else -1
+
+        def call(*positional: Any, **keywords: Any) -> Any:
+            if len(positional) == whole and not keywords:  # most calls need no further check
+                keywords = dict(zip(names, positional))  # noqa: B905 - `strict` costs 0.2 us
+            else:
+                keywords = method.by_name(positional, keywords)
+            try:
+                return run(options(), ((), keywords))
+            except RpcError as error:
+                reraise(error)
+                raise
+
+        def stream(*positional: Any, **keywords: Any) -> Any:
+            request, items = method.opening(positional, keywords)
+            exchange = Exchange(options(), None if method.stream_name else request)
+            messages = chain([request], items) if method.stream_name else None
+            if method.streams[1]:
+                return _Responses(exchange, messages, reraise)
+            assert messages is not None
+            try:
+                return waited(start_upload(exchange, messages, type(items) in (list, tuple)))
+            except RpcError as error:
+                reraise(error)
+                raise
+
+        return stream if any(method.streams) else call
+
+    def __dir__(self) -> list[str]:
+        return list(self._contract.methods)
+
+    def __repr__(self) -> str:
+        return f"<proxy of {self._options.get('name') or self._contract.name}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Describe the proxy by its class; a copy has a client of its own."""
+        return type(self), (self._client, self._contract.kind, self._options)
+
+
+Reraise = Callable[[RpcError], None]
+"""See `DeclaredErrors.reraise`."""
+
+
+class _Responses(StreamCall[Any, Any]):
+    """The responses of a typed method; they end with its declared exception, if it raises one."""
+
+    def __init__(
+        self, exchange: Exchange, requests: Iterator[Any] | None, reraise: Reraise
+    ) -> None:
+        super().__init__(exchange, requests)
+        self._reraise = reraise
+
+    def __next__(self) -> Any:
+        try:
+            return super().__next__()
+        except RpcError as error:
+            self._reraise(error)
+            raise
+
+    def close(self) -> None:
+        """Cancel the call; a method may be declared to return a `Generator`."""
+        self.cancel()
+
+
+@overload
+def as_blocking(
+    method: Callable[Parameters, AsyncIterator[Result]],
+) -> Callable[Parameters, Iterator[Result]]: ...
+@overload
+def as_blocking(
+    method: Callable[Parameters, Awaitable[Result]],
+) -> Callable[Parameters, Result]: ...
+def as_blocking(method: Any) -> Any:
+    """Return a method of a blocking proxy that is declared `async`, typed as what it is.
+
+    Raises:
+        UsageError: it is no method of a blocking proxy.
+    """
+    if getattr(method, "waits", None) is not True:
+        raise UsageError("as_blocking takes a method of a proxy that libevrpc.RpcClient has made")
+    return method

@@ -1,0 +1,299 @@
+"""Converts the dataclasses of calls without `@service` from and to JSON's and msgpack's values.
+
+These calls follow Go, whose peers make them too: None is an empty list, bytes may be base64, and a
+field may have another name in its metadata "gob". msgspec has none of these rules, so it converts
+only the types that they do not concern, such as enums and dates. Names that a dataclass lacks are
+ignored. Fields that are not sent have their default; without one they are required.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import abc
+from collections.abc import Callable
+from functools import lru_cache, partial
+from types import NoneType, SimpleNamespace
+from typing import Any, get_args, get_origin
+
+from libevrpc.encoding.byte_places import from_base64, to_base64
+from libevrpc.encoding.gob.primitives import short_repr
+from libevrpc.encoding.gob.schema import Typed, Uint
+from libevrpc.encoding.hints import UNIONS, UnreadableHintError, bare, hint_of, hint_or, shown
+from libevrpc.encoding.values import VALUES_MAX
+from libevrpc.errors import ProtocolError, UsageError, with_article
+
+_UINT64_MAX = 0xFFFFFFFFFFFFFFFF
+_BASIC = (bool, int, float, str, bytes, complex)
+_LISTS = (list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
+_MAPS = (dict, abc.Mapping, abc.MutableMapping)
+
+Zero = Callable[[Any], tuple[Callable[[], Any], int] | None]
+"""Returns for a hint what makes its zero value, and how many values that has; None: it has none."""
+
+
+@dataclasses.dataclass(slots=True)
+class _Room:
+    """How many more values one message may get for the fields that it has not sent."""
+
+    values: int
+
+
+_Convert = Callable[[Any, _Room], Any]
+
+
+def converter(
+    hint: Any, *, lenient: bool = False, zero: Zero | None = None
+) -> Callable[[Any], Any]:
+    """Return a function that converts a value of JSON or msgpack to a hint's type.
+
+    The function raises ProtocolError, which names the field, if the value does not fit. It also
+    does if the fields that were not sent are more than VALUES_MAX: an empty map may stand for a
+    dataclass with many.
+
+    Args:
+        lenient: a value whose type cannot be converted stays as it came.
+        zero: fills in the required fields that were not sent, as TinyRPC's Go peers expect.
+
+    Raises:
+        UsageError: the hint has a type that cannot be converted, and `lenient` is not set.
+    """
+    convert = _Builder(lenient, zero).build(hint)
+
+    def convert_message(value: Any) -> Any:
+        try:
+            return convert(value, _Room(VALUES_MAX))
+        except RecursionError:
+            raise ProtocolError(f"{with_article(shown(hint))} that is nested too deeply") from None
+
+    return convert_message
+
+
+class _Builder:
+    """Makes the functions for one hint.
+
+    Attributes:
+        uses_msgspec: the hint has a type that JSON and msgpack lack, beside dataclasses.
+    """
+
+    def __init__(self, lenient: bool, zero: Zero | None) -> None:
+        self._lenient, self._zero = lenient, zero
+        self._built: dict[int, _Convert] = {}
+        self.uses_msgspec = False
+
+    def build(self, hint: Any) -> _Convert:
+        """Return the function for a hint."""
+        if hint == Uint:
+            return _unsigned
+        if get_origin(hint) is None and (kind := bare(hint)) is not hint:  # an alias may recur
+            return self._once(hint, lambda: self.build(kind))
+        hint = bare(hint)
+        kind, args = get_origin(hint) or hint, get_args(hint)
+        if kind in (Any, object):
+            return _unchanged
+        if kind in _BASIC:
+            return partial(_basic, kind)
+        if kind in UNIONS and len(args) == 2 and NoneType in args:
+            return partial(_optional, self.build(args[args[0] is NoneType]))
+        if kind in _LISTS or (kind is tuple and args[1:] == (...,)):
+            make = tuple if kind is tuple else list
+            return partial(_list, hint, make, self.build(args[0] if args else Any))
+        if kind is tuple and args:
+            return partial(_tuple, hint, [self.build(each) for each in args])
+        if kind in _MAPS:
+            key, item = args or (Any, Any)
+            return partial(_map, hint, bare(key) is int, self.build(key), self.build(item))
+        if isinstance(kind, type) and dataclasses.is_dataclass(kind):
+            return self._once(kind, lambda: self._record(kind))
+        return self._by_msgspec(hint)
+
+    def _once(self, hint: Any, build: Callable[[], _Convert]) -> _Convert:
+        """Build the function of a type that may contain itself."""
+        key, built = id(hint), self._built
+        if key not in built:
+            built[key] = lambda value, room: built[key](value, room)
+            built[key] = build()
+        return built[key]
+
+    def _record(self, kind: type) -> _Convert:
+        fields = []
+        for each in (each for each in dataclasses.fields(kind) if each.init):
+            try:
+                hint = (hint_or if self._lenient else hint_of)(kind, each.name, Any)
+                convert = self.build(hint)
+            except (UsageError, UnreadableHintError) as exc:
+                raise UsageError(f"{kind.__name__}.{each.name}: {exc}") from None
+            required = each.default is each.default_factory is dataclasses.MISSING
+            make, weight = None, 0 if required else _weight(hint)
+            if required and self._zero is not None:
+                make, weight = self._zero(hint) or (None, 0)
+            fields.append((each.metadata.get("gob", each.name), each.name, convert, make, weight))
+        return partial(_record, kind, fields)
+
+    def _by_msgspec(self, hint: Any) -> _Convert:
+        from libevrpc.encoding.typed.codec import Codec  # few programs need msgspec here
+        from libevrpc.encoding.typed.parts import check_hint
+
+        self.uses_msgspec = True
+        try:
+            check_hint(hint)
+        except UsageError:
+            if not self._lenient:
+                raise
+            return _unchanged
+        codec = Codec(hint)
+        return lambda value, room: codec.convert(value)
+
+
+def _weight(hint: Any) -> int:
+    """Return how many values a field's default counts as."""
+    kind = bare(hint)
+    is_class = isinstance(kind, type) and dataclasses.is_dataclass(kind)
+    return 1 + (len(dataclasses.fields(kind)) if is_class else 0)
+
+
+def _unchanged(value: Any, room: _Room) -> Any:
+    return value
+
+
+def _optional(convert: _Convert, value: Any, room: _Room) -> Any:
+    return None if value is None else convert(value, room)
+
+
+def _basic(kind: type, value: Any, room: _Room) -> Any:
+    if type(value) is kind:
+        return value
+    if kind is bytes and isinstance(value, str):
+        return from_base64(value)
+    if kind is float and type(value) is int:
+        try:
+            return float(value)
+        except OverflowError:
+            pass
+    raise _unfit(value, kind)
+
+
+def _unsigned(value: Any, room: _Room) -> int:
+    if type(value) is not int or not 0 <= value <= _UINT64_MAX:
+        raise _unfit(value, "Uint")
+    return value
+
+
+def _list(hint: Any, make: type, convert: _Convert, value: Any, room: _Room) -> Any:
+    if value is None:  # Go's nil slice
+        return make()
+    if not isinstance(value, list | tuple):
+        raise _unfit(value, hint)
+    return make([convert(item, room) for item in value])
+
+
+def _tuple(hint: Any, converts: list[_Convert], value: Any, room: _Room) -> Any:
+    if not isinstance(value, list | tuple):
+        raise _unfit(value, hint)
+    if len(value) != len(converts):
+        raise ProtocolError(f"{len(value)} elements in {with_article(shown(hint))}")
+    return tuple(convert(item, room) for convert, item in zip(converts, value, strict=True))
+
+
+def _map(
+    hint: Any, numbered: bool, convert_key: _Convert, convert: _Convert, value: Any, room: _Room
+) -> Any:
+    if value is None:
+        return {}
+    if not isinstance(value, dict):
+        raise _unfit(value, hint)
+    found = {}
+    for key, item in value.items():
+        try:  # in JSON every key is a string
+            key = int(key) if numbered and isinstance(key, str) else key
+        except ValueError:
+            raise _unfit(key, int) from None
+        found[convert_key(key, room)] = convert(item, room)
+    if len(found) < len(value):  # such as "1" and "01"
+        raise ProtocolError(f"two keys are the same {shown(get_args(hint)[0])}")
+    return found
+
+
+def _record(kind: type, fields: list[Any], value: Any, room: _Room) -> Any:
+    if not isinstance(value, dict):
+        raise _unfit(value, kind)
+    found = {}
+    for name, attribute, convert, make, weight in fields:
+        if name in value:
+            try:
+                found[attribute] = convert(value[name], room)
+            except ProtocolError as exc:
+                raise ProtocolError(f"{kind.__name__}.{name}: {exc}") from None
+            continue
+        if not weight:
+            raise ProtocolError(f"{kind.__name__}.{name}: this required field is missing")
+        room.values -= weight
+        if room.values < 0:
+            raise ProtocolError(f"more than {VALUES_MAX} values in one message")
+        if make is not None:
+            found[attribute] = make()
+    try:
+        return kind(**found)
+    except (TypeError, ValueError) as exc:
+        raise ProtocolError(f"{kind.__name__} refuses this: {exc}") from None
+
+
+def _unfit(value: Any, hint: Any) -> ProtocolError:
+    return ProtocolError(f"{short_repr(value)} is no {shown(hint)}")
+
+
+# -- writing --------------------------------------------------------------------------------
+
+
+def to_plain(value: Any) -> Any:
+    """Return a dataclass or a namespace as a dict, and a `Typed` value without its hint.
+
+    Encoders of JSON and msgpack call it for types that they do not have (`default=`).
+
+    Raises:
+        TypeError: it is of another type.
+    """
+    if isinstance(value, Typed):
+        return value.value
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return {
+            name: _declared(getattr(value, attribute)) if special else getattr(value, attribute)
+            for name, attribute, special in _written_fields(type(value))
+        }
+    if isinstance(value, SimpleNamespace):
+        return vars(value)
+    raise TypeError(
+        "an int beyond 64 bits" if isinstance(value, int) else with_article(type(value).__name__)
+    )
+
+
+@lru_cache(maxsize=1024)
+def _written_fields(kind: type) -> list[tuple[str, str, bool]]:
+    """Return each field's name as it is sent, its attribute, and whether it needs msgspec."""
+    fields = []
+    for each in dataclasses.fields(kind):
+        (builder := _Builder(True, None)).build(hint_or(kind, each.name, Any))
+        fields.append((each.metadata.get("gob", each.name), each.name, builder.uses_msgspec))
+    return fields
+
+
+def _declared(value: Any) -> Any:
+    """Return a field's value with msgspec's forms of enums, dates, sets and the like."""
+    if isinstance(value, list | tuple):
+        return list(map(_declared, value))
+    if isinstance(value, dict):
+        keys = (key if isinstance(key, tuple) else _declared(key) for key in value)
+        return dict(zip(keys, map(_declared, value.values()), strict=True))
+    if isinstance(value, _BASIC) or dataclasses.is_dataclass(value):
+        return value
+    from libevrpc.encoding.typed.codec import to_builtins
+
+    return to_builtins(value)
+
+
+def to_plain_json(value: Any) -> Any:
+    """Return the same as `to_plain`, and bytes as base64, as Go writes them in JSON.
+
+    Raises:
+        TypeError: it is of another type.
+    """
+    return to_base64(value) if isinstance(value, bytes) else to_plain(value)

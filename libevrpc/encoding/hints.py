@@ -1,0 +1,93 @@
+"""Reads type hints from functions and classes, and writes them as a programmer would. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import sys
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+
+UNIONS = (Union, UnionType)
+
+
+class UnreadableHintError(Exception):
+    """An annotation names something that the running program does not have."""
+
+
+def hint_of(owner: Any, name: str, missing: Any = None) -> Any:
+    """Return one annotation of a function or a class; another one may be unreadable.
+
+    Args:
+        name: of a parameter or a field, or "return".
+        missing: the result if there is no such annotation.
+
+    Raises:
+        UnreadableHintError: it is imported for a type checker only, for example.
+    """
+    is_class = isinstance(owner, type)
+    try:
+        for each in owner.__mro__ if is_class else [getattr(owner, "__func__", owner)]:
+            if is_class:
+                annotations = inspect.get_annotations(each)
+                known = getattr(sys.modules.get(each.__module__), "__dict__", {})
+                known = {**vars(each), each.__name__: each, **known}
+            else:
+                each = inspect.unwrap(each)
+                annotations = getattr(each, "__annotations__", {})
+                known = getattr(each, "__globals__", {})
+            if name in annotations:
+                alone = SimpleNamespace(__annotations__={name: annotations[name]})
+                own = {each.__name__: each for each in getattr(each, "__type_params__", ())}
+                return get_type_hints(alone, known, own, include_extras=True)[name]
+    except (NameError, AttributeError, TypeError, SyntaxError) as exc:
+        raise UnreadableHintError(str(exc)) from None
+    return missing
+
+
+def hint_or(owner: Any, name: str, otherwise: Any) -> Any:
+    """Return an annotation; `otherwise` if there is none, or it cannot be read."""
+    try:
+        return hint_of(owner, name, otherwise)
+    except UnreadableHintError:
+        return otherwise
+
+
+def bare(hint: Any) -> Any:
+    """Return the type behind `Annotated`, a `NewType` and the alias of a `type` statement."""
+    while True:
+        if get_origin(hint) is Annotated:
+            hint = get_args(hint)[0]
+        elif hasattr(hint, "__supertype__"):
+            hint = hint.__supertype__
+        elif type(hint).__name__ == "TypeAliasType":
+            try:
+                hint = hint.__value__
+            except NameError:  # it is evaluated only now
+                return Any
+        else:
+            return hint
+
+
+def is_record(hint: Any) -> bool:
+    """Return True for a dataclass, also where it may be None."""
+    hint = bare(hint)
+    if get_origin(hint) in UNIONS:
+        others = [each for each in get_args(hint) if each is not NoneType]
+        return len(others) == 1 and is_record(others[0])
+    kind = get_origin(hint) or hint
+    return isinstance(kind, type) and dataclasses.is_dataclass(kind)
+
+
+def shown(hint: Any) -> str:
+    """Return a hint as it is written where its names are imported: ``list[Line] | None``."""
+    origin, args = get_origin(hint), get_args(hint)
+    if origin is Annotated:
+        return shown(args[0])
+    if origin in UNIONS:
+        return " | ".join(map(shown, args))
+    if origin is not None and args:
+        return f"{shown(origin)}[{', '.join(map(repr if origin is Literal else shown, args))}]"
+    if hint is ...:
+        return "..."
+    return "None" if hint in (None, NoneType) else str(getattr(hint, "__name__", hint))

@@ -1,0 +1,27 @@
+"""OpenTelemetry's batch processors in the child processes of a server."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from typing import Any
+
+THREAD_PREFIX = "OtelBatch"
+"""Begins the names of the threads of BatchSpanProcessor and BatchLogRecordProcessor. Both start
+theirs anew in a forked child, with an empty queue (`_at_fork_reinit` in opentelemetry-sdk)."""
+_FLUSH_MS = 5000
+_GLOBAL_PROVIDERS = (
+    ("opentelemetry.trace", "get_tracer_provider"),
+    ("opentelemetry._logs", "get_logger_provider"),
+)
+
+providers: weakref.WeakSet[Any] = weakref.WeakSet()
+"""Those that a program has passed to `Tracing`."""
+
+
+def flush_providers() -> None:
+    """Export what is queued. A child does not run the exit functions that its parent would."""
+    found = (getattr(sys.modules.get(module), name, None) for module, name in _GLOBAL_PROVIDERS)
+    for provider in {*providers, *(get() for get in found if get is not None)}:
+        if hasattr(provider, "force_flush"):  # those of the API alone export nothing
+            provider.force_flush(_FLUSH_MS)

@@ -1,0 +1,192 @@
+"""Makes the method entries of an object that implements a typed service."""
+
+from __future__ import annotations
+
+import inspect
+import json
+import logging
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
+from typing import Any
+
+from libevrpc.call.contract import Arguments, Contract, MethodContract
+from libevrpc.call.interception import is_async, is_generator
+from libevrpc.encoding.hints import shown
+from libevrpc.encoding.typed.definitions import definition, definitions_in, example_of
+from libevrpc.errors import Errno, RpcError, UsageError
+from libevrpc.protocols.engine import ObjectShape
+from libevrpc.server.calls.handlers import Function, has_no_body, is_inline
+from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.calls.offers import ObjectOffer
+
+log = logging.getLogger(__name__)
+
+
+def typed_service(
+    target: object, contract: Contract, name: str, inline: frozenset[str]
+) -> tuple[ObjectOffer, list[MethodEntry]]:
+    """Make an entry for each method of the contract; `inline` names those on the pool thread.
+
+    Raises:
+        UsageError: the object implements none of them, or one with other parameters.
+    """
+    kind = type(target).__name__
+    if isinstance(target, type):
+        raise UsageError(
+            f"{target.__name__} is a class: serve an object of it, {target.__name__}()"
+        )
+    functions = {each: _implementation(target, contract, each) for each in contract.methods}
+    missing = [each for each, function in functions.items() if function is None]
+    if len(missing) == len(functions):
+        raise UsageError(f"{kind} implements no method of {name}: {', '.join(missing)}")
+    if missing:
+        log.warning(
+            "%s: %s lacks %s; calls fail with UNIMPLEMENTED", name, kind, ", ".join(missing)
+        )
+    entries = []
+    for key, method in contract.methods.items():
+        function = functions[key] or partial(_unimplemented, f"{name}.{key}")
+        try:
+            entry = _entry(name, method, function, key in inline or is_inline(function))
+        except TypeError as exc:
+            declared = f"{name}.{key}{method.shown_signature()}"
+            raise UsageError(f"{kind}.{key} does not fit {declared}: {exc}") from None
+        entry.declared = contract.errors.sent
+        entries.append(entry)
+    return _offer(name, contract), entries
+
+
+def _offer(name: str, contract: Contract) -> ObjectOffer:
+    """Describe a service. Other objects show no docstrings: those were not written for callers."""
+    offer, indexes = ObjectOffer.empty(name, contract), dict[tuple[str, str], int]()
+    errors: list[tuple[str, str]] = []
+    for error in contract.errors.by_class.values():
+        lines = [f"{field}: {shown(hint)}" for field, hint in error.hints.items()]
+        errors.append((error.name, definition(error.kind, lines, "(Exception)")))
+        errors += definitions_in(*error.hints.values())
+    for method in contract.methods.values():
+        described = offer.add_method(method.name, method.shown_signature(), method.streams)
+        described.doc, described.example = method.doc, json.dumps(example_of(method.arguments.hint))
+        used = dict.fromkeys((*definitions_in(*method.written.values()), *errors))
+        described.types.extend(indexes.setdefault(each, len(indexes)) for each in used)
+    offer.description.doc = contract.doc
+    for type_name, text in indexes:
+        offer.description.types.add(name=type_name, definition=text)
+    return offer
+
+
+def _implementation(target: object, contract: Contract, name: str) -> Function | None:
+    """Return the object's method, unless it only inherits the declaration."""
+    function = getattr(target, name, None)
+    declared = contract.methods[name].function
+    inherited = (
+        getattr(function, "__func__", function) is declared and type(target) is not contract.kind
+    )
+    return None if not callable(function) or (inherited and has_no_body(declared)) else function
+
+
+def _unimplemented(label: str, /, *positional: Any, **keywords: Any) -> Any:
+    raise RpcError.from_errno(Errno.NO_METHOD, f"{label} is not implemented here")
+
+
+def _entry(service: str, method: MethodContract, function: Function, inline: bool) -> MethodEntry:
+    """Make one entry; raise TypeError if the function does not fit the method."""
+    if is_generator(function) and not method.streams[1]:
+        raise TypeError("it is a generator")
+    takes_controller = "controller" in inspect.signature(function).parameters
+    # A plain function may return the async iterator that its annotation names.
+    runs_async = is_async(function) or (method.declares_async and not is_generator(function))
+    handler = _by_keywords(method, function, takes_controller)
+    if method.stream_name:
+        handler = partial(_take_async if runs_async else _take, method.stream_name, handler)
+    names = tuple(method.hints)
+    single = names == method.positional and len(names) == 1
+    argument = method.hints[names[0]] if single else None
+    return MethodEntry(
+        service,
+        method.name,
+        handler,
+        takes_controller=takes_controller,
+        inline=inline,
+        decode=method.decode_message if method.stream_name else method.decode_request,
+        encode=method.result.encode_checked,
+        shape=ObjectShape(names, single, argument, method.result.hint, None, method.result.checked),
+        is_async=runs_async,
+        streams=method.streams,
+    )
+
+
+def _by_keywords(method: MethodContract, function: Function, takes_controller: bool) -> Function:
+    """Return a handler that passes `(positional, keywords)` to the function.
+
+    Raises:
+        TypeError: the function cannot take all arguments, or needs more than the required ones.
+    """
+    signature, declared = inspect.signature(function), method.signature.parameters.values()
+    own = [each for each in signature.parameters.values() if each.name != "controller"]
+    # Positional-only parameters may have other names in the function, and so their places count.
+    by_place = [
+        (each.name, mine.default)
+        for each, mine in zip(declared, own, strict=False)
+        if each.POSITIONAL_ONLY in (each.kind, mine.kind)
+        and mine.kind <= mine.POSITIONAL_OR_KEYWORD
+    ]
+
+    def split(keywords: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+        rest = dict(keywords)
+        return [rest.pop(name, default) for name, default in by_place], rest
+
+    for names in (method.signature.parameters, method.required):
+        positional, keywords = split(dict.fromkeys(names))
+        if inspect.Parameter.empty in positional:
+            raise TypeError("a parameter lacks its default")
+        signature.bind(*positional, **keywords, **{"controller": None} if takes_controller else {})
+
+    def handler(arguments: tuple[Any, dict[str, Any]], controller: object = None) -> Any:
+        positional, keywords = split(arguments[1]) if by_place else arguments
+        if takes_controller:
+            return function(*positional, **keywords, controller=controller)
+        return function(*positional, **keywords)
+
+    return handler
+
+
+# -- streams of requests --------------------------------------------------------------------
+
+
+def _take(name: str, handler: Function, messages: Iterator[Any], controller: object = None) -> Any:
+    """Call a handler with the arguments in the first message, and the others as its stream."""
+    keywords = _keywords_in(next(messages, None))
+    return handler(([], {**keywords, name: map(_item_in, messages)}), controller)
+
+
+async def _take_async(
+    name: str, handler: Function, messages: AsyncIterator[Any], controller: object = None
+) -> Any:
+    keywords = _keywords_in(await anext(messages, None))
+    result = handler(([], {**keywords, name: _Items(messages.__anext__)}), controller)
+    return await result if inspect.isawaitable(result) else result
+
+
+class _Items(AsyncIterator[Any]):
+    """Not an async generator, for the reason that `chain._AsyncRequests` gives."""
+
+    def __init__(self, receive: Callable[[], Any]) -> None:
+        self._receive = receive
+
+    async def __anext__(self) -> Any:
+        return _item_in(await self._receive())
+
+
+def _keywords_in(message: object) -> dict[str, Any]:
+    if type(message) is not Arguments:
+        text = "the first message of the stream must be a map of the other arguments, if only {}"
+        raise RpcError.from_errno(Errno.BAD_REQUEST, text)
+    return message.keywords
+
+
+def _item_in(message: object) -> Any:
+    if type(message) is Arguments:
+        text = "each item of the stream must be sent as an array of one element"
+        raise RpcError.from_errno(Errno.BAD_REQUEST, text)
+    return message

@@ -1,0 +1,113 @@
+"""What /status and /metrics show of one process, and its sum over several."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import astuple, dataclass, field, replace
+from typing import Any, NamedTuple
+
+from libevrpc.observe.metrics import Family, Histogram
+from libevrpc.server.calls.handler_times import MethodStatistics
+from libevrpc.server.monitoring.statistics import ServerStatistics, summed, totals_of
+
+STATES = ("SERVING", "DRAINING", "NOT_READY", "STOPPING", "STARTING", "UNREACHABLE")
+"""Of a process. Several together have the first one that any of them has."""
+
+
+class MethodFigures(NamedTuple):
+    """One method; `limit` is of its calls at once, and the last two are those of a `Histogram`."""
+
+    runs: str
+    calls: int
+    in_flight: int
+    limit: int | None
+    counts: Sequence[int]
+    sum_s: float
+
+    def latency(self) -> Histogram:
+        """Return the durations of its calls."""
+        made = Histogram()
+        made.counts, made.sum_s = list(self.counts), self.sum_s
+        return made
+
+    def plus(self, other: MethodFigures) -> MethodFigures:
+        """Return the figures of two processes together."""
+        limits = [each for each in (self.limit, other.limit) if each is not None]
+        return MethodFigures(
+            self.runs,
+            self.calls + other.calls,
+            self.in_flight + other.in_flight,
+            sum(limits) if limits else None,
+            [one + two for one, two in zip(self.counts, other.counts, strict=True)],
+            self.sum_s + other.sum_s,
+        )
+
+
+class ProcessRow(NamedTuple):
+    """A child in the table of processes; the fields are the columns."""
+
+    process: int
+    pid: int
+    address: str
+    state: str
+    connections: int
+    in_flight: int
+    calls: int
+
+
+@dataclass(frozen=True, slots=True)
+class Figures:
+    """The counters of one process, or of several.
+
+    Attributes:
+        methods, errors: by service and method; errors also by status.
+        families: the metrics that the program has added, if they were asked for.
+        processes: those that it is the sum of; empty for one process.
+    """
+
+    counts: ServerStatistics = field(default_factory=lambda: summed([]))
+    state: str = "STARTING"
+    methods: dict[tuple[str, str], MethodFigures] = field(default_factory=dict)
+    errors: dict[tuple[str, str, str], int] = field(default_factory=dict)
+    families: Sequence[Family] = ()
+    processes: Sequence[ProcessRow] = ()
+
+    def packed(self) -> tuple[Any, ...]:
+        """Return them in the types of msgpack."""
+        tables = list(self.methods.items()), list(self.errors.items())
+        return astuple(self.counts), self.state, *tables, self.families, self.processes
+
+    @classmethod
+    def unpacked(cls, values: tuple[Any, ...]) -> Figures:
+        """Return the figures that `packed` has returned, after msgpack has read them as tuples."""
+        (*counters, times), state, methods, errors, families, processes = values
+        counters.append(tuple(MethodStatistics(*each) for each in times))
+        return cls(
+            ServerStatistics(*counters),
+            state,
+            {name: MethodFigures(*each) for name, each in methods},
+            dict(errors),
+            [Family(*each) for each in families],
+            [ProcessRow(*each) for each in processes],
+        )
+
+    def ended(self) -> Figures:
+        """Return what still counts of a process that has ended, so that no counter goes back."""
+        methods = {
+            key: each._replace(in_flight=0, limit=None) for key, each in self.methods.items()
+        }
+        return replace(self, counts=totals_of(self.counts), state=STATES[-1], methods=methods)
+
+
+def added(parts: Iterable[Figures]) -> Figures:
+    """Return the figures of several processes together, without their `families`."""
+    parts = list(parts)
+    methods: dict[tuple[str, str], MethodFigures] = {}
+    errors: Counter[tuple[str, str, str]] = Counter()
+    for part in parts:
+        errors.update(part.errors)
+        for name, each in part.methods.items():
+            methods[name] = methods[name].plus(each) if name in methods else each
+    state = min((part.state for part in parts), key=STATES.index, default=STATES[-1])
+    return Figures(summed([part.counts for part in parts]), state, methods, dict(errors))

@@ -1,0 +1,216 @@
+"""The main thread of a child process: it starts and stops the server, and answers the parent.
+
+`group.py` lists the messages.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import queue
+import select
+import signal
+import socket
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import msgpack
+
+from libevrpc.clock import monotonic_s
+from libevrpc.errors import ConfigError, RpcError, StatusCode
+from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
+from libevrpc.net.serial_thread import SerialThread
+from libevrpc.observe.exporters import flush_providers
+from libevrpc.observe.failures import get_logger
+from libevrpc.server.monitoring.figures import Figures
+from libevrpc.server.processes.forks import reset_signals_in_children
+from libevrpc.server.steering import Steering
+
+log = get_logger(__name__)
+
+REPORT_S = 1.0
+"""How often a child sends its figures unasked, and how long the parent waits for new ones."""
+CHECK_S = 0.1
+"""How often a child checks for SIGTERM and for the end of its server."""
+_STEER_S, _GATHER_S = 60.0, 5.0
+"""How long a child waits for the parent to carry out a command, and to ask all children."""
+
+
+@dataclass(frozen=True, slots=True)
+class ChildServer:
+    """The server as a child process uses it; `stop` is also what the parent stops itself by.
+
+    Attributes:
+        start_hooks: runs them.
+        start: begins to serve as the child with this number, from 1; returns its own address.
+        apply: takes over what the parent has changed since the fork.
+        stop, wait: as those of `RpcServer`.
+        figures: returns those of this process; with True also the program's own metrics.
+        abort: makes a stop end at once.
+        stop_drain_s: returns the `drain_s` of the stop; None until `stop` is called.
+        ended: called in the parent with the number of a child that has ended.
+        release: closes this process's descriptors of the common listening sockets.
+        steering: that of a child passes commands on to that of the parent.
+    """
+
+    start_hooks: Callable[[], None]
+    start: Callable[[int, Parent], str]
+    apply: Callable[[dict[str, Any]], None]
+    stop: Callable[[float | None], None]
+    wait: Callable[[float], bool]
+    figures: Callable[[bool], Figures]
+    abort: Callable[[], None]
+    stop_drain_s: Callable[[], float | None]
+    ended: Callable[[int], None]
+    release: Callable[[], None]
+    steering: Steering
+
+    def stop_aside(self, drain_s: float | None) -> None:
+        """Call `stop` on a thread of its own."""
+        threading.Thread(
+            target=self.stop, args=[drain_s], name="libevrpc-stop", daemon=True
+        ).start()
+
+
+class Parent:
+    """A child's end of the socket to its parent. Thread-safe."""
+
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+        self._lock = threading.Lock()
+        self._numbers = itertools.count()
+        self.answers: dict[int, queue.SimpleQueue[tuple[int, Any]]] = {}
+
+    def send(self, *message: object) -> None:
+        """Send a message."""
+        with self._lock, contextlib.suppress(OSError):  # the next read finds that it has ended
+            self._sock.sendall(msgpack.packb(message, unicode_errors="backslashreplace"))
+
+    def steer(self, request: SteerRequest, who: str) -> SteerResponse:
+        """See `Steering.steer`; this process has the new state before the answer."""
+        answer = self._ask(_STEER_S, "steer", request.SerializeToString(), who)
+        return SteerResponse.FromString(answer)
+
+    def gather(self, with_families: bool) -> Figures:
+        """See `ProcessGroup.figures`.
+
+        Raises:
+            RpcError: the parent does not answer, or the figures are too long.
+        """
+        answer = self._ask(_GATHER_S, "gather", with_families)
+        return Figures.unpacked(msgpack.unpackb(answer, use_list=False))
+
+    def _ask(self, timeout_s: float, question: str, *arguments: object) -> Any:
+        number = next(self._numbers)
+        self.answers[number] = queue.SimpleQueue()
+        try:
+            self.send(question, number, *arguments)
+            code, answer = self.answers[number].get(timeout=timeout_s)
+        except queue.Empty:
+            raise RpcError(StatusCode.UNAVAILABLE, "the parent process does not answer") from None
+        finally:
+            del self.answers[number]
+        if code:
+            raise RpcError(StatusCode(code), answer)
+        return answer
+
+
+def run_child(server: ChildServer, number: int, sock: socket.socket) -> None:
+    """Serve and answer the parent until the server has stopped."""
+    # If a handler's child kept the socket, the parent would not notice the end of this process.
+    os.register_at_fork(after_in_child=sock.close)
+    reset_signals_in_children(True)
+    sock.settimeout(None)
+    try:
+        _Child(server, number, sock).run()
+    finally:
+        flush_providers()
+
+
+class _Child:
+    """See the module."""
+
+    def __init__(self, server: ChildServer, number: int, sock: socket.socket) -> None:
+        self._server, self._number, self._sock, self._parent = server, number, sock, Parent(sock)
+        self._stops: list[float | None] = []  # requests to stop, each with its `drain_s`
+        self._started = self._stopping = False
+        # The program's collectors may be slow, and a silent main thread counts as frozen.
+        self._collecting = SerialThread("libevrpc-metrics")
+        server.steering.ask_parent = self._parent.steer
+
+    def run(self) -> None:
+        server, sock = self._server, self._sock
+        signal.signal(signal.SIGTERM, lambda *_: self._stops.append(None))
+        poll, unpacker = select.poll(), msgpack.Unpacker()
+        poll.register(sock, select.POLLIN)
+        report_at_s = 0.0
+        while not (self._stopping and server.wait(0.0)):
+            if poll.poll(CHECK_S * 1000.0):
+                data = b""
+                with contextlib.suppress(ConnectionError):
+                    data = sock.recv(65536)
+                unpacker.feed(data)
+                if not data:
+                    poll.unregister(sock)
+                    self._stops.append(None)
+            if not all(map(self._take, unpacker)):
+                return
+            if not self._stopping and server.stop_drain_s() is not None:
+                self._stopping = True  # a handler stops the whole server
+                self._parent.send("stopping", server.stop_drain_s())
+            elif not self._stopping and self._stops:
+                self._stopping = True
+                server.stop_aside(self._stops[0])
+            if monotonic_s() >= report_at_s:
+                report_at_s = monotonic_s() + REPORT_S
+                self._report(0, False)
+        self._report(0, False)
+
+    def _take(self, message: list[Any]) -> bool:
+        """Act on a message of the parent; return False if the server cannot start."""
+        match message:
+            case "state", state:
+                self._server.apply(state)
+                return self._started or self._stopping or self._start()
+            case "report", asked, False:
+                self._report(asked, False)
+            case "report", asked, True if not self._collecting.waiting:
+                self._collecting.run(partial(self._report, asked, True))
+            case "answer", asked, code, answer if answers := self._parent.answers.get(asked):
+                answers.put((code, answer))
+            case "stop", drain_s:
+                self._stops.append(drain_s)
+            case ["abort"]:
+                self._server.abort()
+        return True
+
+    def _start(self) -> bool:
+        self._started, send = True, self._parent.send
+        try:
+            send("hooks", True)
+            self._server.start_hooks()
+            send("hooks", False)
+            send("ready", self._server.start(self._number, self._parent))
+        except BaseException as exc:
+            if not isinstance(exc, ConfigError):
+                log.exception("process %d cannot start", self._number)
+            self._server.stop(0.0)  # for the stop hooks
+            send(
+                "error",
+                str(exc) if isinstance(exc, ConfigError) else f"{type(exc).__name__}: {exc}",
+            )
+            return False
+        return True
+
+    def _report(self, asked: int, with_families: bool) -> None:
+        try:
+            figures = self._server.figures(with_families)
+        except Exception as exc:
+            if not isinstance(exc, ImportError):  # the page itself reports that
+                log.exception("the program's metrics cannot be read")
+            figures = self._server.figures(False)
+        self._parent.send("figures", asked, figures.packed())

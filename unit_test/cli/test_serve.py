@@ -1,0 +1,288 @@
+"""`libevrpc serve`, and the life of the processes that it runs."""
+
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+from launch.centers import CenterCluster
+from launch.process import wait_until
+
+from libevrpc import RpcClient, RpcError, RpcServer
+from libevrpc.cli.main import main
+from unit_test.cli.served_program import Work
+from unit_test.support.pages import get, report, samples
+from unit_test.support.rpc import WAIT_S
+
+pytestmark = pytest.mark.live
+ANY_PORT = ("--listen", "127.0.0.1:0")
+
+
+class Program:
+    def __init__(self, folder, words):
+        self.folder = folder
+        with (folder / "log").open("w") as log:
+            self.process = subprocess.Popen(
+                [sys.executable, *words],
+                cwd=folder,
+                stdout=subprocess.PIPE,
+                stderr=log,
+                text=True,
+                start_new_session=True,
+            )
+
+    def listening(self):
+        line = self.process.stdout.readline()
+        assert line.startswith("listening on "), self.log
+        self.address = line.split()[-1]
+        return self
+
+    @property
+    def log(self):
+        return (self.folder / "log").read_text()
+
+    def noted(self, event):
+        return {int(each.name.rpartition("-")[2]) for each in self.folder.glob(f"{event}-*")}
+
+    def children(self):
+        return report(self.address, "/status")["processes"]
+
+    def ends(self, number=None):
+        if number:
+            os.killpg(self.process.pid, number)  # as terminals and systemd do
+        return self.process.wait(WAIT_S)
+
+
+@pytest.fixture
+def start(tmp_path):
+    def start(*words, command=("-m", "libevrpc.cli", "serve")):
+        programs.append(Program(tmp_path, [*command, *words]))
+        return programs[-1]
+
+    programs = []
+    shutil.copy(Path(__file__).with_name("served_program.py"), tmp_path / "app.py")
+    yield start
+    for each in programs:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(each.process.pid, signal.SIGKILL)
+        each.process.communicate()
+
+
+def call(address, method, *arguments):
+    with RpcClient(address, timeout_s=WAIT_S) as client:
+        return client.call(method, *arguments)
+
+
+# -- in this process --------------------------------------------------------------------------
+
+
+@pytest.fixture
+def serve(monkeypatch, capsys, tmp_path):
+    """Give a function that runs the command up to the start; it returns the server or the error."""
+
+    def serve(*words):
+        status = main(["serve", *words])
+        return servers.pop() if status == 0 else (status, capsys.readouterr().err)
+
+    servers = []
+    monkeypatch.setattr(RpcServer, "run", lambda self, started: servers.append(self))
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    monkeypatch.setattr("logging.basicConfig", lambda **_: None)
+    monkeypatch.chdir(tmp_path)
+    return serve
+
+
+HERE = "unit_test.cli.served_program"
+
+
+@pytest.mark.parametrize(
+    ("names", "services"),
+    [("Plain", ["Plain"]), ("plain Worker", ["Plain", "Work"]), ("both", ["Work", "Plain"])],
+)
+def test_a_class_an_object_or_a_factory_is_served(serve, names, services):
+    assert list(serve(*(f"{HERE}:{each}" for each in names.split()))._offers) == services  # noqa: SLF001
+
+
+def test_flags_are_settings(serve, tmp_path, monkeypatch):
+    (tmp_path / "ini").write_text("[server]\nworkers = 3\nthreads = 3\nweight = 3\n")
+    monkeypatch.setenv("LIBEVRPC_SERVER_WEIGHT", "4")
+    flags = "--config ini --threads 5 --body-bytes-max 1MiB --no-monitor-pages --log-calls"
+    flags += " --tags a --tags b,c --drain-s 0.5 --listen 127.0.0.1:0 --json-names camel"
+    found = serve(f"{HERE}:Plain", *flags.split()).settings
+    assert (found.workers, found.weight, found.threads, found.body_bytes_max) == (3, 4, 5, 2**20)
+    assert (found.monitor_pages, found.log_calls, found.tags) == (False, True, ("a", "b", "c"))
+    assert (found.drain_s, found.json_names) == (0.5, "camel")
+    assert list(serve(f"{HERE}:whole_server")._offers) == ["Whole"]  # noqa: SLF001
+
+
+@pytest.mark.parametrize(
+    ("words", "named"),
+    [
+        ("app", "write MODULE:NAME"),
+        ("no.such:Class", "no module 'no.such'"),
+        (".relative:Class", "no module '.relative'"),
+        ("gone.py:Class", "no such file"),
+        (f"{HERE}:Wroker", "did you mean 'Worker'"),
+        (f"{HERE}:Work", "only declares a service"),
+        (f"{HERE}:needs", "name a function that makes the object"),
+        (f"{HERE}:awaited", "on_start"),
+        (f"{HERE}:nothing", "nothing to serve"),
+        (f"{HERE}:VERSION", "has no methods of yours"),
+        (f"{HERE}:whole_server --threads 1", "has its services and settings already"),
+        (f"{HERE}:Plain --threads many", "--threads"),
+        (f"{HERE}:Plain --process-timeout-s 1", "must be 0, or at least 3"),
+        (f"{HERE}:Plain --proc 2", "--proc"),
+    ],
+)
+def test_a_mistake_is_one_line(serve, words, named):
+    status, text = serve(*words.split())
+    assert (status, text.count("\n"), named in text) == (2, 1, True), text
+
+
+def test_an_exception_of_the_program_has_its_traceback(serve, tmp_path):
+    (tmp_path / "imports_badly.py").write_text("import no_such_library\n")
+    for target in ("imports_badly:X", "imports_badly.py:X", f"{HERE}:broken"):
+        status, text = serve(target)
+        assert (status, "Traceback" in text) == (1, True)
+
+
+# -- real processes ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("way", ["1", "2", "run_async"])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+def test_a_signal_drains_and_runs_the_stop_hooks_of_each_process(start, way, number):
+    if way == "run_async":
+        program = start(command=["app.py"]).listening()
+    else:
+        program = start("app:Worker", *ANY_PORT, "--processes", way).listening()
+    with RpcClient(program.address) as client:
+        responses = client.proxy(Work).follow()
+        assert next(responses) == "first"
+        assert client.proxy(Work).pid() in program.noted("starting")
+        os.killpg(program.process.pid, number)
+        assert list(responses) == ["last"]
+    assert program.ends() == 0, program.log
+    assert program.noted("stopped") == program.noted("starting")
+    assert len(program.noted("stopped")) == 1 + (way == "2")
+    assert bool(program.noted("returned")) is (way == "run_async")
+
+
+@pytest.mark.parametrize("processes", ["1", "2"])
+def test_a_hook_that_fails_or_hangs_ends_the_program(start, tmp_path, processes):
+    words = "app:Worker", *ANY_PORT, "--processes", processes
+    (tmp_path / "fail").touch()
+    failed = start(*words)
+    assert (failed.ends() in (1, 2), failed.process.stdout.read()) == (True, "")
+    assert 'raise OSError("no database")' in failed.log
+    (tmp_path / "fail").rename(tmp_path / "wait")
+    before, hung = failed.noted("starting"), start(*words)
+    wait_until(lambda: len(hung.noted("starting") - before) == int(processes))
+    hung.ends(signal.SIGINT)
+    assert hung.process.stdout.read() == ""
+    (tmp_path / "wait").rename(tmp_path / "hang")
+    stuck = start(*words).listening()
+    stuck.process.terminate()
+    wait_until(lambda: stuck.noted("stopped"))
+    stuck.process.terminate()
+    assert stuck.ends() == 0
+
+
+@pytest.mark.slow
+def test_a_process_registers_only_after_its_start_hook(start, tmp_path):
+    (tmp_path / "wait").touch()
+    (tmp_path / "centers").mkdir()
+    with CenterCluster(tmp_path / "centers", 1) as cluster:
+        flags = "--processes", "2", "--registry", cluster.target(), "--state-dir", str(tmp_path)
+        program = start("app:Worker", *ANY_PORT, *flags)
+        wait_until(lambda: len(program.noted("starting")) == 2)
+        with RpcClient(cluster.target(), state_dir=str(tmp_path)) as client:
+            with pytest.raises(RpcError):
+                client.proxy(Work, timeout_s=1.5).pid()
+            assert not client.endpoints("Work")
+            (tmp_path / "wait").unlink()
+            wait_until(lambda: len(client.endpoints("Work")) == 2)
+            assert set(client.broadcast("Work.pid").values()) == program.noted("starting")
+
+
+@pytest.mark.parametrize("unix", [False, True])
+def test_the_common_port_shows_all_children_and_an_own_port_one(start, tmp_path, unix):
+    (tmp_path / "count").touch()
+    more = ("--listen", f"unix://{tmp_path}/socket") * unix
+    program = start("app:Worker", *ANY_PORT, *more, "--processes", "2").listening()
+    one, two = program.children()
+    for each in (one, two, two):
+        assert call(each["address"], "Work.pid") == each["pid"]
+    name = "server_calls_total", "pid", "Work"
+    wait_until(lambda: samples(program.address)[name] == 3)
+    found = samples(program.address)
+    assert found["server_call_seconds_count", "pid", "Work"] == 3
+    assert (found["own_calls_total", "1"], found["own_calls_total", "2"]) == (1, 2)
+    assert (samples(two["address"])[name], samples(two["address"])["own_calls_total",]) == (2, 2)
+    assert get(two["address"], "/status")[1].startswith(f"Server {two['address']} (process 2)\n")
+    assert get(program.address, "/status")[1].startswith(f"Server {program.address}\n")
+    wait_until(lambda: [each["calls"] for each in program.children()] == [1, 2])
+    os.kill(two["pid"], signal.SIGKILL)
+    wait_until(lambda: program.log.count("listens on") == 3)
+    call(one["address"], "Work.pid")
+    wait_until(lambda: samples(program.address)[name] == 4)  # no counter goes back
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["signal", "deadlock"])
+def test_a_frozen_child_is_replaced(start, how):
+    flags = "--processes", "2", "--process-timeout-s", "3"
+    program = start("app:Worker", *ANY_PORT, *flags).listening()
+    one, two = program.children()
+    with RpcClient(one["address"], timeout_s=60) as client:
+        if how == "signal":
+            os.kill(one["pid"], signal.SIGSTOP)
+        else:
+            client.future("Work.hold_the_gil", 600, False)
+        wait_until(lambda: program.log.count("listens on") == 3)
+    assert f"pid={one['pid']} is frozen" in program.log
+    assert not psutil.pid_exists(one["pid"])
+    assert call(two["address"], "Work.pid") == two["pid"]
+
+
+@pytest.mark.slow
+def test_a_child_that_computes_or_was_paused_with_its_parent_is_kept(start):
+    flags = "--processes", "2", "--process-timeout-s", "3"
+    program = start("app:Worker", *ANY_PORT, *flags).listening()
+    one, two = program.children()
+    with RpcClient(one["address"], timeout_s=60) as client:
+        computing = client.future("Work.hold_the_gil", 7, True)
+        wait_until(lambda: program.noted("holding"))
+        wait_until(lambda: "UNREACHABLE" in [each["state"] for each in program.children()])
+        computing.exception()
+    os.killpg(program.process.pid, signal.SIGSTOP)
+    with pytest.raises(subprocess.TimeoutExpired):
+        program.process.wait(4)
+    os.killpg(program.process.pid, signal.SIGCONT)
+    assert [call(each["address"], "Work.pid") for each in (one, two)] == [one["pid"], two["pid"]]
+    assert "frozen" not in program.log
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("processes", ["1", "2"])
+def test_reload_serves_the_new_code_also_after_a_mistake(start, tmp_path, processes):
+    program = start("--reload", "app:Worker", *ANY_PORT, "--processes", processes).listening()
+    text = (tmp_path / "app.py").read_text()
+    assert call(program.address, "Work.version") == 1
+    (tmp_path / "app.py").write_text(text + "def (")
+    wait_until(lambda: "SyntaxError" in program.log)
+    (tmp_path / "app.py").write_text(text.replace("VERSION = 1", "VERSION = 2"))
+    assert call(program.listening().address, "Work.version") == 2
+    assert program.ends(signal.SIGINT) == 0
+    assert program.noted("stopped") == program.noted("starting")
+
+
+def test_a_server_ends_with_its_reloader(start):
+    program = start("app:Worker", "--reload", *ANY_PORT).listening()
+    program.process.kill()
+    wait_until(lambda: program.noted("stopped"))

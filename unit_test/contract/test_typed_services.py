@@ -1,0 +1,268 @@
+"""A typed service keeps its contract over each protocol, with an interceptor and with TLS."""
+
+import asyncio
+import contextlib
+import http.client
+import itertools
+import json
+import random
+from collections.abc import AsyncIterator, Iterable, Iterator
+from dataclasses import dataclass
+from datetime import datetime
+
+import pytest
+
+import libevrpc
+from libevrpc import RpcError, StatusCode
+from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
+from unit_test.support.http2 import Peer
+from unit_test.support.rpc import wait_until
+from unit_test.support.typed import TYPES, Line, echo_service, exactly
+
+pytestmark = pytest.mark.live
+DUE = datetime.fromisoformat("2030-01-31T12:00:00-09:30")
+WIRES = [(wire, kind) for wire in ("prpc", "grpc") for kind in (MSGPACK, JSON)]
+seen = []
+Echoes = echo_service({name: hint for name, (hint, _) in TYPES.items()}, seen=seen)
+
+
+@dataclass
+class OutOfStockError(Exception):
+    line: Line
+    until: datetime
+
+
+@libevrpc.service(errors=[OutOfStockError])
+class Orders:
+    def place(self, lines: list[Line], due: datetime = DUE) -> int:
+        seen.append(lines)
+        return sum(map(self._count, lines))
+
+    def total(self, start: int, lines: Iterable[Line]) -> int:
+        seen.append(start)
+        return start + sum(map(self._count, lines))
+
+    def running(self, lines: Iterator[Line], start: int = 0) -> Iterator[int]:
+        return itertools.accumulate(map(self._count, lines), initial=start)
+
+    def each(self, lines: list[Line]) -> Iterator[datetime]:
+        for line in lines:
+            yield DUE if self._count(line) else "soon"
+
+    def _count(self, line):
+        if line.item.startswith("gold"):
+            raise OutOfStockError(line, DUE)
+        return line.count
+
+
+@libevrpc.service
+class AsyncOrders(Orders):
+    async def place(self, lines: list[Line], due: datetime = DUE) -> int:
+        return super().place(lines)
+
+    async def total(self, start: int, lines: AsyncIterator[Line]) -> int:
+        seen.append(start)
+        return start + sum([self._count(each) async for each in lines])
+
+    async def running(self, lines: AsyncIterator[Line], start: int = 0) -> AsyncIterator[int]:
+        yield start
+        async for each in lines:
+            yield (start := start + self._count(each))
+
+    def each(self, lines: list[Line]) -> AsyncIterator[datetime]:
+        async def items():
+            for item in Orders.each(self, lines):
+                yield item
+
+        return items()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _services(shared_site):
+    for kind in (Echoes, Orders, AsyncOrders):
+        shared_site.server.add_object(kind())
+
+
+@pytest.fixture(autouse=True)
+def _nothing_seen():
+    seen.clear()
+
+
+def post(site, protocol, path, body):
+    if site.trust:
+        link = http.client.HTTPSConnection(site.server.address, timeout=30, context=site.trust)
+    else:
+        link = http.client.HTTPConnection(site.server.address, timeout=30)
+    headers = {"content-type": "application/json"}
+    with contextlib.closing(link):
+        if protocol == "http":
+            link.request("POST", path, body, headers)
+            return link.getresponse().read()
+        link.connect()
+        (peer := Peer(link.sock)).begin("POST", path, headers, body)
+        return peer.answer()[2]
+
+
+class Awaiting:
+    """Makes the calls of a proxy for asyncio like those of a blocking one."""
+
+    def __init__(self, proxy, runner):
+        self._proxy, self._runner = proxy, runner
+
+    def __getattr__(self, name):
+        async def begin(*positional, **keywords):
+            started = getattr(self._proxy, name)(*positional, **keywords)
+            return self._items(started) if hasattr(started, "__anext__") else await started
+
+        return lambda *positional, **keywords: self._runner.run(begin(*positional, **keywords))
+
+    def _items(self, responses):
+        async def step():
+            return await anext(responses, None)
+
+        return iter(lambda: self._runner.run(step()), None)
+
+
+@pytest.fixture(
+    params=itertools.product(("prpc", "grpc"), (Orders, AsyncOrders), ("blocking", "asyncio")),
+    ids=lambda each: f"{each[0]}-{each[1].__name__}-{each[2]}",
+)
+def orders(request, site):
+    wire, kind, caller = request.param
+    if caller == "blocking":
+        yield site.client(wire).proxy(kind)
+        return
+    with asyncio.Runner() as runner:
+        client = site.async_client(wire)
+        yield Awaiting(client.proxy(kind), runner)
+        runner.run(client.close())
+
+
+@pytest.mark.parametrize(("wire", "content_type"), WIRES)
+def test_values_of_every_type_come_back_equal(site, wire, content_type):
+    echoes, rng = site.client(wire).proxy(Echoes, content_type=content_type), random.Random(25)
+    for name, (_, make) in TYPES.items():
+        for value in (make(rng) for _ in range(8)):
+            assert exactly(getattr(echoes, name)(value)) == exactly(value), name
+            assert exactly(seen.pop()) == exactly(value), name
+
+
+@pytest.mark.parametrize("protocol", ["http", "http2"])
+def test_values_of_every_type_come_back_equal_over_http(site, protocol):
+    rng = random.Random(26)
+    for name, (hint, make) in TYPES.items():
+        for body in ([make(rng)], {"value": make(rng)}):
+            [value] = body.values() if isinstance(body, dict) else body
+            if name == "mapping" and isinstance(body, list):
+                body = [value, {"**": {}}]  # as the format prescribes for such a last argument
+            reply = post(site, protocol, f"/Echoes/{name}", encode(body, JSON))
+            assert exactly(Codec(hint).decode(reply, JSON)) == exactly(value), name
+            assert exactly(seen.pop()) == exactly(value), name
+
+
+def test_json_is_as_other_languages_write_it(site):
+    for name, text in {
+        "bytes": '"AP8="',
+        "datetime": '"2030-01-31T12:00:00-09:30"',
+        "timedelta": '"P1DT3S"',
+        "decimal": '"1.10"',
+        "enum": '"red"',
+        "tagged": '{"type":"Dog","goodBoy":true}',
+        "array": '{"dtype":"<i2","shape":[1],"data":"AQA="}',
+    }.items():
+        assert post(site, "http", f"/Echoes/{name}", f"[{text}]".encode()).decode() == text
+
+
+def test_a_wrong_value_is_refused_with_its_path(site, orders):
+    with site.counting(calls=1, failed=1), pytest.raises(RpcError) as caught:
+        orders.place([Line("bolt"), Line("nut", "2")])
+    assert caught.value.code is StatusCode.INVALID_ARGUMENT
+    assert caught.value.text == "lines[1].count: Expected `int`, got `str`"
+    assert not seen
+
+
+@pytest.mark.parametrize("protocol", ["http", "http2"])
+def test_http_gets_the_same_errors(site, protocol):
+    def error(body):
+        return json.loads(post(site, protocol, "/Orders/place", body))["error"]
+
+    wrong = error(b'{"lines": [{"item": "bolt", "count": -1}]}')
+    assert (wrong["code"], wrong["text"][:15]) == ("INVALID_ARGUMENT", "lines[0].count:")
+    assert not seen
+    declared = error(b'[[{"item": "gold"}]]')
+    assert declared["code"] == "FAILED_PRECONDITION"
+    assert declared["details"]["error-type"] == "OutOfStockError"
+    assert json.loads(declared["details"]["error-fields"])["until"] == DUE.isoformat()
+
+
+@pytest.mark.parametrize("codec", ["gob", "json", "msgpack"])
+def test_tinyrpc_does_not_pass_the_validation_by(site, codec):
+    settings = site._settings | {"wire": "tinyrpc", "codec": codec}  # noqa: SLF001
+    with libevrpc.RpcClient(site.server.address, **settings) as client:
+        assert client.call("Echoes.dataclass", Line("a", 2), result=Line) == Line("a", 2)
+        assert client.call("Echoes.datetime", DUE.isoformat()) == DUE.isoformat()
+        assert client.call("Echoes.bytes", b"\xff", result=bytes) == b"\xff"
+        assert seen == [Line("a", 2), DUE, b"\xff"]
+        with pytest.raises(RpcError, match=r"value\.count: Expected `int` >= 0"):
+            client.call("Echoes.dataclass", Line("a", -1))
+        with pytest.raises(libevrpc.UsageError, match="wire = prpc or grpc"):
+            client.proxy(Echoes).int(1)
+
+
+def test_iterators_stream_both_ways(orders):
+    lines = [Line("bolt", 2), Line("nut", 3)]
+    assert orders.total(10, lines) == orders.total(lines=iter(lines), start=10) == 15
+    assert orders.total(10, []) == 10
+    assert list(orders.running(iter(lines), start=1)) == [1, 3, 6]
+    assert exactly(list(orders.each(lines))) == exactly([DUE, DUE])
+
+
+def test_streamed_items_are_validated(orders):
+    with pytest.raises(RpcError, match=r"INVALID_ARGUMENT .*: start: Expected `int`"):
+        orders.total("10", [Line("bolt")])
+    assert not seen
+    with pytest.raises(RpcError, match=r"INVALID_ARGUMENT .*: lines\.item: Expected `str`"):
+        orders.total(10, [Line("bolt"), Line(None)])
+    responses = orders.each([Line("bolt"), Line("nut", 0)])
+    assert next(responses) == DUE
+    with pytest.raises(RpcError, match=r"INTERNAL \(2002\): result: Invalid RFC3339"):
+        next(responses)
+
+
+def test_a_declared_exception_arrives_as_itself(orders, caplog):
+    lines = [Line("bolt"), Line("gold é\x7f\n%41 ", 2)]
+    for call in (
+        lambda: orders.place(lines),
+        lambda: orders.total(0, lines),
+        lambda: list(orders.running(iter(lines))),
+        lambda: list(orders.each(lines)),
+    ):
+        with pytest.raises(OutOfStockError) as caught:
+            call()
+        assert exactly(caught.value) == exactly(OutOfStockError(lines[1], DUE))
+        assert caught.value.__cause__.code is StatusCode.FAILED_PRECONDITION
+    assert "handler failed" not in caplog.text
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+def test_a_stream_that_is_closed_ends_at_the_server(site, wire):
+    responses = site.client(wire).proxy(Orders).running(itertools.repeat(Line("bolt")))
+    assert [next(responses), next(responses)] == [0, 1]
+    responses.close()
+    wait_until(lambda: not site.server.statistics().in_flight)
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+def test_a_caller_without_the_class_is_served(site, wire):
+    client, lines = site.client(wire), [{"item": "bolt", "count": 2}]
+    due = DUE.isoformat()
+    assert client.call("Orders.place", lines) == client.call("Orders.place", lines, due=due) == 2
+    assert list(client.stream("Orders.each", lines=lines)) == [due]
+    for words, positional, keywords in (
+        ("too many arguments", [lines, due, 1], {}),
+        ("given twice", [lines], {"lines": lines}),
+        ("lines: this required field is missing", [], {}),
+        ("unknown field `when`", [lines], {"when": due}),
+    ):
+        with pytest.raises(RpcError, match=f"INVALID_ARGUMENT.*{words}"):
+            client.call("Orders.place", *positional, **keywords)

@@ -1,0 +1,264 @@
+"""What the codec of typed services refuses: hints, values, and messages that are too much."""
+
+import collections
+import dataclasses
+import enum
+import json
+import random
+import re
+import types
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+import msgpack
+import msgspec
+import numpy as np
+import pydantic
+import pytest
+from numpy.typing import NDArray
+
+from libevrpc import RpcError, UsageError
+from libevrpc.encoding import values
+from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
+from libevrpc.encoding.typed.parts import check_hint
+from unit_test.support.typed import TYPES, Address, Cat, Dog, Line, Model, Tree
+
+BOTH = pytest.mark.parametrize("kind", [MSGPACK, JSON])
+
+
+def refusal(hint, value, kind=MSGPACK):
+    with pytest.raises(RpcError) as caught:
+        Codec(hint, "it").decode(value if type(value) is bytes else encode(value, kind), kind)
+    assert caught.value.errno == 1003
+    return caught.value.text
+
+
+@dataclass
+class Holder:
+    path: list[Path]
+
+
+@dataclass
+class Unreadable:
+    value: "Missing"  # noqa: F821
+
+
+@pydantic.dataclasses.dataclass
+class Validated:
+    count: int
+
+
+@pytest.mark.parametrize(
+    ("hint", "words"),
+    [
+        (Path, "Path cannot be carried"),
+        (dict[str, Holder], "Holder.path: Path cannot be carried"),
+        (Callable[[], int], "Callable cannot be carried"),
+        (type[int], "type cannot be carried"),
+        (bytes | str, "more than one str-like"),
+        (Line | Tree, "cannot be carried"),
+        (enum.Enum("Pairs", {"a": (1, 2)}), "all str or all int"),
+        (dict[tuple[int, int], int], "keys of a dict"),
+        (dict[int | str, int], "keys of a dict"),
+        (set[Tree], "no hash"),
+        (set[list[int]], "no hash"),
+        (msgspec.Raw, "Raw"),
+        (Unreadable, "'Missing' is not defined; define or import it"),
+        (list[Annotated[int, pydantic.Field(gt=0)]], "msgspec.Meta"),
+        (Validated, "BaseModel"),
+        (np.ma.MaskedArray, "MaskedArray cannot be carried"),
+    ],
+)
+def test_a_hint_that_cannot_be_carried_is_refused(hint, words):
+    with pytest.raises(UsageError, match=re.escape(words)):
+        check_hint(hint)
+
+
+@dataclass
+class Picky:
+    count: int
+
+    def __post_init__(self):
+        assert self.count, "none"
+        if self.count < 0:
+            raise ValueError("negative")
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("hint", "value", "text"),
+    [
+        (int, True, "it: Expected `int`, got `bool`"),
+        (int, 1.5, "it: Expected `int`, got `float`"),
+        (list[Line], [{}], "it[0].item: this required field is missing"),
+        (Address, {"street": "", "since": "x"}, "it.since: Invalid RFC3339 encoded date"),
+        (dict[int, int], {"x": 1}, "it: a key: Expected `int`, got `str`"),
+        (list[Picky], [{"count": -1}], "it[0]: negative"),
+        (Picky, {"count": 0}, "it: AssertionError: none"),
+        (
+            list[Model],
+            [{"madeAt": "2030-01-01T00:00:00", "parts": [{"weight": -1}]}],
+            "it[0].parts[0].weight: Input should be greater than or equal to 0",
+        ),
+    ],
+)
+def test_an_error_begins_with_the_path(hint, value, text, kind):
+    assert refusal(hint, value, kind).startswith(text)
+
+
+def test_a_long_wrong_value_is_cut_behind_its_path():
+    text = refusal(list[Tree], [{"colour": "x" * 100_000}])
+    assert text.startswith("it[0].colour: Invalid enum value")
+    assert len(text) < 400
+
+
+def test_what_is_no_message_is_named():
+    assert refusal(Any, b"\xc1").startswith("body is not MSGPACK")
+    assert refusal(Any, b"[NaN]", JSON).startswith("body is not JSON")
+    assert "content_type 0" in refusal(Any, b"", 0)
+
+
+@BOTH
+@pytest.mark.parametrize(
+    "value", [object(), np.array([None]), np.ma.array([1]), np.zeros(1, "i,i")]
+)
+def test_a_value_that_cannot_be_sent_is_named(value, kind):
+    for write in (Codec(int).encode, Codec(int).encode_checked, Codec(Any).encode_checked):
+        with pytest.raises(RpcError, match=r"cannot be sent: an? (object|array of|masked)"):
+            write(value, kind)
+
+
+def test_json_does_not_turn_nan_into_null():
+    with pytest.raises(RpcError, match="cannot be sent"):
+        Codec(float | None).encode_checked(float("nan"), JSON)
+
+
+@dataclass(frozen=True)
+class SecretLine(Line):
+    price: int = 7
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("hint", "value", "sent"),
+    [
+        (Line, SecretLine("a"), {"item": "a", "count": 1}),
+        (list[Line | bytes], [SecretLine("a")], [{"item": "a", "count": 1}]),
+        (Line, {"item": "a", "count": 2, "price": 7}, {"item": "a", "count": 2}),
+        (tuple[float, int, bool], (np.float32(1), np.int64(2), np.True_), [1.0, 2, True]),
+        (Sequence[int], collections.deque([1]), [1]),
+        (Mapping[str, list[int]], types.MappingProxyType({"a": range(1)}), {"a": [0]}),
+        (tuple[str, int], (type("S", (str,), {})("a"), type("I", (int,), {})(1)), ["a", 1]),
+        (datetime, type("D", (datetime,), {})(2030, 1, 1), "2030-01-01T00:00:00"),
+    ],
+)
+def test_a_result_is_converted_to_its_annotation(hint, value, sent, kind):
+    data = Codec(hint).encode_checked(value, kind)
+    assert (json.loads if kind == JSON else msgpack.unpackb)(data) == sent
+
+
+@pytest.mark.parametrize("hint", [Any, Tree, list[Any], Line])
+def test_deep_nesting_is_refused(hint):
+    opening = {Tree: '{"children":[', Line: '{"unknown":'}.get(hint, "[")
+    assert "nested too deeply" in refusal(hint, opening.encode() * 200_000, JSON)
+    packed = {Tree: b"\x81\xa8children\x91", Line: b"\x81\xa1?"}.get(hint, b"\x91")
+    assert "nested too deeply" in refusal(hint, packed * 200_000 + b"\x90")
+
+
+@BOTH
+def test_too_many_values_are_refused(kind, monkeypatch):
+    monkeypatch.setattr(values, "VALUES_MAX", 200)
+    assert len(Codec(list[Any]).decode(encode([[]] * 150, kind), kind)) == 150
+    assert "more than 200 values" in refusal(list[Any], [[]] * 300, kind)
+
+
+Wide = dataclasses.make_dataclass("Wide", [(f"f{n}", int, 0) for n in range(50)])
+WideModel = pydantic.create_model("WideModel", **{f"f{n}": (int, 0) for n in range(50)})
+WideStruct = msgspec.defstruct("WideStruct", [(f"f{n}", int, 0) for n in range(50)], tag=True)
+
+
+class Outer(pydantic.BaseModel):
+    inner: list[WideModel]
+
+
+class Pair(NamedTuple):
+    lines: list[Line]
+    wide: dict[str, Wide | None]
+
+
+@dataclass
+class Made:
+    wide: Wide = field(default_factory=Wide)
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("hint", "make"),
+    [
+        (list[Wide], lambda count: [{}] * count),
+        (list[Made], lambda count: [{}] * count),
+        (tuple[int, list[Wide]], lambda count: [1, [{}] * count]),
+        (Pair, lambda count: [[{"item": ""}] * 100, {str(n): {} for n in range(count)}]),
+        (list[Cat | Dog | WideStruct], lambda count: [{"type": "WideStruct"}] * count),
+        (Outer | None, lambda count: {"inner": [{}] * count}),
+    ],
+)
+def test_fields_that_are_not_sent_count_as_values(hint, make, kind, monkeypatch):
+    monkeypatch.setattr(values, "VALUES_MAX", 2000)
+    assert Codec(hint).decode(encode(make(30), kind), kind)
+    assert "more than 2000 values" in refusal(hint, make(50), kind)
+
+
+@BOTH
+@pytest.mark.parametrize(
+    ("changed", "words"),
+    [
+        ({"shape": [3]}, "shape does not fit"),
+        ({"shape": [2**62, 2**62, 4]}, "shape does not fit"),
+        ({"shape": [2**40, 0], "data": b""}, "shape does not fit"),
+        ({"shape": [-1]}, "Expected a shape"),
+        ({"shape": [True, 2]}, "Expected a shape"),
+        ({"shape": [1] * 100_000}, "Expected a shape"),
+        ({"dtype": "|O", "shape": [1]}, "Expected a dtype"),
+        ({"dtype": "O8", "shape": [1]}, "Expected a dtype"),
+        ({"dtype": "<i4,O"}, "Expected a dtype"),
+        ({"dtype": "|V4"}, "Expected a dtype"),
+        ({"dtype": "|S0", "data": b""}, "Expected a dtype"),
+        ({"dtype": "<U1"}, "no Unicode"),
+        ({"data": "?"}, "not base64"),
+        ({"data": 8}, "Expected an array"),
+        ({"dtype": None}, "Expected an array"),
+    ],
+)
+def test_an_array_that_lies_is_refused(changed, words, kind):
+    sent = {"dtype": "<i4", "shape": [2], "data": b"\xff" * 8} | changed
+    assert words in refusal(np.ndarray, sent, kind)
+
+
+@BOTH
+def test_an_array_has_what_its_hint_names_and_can_be_written(kind):
+    assert "array of float32, got one of float64" in refusal(NDArray[np.float32], np.ones(1), kind)
+    matrix = np.ndarray[tuple[int, int], np.dtype[np.floating | np.int8]]
+    assert "2 dimensions, got 1" in refusal(matrix, np.ones(1), kind)
+    assert "floating or int8" in refusal(matrix, np.ones((1, 1), "i2"), kind)
+    found = Codec(matrix).decode(encode(np.ones((1, 1)), kind), kind)
+    assert (found.flags.writeable, found.flags.aligned) == (True, True)
+
+
+@BOTH
+def test_damaged_messages_raise_nothing_else(kind):
+    rng = random.Random(27)
+    for hint, make in TYPES.values():
+        codec = Codec(hint)
+        for _ in range(60):
+            data = bytearray(encode(make(rng), kind))
+            for _ in range(rng.randrange(1, 4)):
+                at = rng.randrange(len(data) + 1)
+                data[at : at + rng.randrange(3)] = rng.randbytes(rng.randrange(3))
+            try:
+                codec.checked(codec.decode(bytes(data), kind))
+            except RpcError as error:
+                assert error.errno == 1003  # noqa: PT017

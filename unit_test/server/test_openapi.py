@@ -1,0 +1,121 @@
+"""`/openapi.json`."""
+
+import json
+import math
+import random
+from collections.abc import Iterator
+from dataclasses import dataclass, field, make_dataclass
+
+import jsonschema
+import numpy as np
+import pytest
+from openapi_spec_validator import validate
+
+import libevrpc
+from libevrpc import StatusCode, testing
+from libevrpc.encoding.typed.codec import JSON, encode
+from unit_test.support.pages import get
+from unit_test.support.typed import TYPES, Line, Part, echo_service
+
+pytestmark = pytest.mark.live
+OtherLine = make_dataclass("Line", [("width", int)])
+
+
+@dataclass(frozen=True)
+class Odd:
+    limit: float = math.inf
+    anything: object = None
+    part: Part | None = None
+    array: np.ndarray = field(default_factory=lambda: np.zeros(1))
+
+
+@dataclass
+class Marked:
+    marker: object = object()
+
+
+@dataclass
+class GoneError(Exception):
+    """The item is sold out."""
+
+    line: Line
+
+
+@libevrpc.service(name="läden.Bestellungen", errors={GoneError: StatusCode.NOT_FOUND})
+class Orders:
+    """Takes orders."""
+
+    def place(self, lines: list[Line], other: OtherLine, odd: Odd | None = None) -> None:
+        """Place an order.
+
+        All lines or none.
+        """
+
+    def größe(self, one: int) -> int: ...
+
+    def grüße(self, two: str) -> int: ...
+
+    def marked(self) -> Marked: ...
+
+    def follow(self) -> Iterator[Line]: ...
+
+
+class Plain:
+    def hidden(self):
+        """Not for callers."""
+
+
+def document_of(*services, headers=None, **settings):
+    with testing.serve(*services, **settings) as served:
+        status, text = get(served.address, "/openapi.json", **headers or {})
+    assert status == 200
+    validate(document := json.loads(text, parse_constant=pytest.fail))
+    return document
+
+
+def schema_in(document, body):
+    return body["content"]["application/json"]["schema"] | {"components": document["components"]}
+
+
+def test_the_schemas_accept_what_is_sent():
+    document = document_of(echo_service({key: hint for key, (hint, _) in TYPES.items()})())
+    rng = random.Random(28)
+    for name, (_, make) in TYPES.items():
+        operation = document["paths"][f"/Echoes/{name}"]["post"]
+        value = json.loads(encode(make(rng), JSON))
+        jsonschema.validate(value, schema_in(document, operation["responses"]["200"]))
+        request = schema_in(document, operation["requestBody"])
+        jsonschema.validate({"value": value}, request)
+        if name != "any":
+            with pytest.raises(jsonschema.ValidationError):
+                jsonschema.validate({"value": [[[0.5]]]}, request)
+
+
+def test_it_has_docstrings_fields_and_exceptions():
+    document = document_of(Orders(), Plain(), monitor_pages=False)
+    paths = {path.rpartition("/")[2]: each["post"] for path, each in document["paths"].items()}
+    assert list(paths) == ["place", "gr%C3%B6%C3%9Fe", "gr%C3%BC%C3%9Fe", "marked"]
+    place, *alike, _ = paths.values()
+    assert (place["summary"], document["tags"][0]["description"]) == (
+        "Place an order.",
+        "Takes orders.",
+    )
+    assert "All lines or none." in place["description"]
+    assert "The item is sold out." in place["responses"]["404"]["description"]
+    assert "So many of an item." in json.dumps(document)
+    for operation, body in zip(
+        (place, *alike),
+        ({"lines": [{"item": ""}], "other": {"width": 1}}, {"one": 1}, {"two": ""}),
+        strict=True,
+    ):
+        jsonschema.validate(body, schema_in(document, operation["requestBody"]))
+
+
+def test_it_needs_the_token_and_names_it(tmp_path):
+    (path := tmp_path / "token").touch(0o600)
+    path.write_text(token := "t" * 32)
+    with testing.serve(Plain(), token_file=str(path)) as served:
+        assert get(served.address, "/openapi.json")[0] == 401
+    headers = {"Authorization": f"Bearer {token}"}
+    document = document_of(Plain(), headers=headers, token_file=str(path))
+    assert (document["paths"], document["security"]) == ({}, [{"token": []}])
