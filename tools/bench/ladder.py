@@ -4,6 +4,7 @@
     make ladder ARGS="--rungs tls,async"    # these, beside `bare` and their grpcio rungs
     make ladder ARGS="--in-flight 32"       # batches of 32 calls instead of one at a time
     make ladder ARGS="--rungs grpc"         # gRPC: ours, the drop-ins, grpcio, grpc.aio, grpclib
+    make ladder ARGS="--rungs typed"        # a typed service beside FastAPI with httpx
     make ladder ARGS="--bytes 1048576"      # messages of 1 MiB
     make ladder ARGS="--rungs streams"      # a gRPC stream among 500 and among 5,000 open ones
     make ladder ARGS=--instructions         # by callgrind; about 20 s for each rung

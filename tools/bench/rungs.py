@@ -29,6 +29,8 @@ import uvloop
 
 TIMEOUT_S = 60.0
 RECEIVE_BYTES = 64 * 1024
+ANY_LENGTH = ("grpc.max_receive_message_length", 16 * 1024 * 1024)
+"""The limit of our servers; that of grpcio is 4 MiB."""
 STREAMS = (500, 5000)
 STREAMS_AT_ONCE = 50
 """So many streams open, talk or end at a time; grpcio's server refuses thousands of new ones."""
@@ -55,7 +57,7 @@ class Rung:
 
     Attributes:
         features: words, separated by blanks.
-        rival: the grpcio rung that does the same work.
+        rival: the grpcio rung that does the same work; for an array the rung with its bytes.
         server, client: keys of `SERVERS` and `CLIENTS`. A `drop-in` is of `libevrpc.grpc`.
         streams: so many are open at once, and the cost is that of one; 0: the rung makes calls.
     """
@@ -87,6 +89,8 @@ FEATURES = {
     "controller": Rung("the generated base class: handler(request, controller)", "base"),
     "object": Rung("plain object, a text each way", "object"),
     "dataclass": Rung("plain object, a dataclass of three fields each way", "object dataclass"),
+    "proxy": Rung("typed service, that dataclass through a proxy", "typed"),
+    "proxy-timeout": Rung("the same with timeout_s on the proxy", "typed timeout"),
     "center": Rung("center:// with three servers, which are summed", "center"),
     "token": Rung("a token", "token"),
     "metadata": Rung("a traceparent that differs in each call", "metadata"),
@@ -132,8 +136,18 @@ OPEN_STREAMS = {
     if "async" in rung and rung.server != "grpclib"
     for count in STREAMS
 }
-RUNGS = FEATURES | GRPC | OPEN_STREAMS
-SETS = {"features": [*FEATURES, "grpc-in", "grpc-out"], "grpc": [*GRPC], "streams": [*OPEN_STREAMS]}
+TYPED = {
+    "fastapi": Rung("that dataclass by FastAPI and httpx", server="fastapi", client="httpx"),
+    "proxy-bytes": Rung("typed service, --bytes as bytes", "typed bytes", "proxy-bytes"),
+    "proxy-array": Rung("the same as a numpy array of float32", "typed array", "proxy-bytes"),
+}
+RUNGS = FEATURES | GRPC | OPEN_STREAMS | TYPED
+SETS = {
+    "typed": ["dataclass", "proxy", "proxy-timeout", "fastapi"],
+    "features": [*FEATURES, "grpc-in", "grpc-out"],
+    "grpc": [*GRPC],
+    "streams": [*OPEN_STREAMS],
+}
 """Names for several rungs."""
 
 Load = Callable[[int], object]
@@ -183,6 +197,18 @@ def shared_settings(rung: Rung) -> dict[str, Any]:
     return settings
 
 
+def typed_shop(rung: Rung) -> Any:
+    """Return a typed service that echoes the value of a rung."""
+    from libevrpc import service
+
+    def echo(self: object, value: Any) -> Any:
+        return value
+
+    kind = importlib.import_module("numpy").ndarray if "array" in rung else Order
+    echo.__annotations__ = dict.fromkeys(("value", "return"), bytes if "bytes" in rung else kind)
+    return service(type("Shop", (), {"echo": echo}))
+
+
 def our_server(rung: Rung, registry: str, stack: ExitStack) -> str:
     """Start a server of libevrpc; return its address."""
     from rung_evrpc import AsyncRungBase, RungBase
@@ -221,7 +247,9 @@ def our_server(rung: Rung, registry: str, stack: ExitStack) -> str:
     if "tls" in rung:
         settings |= {"tls_cert_file": "cert.pem", "tls_key_file": "key.pem"}
     server = RpcServer("127.0.0.1:0", registry=registry or None, **settings)
-    if "object" in rung:
+    if "typed" in rung:
+        server.add_object(typed_shop(rung)())
+    elif "object" in rung:
         server.add_object(Shop())
     else:
         kind = AsyncService if "async" in rung else Service if "base" in rung else Bare
@@ -268,7 +296,9 @@ def grpcio_server(rung: Rung, registry: str, stack: ExitStack) -> str:
     api = importlib.import_module("libevrpc.grpc") if rung.server == "drop-in" else grpc
     if "async" in rung:
         asyncio.set_event_loop(loop := uvloop.new_event_loop())
-        options = [("grpc.max_concurrent_streams", 2 * rung.streams)] if rung.streams else []
+        options = [ANY_LENGTH] + [("grpc.max_concurrent_streams", 2 * rung.streams)] * bool(
+            rung.streams
+        )
         server = api.aio.server(
             interceptors=[AsyncPass()] * ("interceptor" in rung), options=options
         )
@@ -276,7 +306,11 @@ def grpcio_server(rung: Rung, registry: str, stack: ExitStack) -> str:
         loop.run_until_complete(server.start())
         ThreadPoolExecutor(1).submit(loop.run_forever)
     else:
-        server = api.server(ThreadPoolExecutor(32), interceptors=[Pass()] * ("interceptor" in rung))
+        server = api.server(
+            ThreadPoolExecutor(32),
+            interceptors=[Pass()] * ("interceptor" in rung),
+            options=[ANY_LENGTH],
+        )
         address = listen(server, Service())
         server.start()
     stack.callback(server.stop, 0)  # also keeps it from being collected
@@ -307,7 +341,25 @@ def grpclib_server(rung: Rung, registry: str, stack: ExitStack) -> str:
     return f"127.0.0.1:{sock.getsockname()[1]}"
 
 
+def fastapi_server(rung: Rung, registry: str, stack: ExitStack) -> str:
+    """Start FastAPI in its fastest usual form: uvloop, httptools, a coroutine and no log."""
+    import uvicorn
+    from fastapi import FastAPI
+
+    async def order(order: Order) -> Order:
+        return order
+
+    (app := FastAPI()).post("/order")(order)
+    sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
+    sock.bind(("127.0.0.1", 0))
+    sock.listen()
+    config = uvicorn.Config(app, access_log=False, log_level="error", timeout_keep_alive=600)
+    ThreadPoolExecutor(1).submit(uvicorn.Server(config).run, [sock])
+    return f"127.0.0.1:{sock.getsockname()[1]}"
+
+
 SERVERS = {
+    "fastapi": fastapi_server,
     "ours": our_server,
     "grpcio": grpcio_server,
     "drop-in": grpcio_server,
@@ -409,6 +461,8 @@ def our_client(rung: Rung, target: str, work: Work) -> Load:
                 assert time.monotonic() < until_s, "the servers have not registered"
                 time.sleep(0.1)
     client = (aio.RpcClient if "async" in rung else RpcClient)(target, **settings)
+    if "typed" in rung:
+        return proxy_load(rung, client, work)
     if "object" in rung:
         return object_load(rung, client, work)
     stub = (AsyncRungClient if "async" in rung else RungClient)(client)
@@ -436,6 +490,40 @@ def object_load(rung: Rung, client: Any, work: Work) -> Load:
     return one_by_one if in_flight == 1 else batched
 
 
+def proxy_load(rung: Rung, client: Any, work: Work) -> Load:
+    """Return the load for the typed service, one call at a time."""
+    shop = client.proxy(typed_shop(rung), **{"timeout_s": 2.0} if "timeout" in rung else {})
+    value: Any = work.text.encode() if "bytes" in rung else Order(work.text, 3, 1.5)
+    if "array" in rung:
+        value = importlib.import_module("numpy").ones(len(work.text) // 4, "float32")
+
+    def whole(count: int) -> None:
+        for _ in range(count):
+            assert shop.echo(value) == value
+
+    def by_its_end(count: int) -> None:  # numpy compares at another speed than bytes
+        for _ in range(count):
+            assert shop.echo(value)[len(value) - 1] == value[-1]
+
+    return whole if isinstance(value, Order) else by_its_end
+
+
+def httpx_client(rung: Rung, target: str, work: Work) -> Load:
+    """Return the load by httpx on a kept connection; the reply is not validated."""
+    import httpx
+
+    client, value = (
+        httpx.Client(base_url=f"http://{target}", trust_env=False),
+        Order(work.text, 3, 1.5),
+    )
+
+    def load(count: int) -> None:
+        for _ in range(count):
+            assert Order(**client.post("/order", json=vars(value)).json()) == value
+
+    return load
+
+
 def grpcio_client(rung: Rung, target: str, work: Work) -> Load:
     """Return the load by grpcio's channel or its drop-in. Calls have a deadline, as ours do."""
     import grpc
@@ -450,7 +538,7 @@ def grpcio_client(rung: Rung, target: str, work: Work) -> Load:
             return await go_on(details, request)
 
     api = grpc.aio if "async" in rung else grpc
-    settings: dict[str, Any] = {"options": [("grpc.enable_http_proxy", 0)]}
+    settings: dict[str, Any] = {"options": [("grpc.enable_http_proxy", 0), ANY_LENGTH]}
     if "interceptor" in rung and "async" in rung:
         settings["interceptors"] = [AsyncPass()]
     if rung.client == "drop-in":
@@ -523,6 +611,7 @@ CLIENTS = {
     "drop-in": grpcio_client,
     "grpclib": grpclib_client,
     "http": http_client,
+    "httpx": httpx_client,
 }
 
 
