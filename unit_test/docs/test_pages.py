@@ -41,6 +41,8 @@ END = "(end of a command)"
         "interceptors",
         "lars",
         "migrating",
+        "services",
+        "serving",
         "streaming",
         "testing",
     ],
