@@ -24,7 +24,7 @@ from collections.abc import (
 )
 from functools import partial
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Generic, Self, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, Unpack, cast, overload
 
 from google.protobuf.descriptor import ServiceDescriptor
 
@@ -330,6 +330,9 @@ class _Responses(StreamCall[Any, Any]):
         except RpcError as error:
             self._reraise(error)
             raise
+
+    def __iter__(self) -> NoReturn:
+        raise TypeError("the responses of a proxy for asyncio are read by `async for`")
 
     async def aclose(self) -> None:
         """Cancel the call; a method may be declared to return an `AsyncGenerator`."""

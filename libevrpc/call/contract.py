@@ -8,10 +8,11 @@ item follows as an array of one element.
 from __future__ import annotations
 
 import inspect
+import re
 from collections import abc
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Any, NamedTuple, get_args, get_origin
+from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_origin
 
 import msgspec
 from msgspec import UNSET, Raw
@@ -21,15 +22,16 @@ from libevrpc.call.declared_errors import DeclaredErrors
 from libevrpc.call.hooks import hook_kind
 from libevrpc.call.interception import is_generator
 from libevrpc.call.service import mark_of, services_in
-from libevrpc.encoding.hints import UnreadableHintError, bare, hint_of, shown
+from libevrpc.encoding.hints import UnreadableHintError, bare, hint_of, hint_or, shown, substituted
 from libevrpc.encoding.objects import KEYWORDS_KEY
 from libevrpc.encoding.typed.codec import MSGPACK, Codec
 from libevrpc.encoding.typed.definitions import own_doc, shown_default
-from libevrpc.encoding.typed.parts import IMPORT_IT, check_hint
+from libevrpc.encoding.typed.parts import IMPORT_IT, check_default, check_hint
 from libevrpc.errors import Errno, RpcError, UsageError
 
 _ASYNC_STREAMS = (abc.AsyncIterator, abc.AsyncIterable, abc.AsyncGenerator)
-_STREAMS = (abc.Iterator, abc.Iterable, abc.Generator, *_ASYNC_STREAMS)
+_PLAIN_STREAMS = (abc.Iterator, abc.Iterable, abc.Generator)
+_CONTROLLERS = re.compile(r"Controller|Context|Any")
 _ARRAY_STARTS = frozenset((*range(0x90, 0xA0), 0xDC, 0xDD))
 """The first bytes of msgpack's arrays."""
 _CALL_OPTIONS = frozenset({"timeout_s", "metadata", "controller", "key", "idempotent"})
@@ -47,26 +49,38 @@ class Arguments(NamedTuple):
 class MethodContract:
     """One method of a typed service. Immutable, any thread.
 
+    Args:
+        types: of the type variables of the class that defines it; one without a type is its own.
+
     Attributes:
         signature: as callers see it, without `self` and `controller`.
         hints: of the parameters that are sent in the request, by name.
         written: the annotation of each parameter and of "return".
         stream_name: the parameter that takes a stream of `item`; empty: there is none.
         arguments, result: the codecs of a Struct of `hints`, and of the result or each response.
-        declares_async: one of its streams is annotated as asynchronous.
 
     Raises:
         UsageError: an annotation is missing, or cannot be carried.
     """
 
     def __init__(
-        self, service: str, name: str, function: Callable[..., Any], is_static: bool
+        self,
+        service: str,
+        name: str,
+        function: Callable[..., Any],
+        is_static: bool,
+        types: Mapping[Any, Any],
     ) -> None:
         self.name, self.function, self.doc = name, function, inspect.getdoc(function) or ""
         parameters = list(inspect.signature(function).parameters.values())[not is_static :]
         self.signature = inspect.Signature([p for p in parameters if p.name != "controller"])
+        self._types = types
         self.hints: dict[str, Any] = {}
-        self.declares_async, self.stream_name = False, ""
+        if not _CONTROLLERS.search(shown(hint_or(function, "controller", Any))):
+            raise UsageError(
+                "parameter controller: this name is for the ServerController; rename it"
+            )
+        self.stream_name = ""
         self.written: dict[str, Any] = {}
         for each in self.signature.parameters.values():
             self._add_parameter(each)
@@ -94,7 +108,7 @@ class MethodContract:
             raise UsageError(
                 f"parameter {name}: * and ** cannot be carried; write a list or a dict"
             )
-        hint, streams = self._read(name)
+        hint, streams = self._read(name, parameter.default)
         if not streams:
             self.hints[name] = hint
         elif self.stream_name:
@@ -103,18 +117,27 @@ class MethodContract:
             self.stream_name = name
             self.item = Codec(tuple[hint], name, boxed=True)  # type: ignore[valid-type]
 
-    def _read(self, name: str) -> tuple[Any, bool]:
+    def _read(self, name: str, default: Any = inspect.Parameter.empty) -> tuple[Any, bool]:
         """Return the hint of a parameter or of "return", or of its items if it is a stream."""
         label = "the result" if name == "return" else f"parameter {name}"
         try:
-            hint = self.written[name] = hint_of(self.function, name, UNSET)
+            hint = self.written[name] = substituted(
+                hint_of(self.function, name, UNSET), self._types
+            )
             if hint is UNSET:
                 raise UsageError("it has no annotation; write Any to take what is sent")
-            kind = get_origin(bare(hint)) or hint
-            if streams := kind in _STREAMS:
-                self.declares_async |= kind in _ASYNC_STREAMS
+            variables = (
+                (hint,) if isinstance(hint, TypeVar) else getattr(hint, "__parameters__", ())
+            )
+            if unbound := [each for each in variables if each in self._types.values()]:
+                text = "mark a subclass that gives it a type"
+                raise UsageError(f"{unbound[0]} of the class cannot be validated; {text}")
+            if streams := bool(stream_kind(hint)):
+                if default is not inspect.Parameter.empty:
+                    raise UsageError("a stream has no default")
                 hint = next(iter(get_args(bare(hint))), Any)
             check_hint(hint)
+            check_default(default)
         except UnreadableHintError as exc:
             raise UsageError(f"{label}: {exc}; {IMPORT_IT}") from None
         except UsageError as exc:
@@ -155,7 +178,7 @@ class MethodContract:
             raise TypeError(f"{self.name}{self.shown_signature()}: {exc}{hint}") from None
 
     def opening(self, positional: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Any, Any]:
-        """Return the first request of a streaming call, and the items that follow it."""
+        """Split the arguments of a streaming call: all but its stream, and the items of that."""
         named = self.by_name(positional, keywords)
         items = named.pop(self.stream_name, ())
         return Arguments((), named), items
@@ -179,7 +202,10 @@ class MethodContract:
         """
         try:
             keywords = asdict(self.arguments.decode(payload, content_type))
-        except RpcError:
+        except RpcError as error:
+            if error.text.startswith("Object contains unknown field"):
+                text = f"arguments do not fit {self.name}{self.shown_signature()}: {error.text}"
+                raise RpcError.from_errno(error.errno, text) from None
             if not _is_array(payload, content_type):
                 raise
             return self.decode_request(self._by_name(payload, content_type), content_type)
@@ -226,6 +252,25 @@ def _is_array(payload: bytes, content_type: int) -> bool:
     return payload.lstrip().startswith(b"[")
 
 
+def stream_kind(hint: Any) -> Literal["", "plain", "async"]:
+    """Return which kind of iterator a hint names; empty: none."""
+    kind = get_origin(bare(hint)) or bare(hint)
+    return "async" if kind in _ASYNC_STREAMS else "plain" if kind in _PLAIN_STREAMS else ""
+
+
+def _types_for(kind: type, owner: type) -> dict[Any, Any]:
+    """Return the types that a class gives to the type variables of `owner`, one of its bases."""
+    types = {each: each for each in getattr(kind, "__parameters__", ())}
+    while kind is not owner:
+        bases = vars(kind).get("__orig_bases__", kind.__bases__)
+        base = next(each for each in bases if owner in (get_origin(each) or each).__mro__)
+        kind = get_origin(base) or base
+        variables = getattr(kind, "__parameters__", ())
+        given = [substituted(each, types) for each in get_args(base)] or variables
+        types = dict(zip(variables, given, strict=False))
+    return types
+
+
 class Contract:
     """A class that is marked by `service`. Immutable, any thread; made by `contract_of`.
 
@@ -251,10 +296,14 @@ class Contract:
             is_method = callable(function) and hasattr(type(function), "__get__")
             if not is_method or name.startswith("_") or hook_kind(self.kind, name):
                 continue
+            owner = next(each for each in self.kind.__mro__ if name in vars(each))
+            types = _types_for(self.kind, owner)
             try:
                 yield (
                     name,
-                    MethodContract(self.name, name, function, isinstance(found, staticmethod)),
+                    MethodContract(
+                        self.name, name, function, isinstance(found, staticmethod), types
+                    ),
                 )
             except UsageError as exc:
                 raise UsageError(f"{self.name}.{name}: {exc}") from None

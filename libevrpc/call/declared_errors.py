@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
+import math
 from collections.abc import Iterable, Mapping
 from typing import Any, ClassVar, get_origin
 
@@ -32,7 +33,6 @@ _CODES = (
     StatusCode.OUT_OF_RANGE,
 )
 """The statuses that no balancer counts against a server, and after which no call is repeated."""
-_SCALARS = (str, int, bool, type(None))
 
 
 class DeclaredError:
@@ -70,16 +70,21 @@ class DeclaredError:
     def sent(self, exception: BaseException) -> RpcError:
         """Return the error that carries an exception."""
         fields = {name: getattr(exception, name) for name in self.hints if hasattr(exception, name)}
-        if all(type(each) in _SCALARS for each in exception.args):
+        shown = str(exception)
+        if hasattr(exception, "__dataclass_fields__") and self._parameters:
+            # Its `args` are all arguments of its constructor, those of a subclass too.
+            if type(exception).__str__ is BaseException.__str__:
+                shown = ", ".join(f"{name}={value!r}" for name, value in fields.items())
+        elif all(map(_is_scalar, exception.args)):
             fields["args"] = exception.args
         elif not self._parameters:
-            fields["args"] = [str(exception)]
+            fields["args"] = [shown]
         text = self.codec.encode_checked(fields, JSON).decode()
         if len(text) > FIELDS_BYTES_MAX:
             text = f"the fields of {self.name} have {len(text)} bytes, limit {FIELDS_BYTES_MAX}"
             raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
         details = {NAME_KEY: json.dumps(self.name)[1:-1], FIELDS_KEY: text}
-        return RpcError(self.code, f"{self.name}: {exception}".removesuffix(": "), details=details)
+        return RpcError(self.code, f"{self.name}: {shown}".removesuffix(": "), details=details)
 
     def received(self, text: str) -> Exception:
         """Return the exception with the fields of an error.
@@ -102,6 +107,14 @@ class DeclaredError:
             with contextlib.suppress(AttributeError):  # a property
                 object.__setattr__(made, name, value)  # a dataclass may be frozen
         return made
+
+
+def _is_scalar(value: object) -> bool:
+    return (
+        math.isfinite(value)
+        if type(value) is float
+        else type(value) in (str, int, bool, type(None))
+    )
 
 
 def _parameters_of(kind: type) -> list[str]:

@@ -6,19 +6,28 @@ import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from libevrpc.errors import UsageError
+
 _Method = TypeVar("_Method", bound=Callable[..., Any])
 _MARK = "__evrpc_hook__"
 
 
 def on_start(method: _Method) -> _Method:
     """Run this method, plain or async, in each process before that serves. It is not served."""
-    setattr(method, _MARK, "start")
-    return method
+    return _marked(method, "start")
 
 
 def on_stop(method: _Method) -> _Method:
     """Run this method, plain or async, in each process after its last call. It is not served."""
-    setattr(method, _MARK, "stop")
+    return _marked(method, "stop")
+
+
+def _marked(method: _Method, kind: str) -> _Method:
+    if getattr(method, _MARK, kind) != kind:
+        raise UsageError(
+            f"{getattr(method, '__name__', method)} cannot be both hooks: write two methods"
+        )
+    setattr(method, _MARK, kind)
     return method
 
 
@@ -36,5 +45,7 @@ def hook_kind(owner: object, name: str) -> str:
     return ""
 
 
-def _wrapped(found: object) -> object:
-    return found.__func__ if isinstance(found, staticmethod | classmethod) else None
+def _wrapped(found: Any) -> object:
+    # Not `isinstance`, which would make a lazy proxy load its object.
+    is_wrapper = issubclass(type(found), staticmethod | classmethod)
+    return found.__func__ if is_wrapper else None

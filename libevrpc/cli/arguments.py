@@ -110,7 +110,6 @@ def add_include(parser: argparse.ArgumentParser, purpose: str) -> None:
         "--include",
         metavar="DIR",
         action="append",
-        default=[],
         type=Path,
         help=f"{purpose}; may be given several times",
     )

@@ -198,7 +198,7 @@ def prepare(
     service, method = split_method(given.method)
     data = _read_json(given.data)
     if given.proto is not None:
-        compiled = compiled_service(given.proto, given.method, given.include)
+        compiled = compiled_service(given.proto, given.method, given.include or ())
         return _protobuf_call(method_of(compiled, method), data)
     same = found.servers == found.target
     with nullcontext(client) if same else open_client(found.servers, given) as asked:
@@ -264,7 +264,7 @@ def _read_json(text: str | None) -> Any:
         return None
     origin = "-d"
     try:
-        if text == "-":
+        if text in ("-", "@-"):
             origin = "standard input"
             text = decode_text(sys.stdin.buffer.read(), origin)
         elif text.startswith("@"):

@@ -9,6 +9,7 @@ import importlib
 import inspect
 import logging
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from libevrpc.server.server import RpcServer
 
 _RELOADER_FD = "--reloader-fd"
-_EXIT_S = 15.0
+_EXIT_S = 25.0
 """How long a server may take beyond `drain_s` to stop for a reload, until it is killed."""
 _CHECK_MS = 200
 
@@ -87,9 +88,10 @@ def run(given: argparse.Namespace) -> ExitStatus:
         logging.getLogger("libevrpc.config.loading").handlers.clear()
         server = _server_for(found, given.config, settings)
         server.run(started=functools.partial(_on_started, server, given.reloader_fd))
-    except EvrpcError:
-        raise
-    except Exception:  # noqa: BLE001 - it is the program's own, and `main` would hide some kinds
+    except Exception as exc:
+        if isinstance(exc, UsageError) or type(exc) is EvrpcError:
+            raise
+        # It is the program's own, and `main` would show some kinds without their place.
         traceback.print_exc()
         return ExitStatus.FAILED
     return ExitStatus.OK
@@ -116,11 +118,11 @@ def _load(target: str) -> list[Any]:
     where, _, path = target.rpartition(":")
     if not (where and path):
         raise UsageError(f"{target}: write MODULE:NAME, such as orders:Orders")
-    if where.endswith(".py"):
-        if not Path(where).is_file():
+    if file := Path(where).absolute() if where.endswith(".py") else None:
+        if not file.is_file():
             raise UsageError(f"{where}: no such file")
-        sys.path.insert(0, str(Path(where).resolve().parent))
-        where = Path(where).stem
+        sys.path.insert(0, str(file.parent))
+        where = file.stem
     try:
         found: Any = importlib.import_module(where)
     except (ModuleNotFoundError, TypeError) as exc:
@@ -128,6 +130,8 @@ def _load(target: str) -> list[Any]:
         if not (where.startswith(".") or f"{where}.".startswith(f"{missing}.")):
             raise  # the module is there, and fails itself
         raise UsageError(f"{target}: no module {where!r} in {os.getcwd()} or installed") from None
+    if file and not file.samefile(getattr(found, "__file__", None) or os.curdir):
+        raise UsageError(f"{target}: another module has the name {where}; rename the file")
     for name in path.split("."):
         if not hasattr(found, name):
             hint = nearest(name, [each for each in dir(found) if not each.startswith("_")])
@@ -208,18 +212,21 @@ def _keep_reloading(given: argparse.Namespace, exit_s: float) -> ExitStatus:
     )
     child: _Child | None = None
     with (
-        StopSignals(lambda: child.process.kill() if child else None) as signals,
+        StopSignals(lambda: child.abort() if child else None) as signals,
         contextlib.closing(changes),
     ):
         for changed in changes:  # the first round has begun to watch, so no change is missed
             if child is not None and (changed or signals.received):
-                if changed:
+                if not signals.received:
                     print_line(f"libevrpc: {min(changed)[1]} has changed; reloading", sys.stderr)
+                    child.process.terminate()  # this also ends a start hook
                 child.stop(exit_s)
                 child = None
             if signals.received:
                 break
             child = child or _Child(given.words)
+            if child.process.returncode is None and child.process.poll() is not None:
+                print_line("libevrpc: the server has ended; waiting for a change", sys.stderr)
     return ExitStatus.OK
 
 
@@ -235,6 +242,10 @@ class _Child:
         command = [sys.executable, "-B", "-m", "libevrpc.cli", words[0], _RELOADER_FD, str(theirs)]
         self.process = subprocess.Popen([*command, *words[1:]], pass_fds=[theirs])
         os.close(theirs)
+
+    def abort(self) -> None:
+        for number in (signal.SIGTERM, signal.SIGINT):  # two of one kind might count as one
+            self.process.send_signal(number)
 
     def stop(self, timeout_s: float) -> None:
         os.close(self._pipe)

@@ -12,15 +12,17 @@ import dataclasses
 from collections import abc
 from collections.abc import Callable
 from functools import lru_cache, partial
-from types import NoneType, SimpleNamespace
-from typing import Any, get_args, get_origin
+from types import GenericAlias, NoneType, SimpleNamespace
+from typing import Annotated, Any, get_args, get_origin
+
+from msgpack import ExtType
 
 from libevrpc.encoding.byte_places import from_base64, to_base64
 from libevrpc.encoding.gob.primitives import short_repr
-from libevrpc.encoding.gob.schema import Typed, Uint
+from libevrpc.encoding.gob.schema import Kind, Schema, Typed, Uint
 from libevrpc.encoding.hints import UNIONS, UnreadableHintError, bare, hint_of, hint_or, shown
 from libevrpc.encoding.values import VALUES_MAX
-from libevrpc.errors import ProtocolError, UsageError, with_article
+from libevrpc.errors import ProtocolError, RpcError, UsageError, with_article
 
 _UINT64_MAX = 0xFFFFFFFFFFFFFFFF
 _BASIC = (bool, int, float, str, bytes, complex)
@@ -37,6 +39,12 @@ class _Room:
 
     values: int
 
+    def take(self, count: int) -> None:
+        """Count values; raise ProtocolError if they are too many."""
+        self.values -= count
+        if self.values < 0:
+            raise ProtocolError(f"more than {VALUES_MAX} values in one message")
+
 
 _Convert = Callable[[Any, _Room], Any]
 
@@ -51,12 +59,13 @@ def converter(
     dataclass with many.
 
     Args:
-        lenient: a value whose type cannot be converted stays as it came.
+        lenient: a value stays as it came if its type cannot be converted, or if msgspec refuses it.
         zero: fills in the required fields that were not sent, as TinyRPC's Go peers expect.
 
     Raises:
         UsageError: the hint has a type that cannot be converted, and `lenient` is not set.
     """
+    hint = _hint_for(hint) if isinstance(hint, Schema) else hint
     convert = _Builder(lenient, zero).build(hint)
 
     def convert_message(value: Any) -> Any:
@@ -77,16 +86,17 @@ class _Builder:
 
     def __init__(self, lenient: bool, zero: Zero | None) -> None:
         self._lenient, self._zero = lenient, zero
-        self._built: dict[int, _Convert] = {}
+        self._built: dict[tuple[int, str], _Convert] = {}
         self.uses_msgspec = False
 
     def build(self, hint: Any) -> _Convert:
         """Return the function for a hint."""
         if hint == Uint:
             return _unsigned
-        if get_origin(hint) is None and (kind := bare(hint)) is not hint:  # an alias may recur
+        if get_origin(hint) is Annotated:
+            return self.build(get_args(hint)[0])
+        if (kind := bare(hint)) is not hint:  # an alias may contain itself
             return self._once(hint, lambda: self.build(kind))
-        hint = bare(hint)
         kind, args = get_origin(hint) or hint, get_args(hint)
         if kind in (Any, object):
             return _unchanged
@@ -100,7 +110,7 @@ class _Builder:
         if kind is tuple and args:
             return partial(_tuple, hint, [self.build(each) for each in args])
         if kind in _MAPS:
-            key, item = args or (Any, Any)
+            key, item = args if len(args) == 2 else (Any, Any)
             return partial(_map, hint, bare(key) is int, self.build(key), self.build(item))
         if isinstance(kind, type) and dataclasses.is_dataclass(kind):
             return self._once(kind, lambda: self._record(kind))
@@ -108,7 +118,7 @@ class _Builder:
 
     def _once(self, hint: Any, build: Callable[[], _Convert]) -> _Convert:
         """Build the function of a type that may contain itself."""
-        key, built = id(hint), self._built
+        key, built = (id(get_origin(hint) or hint), repr(get_args(hint))), self._built
         if key not in built:
             built[key] = lambda value, room: built[key](value, room)
             built[key] = build()
@@ -120,6 +130,8 @@ class _Builder:
             try:
                 hint = (hint_or if self._lenient else hint_of)(kind, each.name, Any)
                 convert = self.build(hint)
+                if each.default is None and bare(hint) in _BASIC:  # as in `note: str = None`
+                    convert = partial(_optional, convert)
             except (UsageError, UnreadableHintError) as exc:
                 raise UsageError(f"{kind.__name__}.{each.name}: {exc}") from None
             required = each.default is each.default_factory is dataclasses.MISSING
@@ -133,15 +145,44 @@ class _Builder:
         from libevrpc.encoding.typed.codec import Codec  # few programs need msgspec here
         from libevrpc.encoding.typed.parts import check_hint
 
-        self.uses_msgspec = True
         try:
             check_hint(hint)
         except UsageError:
             if not self._lenient:
                 raise
             return _unchanged
-        codec = Codec(hint)
-        return lambda value, room: codec.convert(value)
+        self.uses_msgspec, codec, lenient = True, Codec(hint), self._lenient
+
+        def convert(value: Any, room: _Room) -> Any:
+            room.take(codec.count_defaults(value))
+            try:
+                return codec.convert(value)
+            except RpcError as error:
+                if lenient:  # the program may have a form of its own, such as seconds for a date
+                    return value
+                raise ProtocolError(error.text) from None
+
+        return convert
+
+
+def _hint_for(schema: Schema) -> Any:
+    """Return the hint of a schema, which programs may pass in its place."""
+    key, elem = (_hint_for(each) if each else Any for each in (schema.key, schema.elem))
+    match schema.kind:
+        case Kind.POINTER:
+            return elem | None
+        case Kind.SLICE:
+            return (
+                GenericAlias(list, elem)
+                if schema.make is list
+                else GenericAlias(tuple, (elem, ...))
+            )
+        case Kind.ARRAY:
+            return GenericAlias(tuple, (elem,) * schema.length)
+        case Kind.MAP:
+            return GenericAlias(dict, (key, elem))
+    special = {Kind.STRUCT: schema.make, Kind.UINT: Uint, Kind.INTERFACE: Any}
+    return special.get(schema.kind) or type(schema.zero())
 
 
 def _weight(hint: Any) -> int:
@@ -226,9 +267,7 @@ def _record(kind: type, fields: list[Any], value: Any, room: _Room) -> Any:
             continue
         if not weight:
             raise ProtocolError(f"{kind.__name__}.{name}: this required field is missing")
-        room.values -= weight
-        if room.values < 0:
-            raise ProtocolError(f"more than {VALUES_MAX} values in one message")
+        room.take(weight)
         if make is not None:
             found[attribute] = make()
     try:
@@ -278,6 +317,8 @@ def _written_fields(kind: type) -> list[tuple[str, str, bool]]:
 
 def _declared(value: Any) -> Any:
     """Return a field's value with msgspec's forms of enums, dates, sets and the like."""
+    if isinstance(value, ExtType):  # it is a tuple
+        return value
     if isinstance(value, list | tuple):
         return list(map(_declared, value))
     if isinstance(value, dict):
@@ -287,7 +328,10 @@ def _declared(value: Any) -> Any:
         return value
     from libevrpc.encoding.typed.codec import to_builtins
 
-    return to_builtins(value)
+    try:
+        return to_builtins(value)
+    except TypeError:  # msgpack or `to_plain` may have its type
+        return value
 
 
 def to_plain_json(value: Any) -> Any:

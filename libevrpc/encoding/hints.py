@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import sys
+from collections.abc import Mapping
 from types import NoneType, SimpleNamespace, UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
 UNIONS = (Union, UnionType)
 
@@ -53,6 +54,14 @@ def hint_or(owner: Any, name: str, otherwise: Any) -> Any:
         return otherwise
 
 
+def substituted(hint: Any, types: Mapping[Any, Any]) -> Any:
+    """Return a hint with these types in the places of their type variables."""
+    if isinstance(hint, TypeVar):
+        return types.get(hint, hint)
+    variables = getattr(hint, "__parameters__", ()) if get_origin(hint) and types else ()
+    return hint[tuple(types.get(each, each) for each in variables)] if variables else hint
+
+
 def bare(hint: Any) -> Any:
     """Return the type behind `Annotated`, a `NewType` and the alias of a `type` statement."""
     while True:
@@ -60,9 +69,10 @@ def bare(hint: Any) -> Any:
             hint = get_args(hint)[0]
         elif hasattr(hint, "__supertype__"):
             hint = hint.__supertype__
-        elif type(hint).__name__ == "TypeAliasType":
+        elif type(alias := get_origin(hint) or hint).__name__ == "TypeAliasType":
             try:
-                hint = hint.__value__
+                given = dict(zip(alias.__type_params__, get_args(hint), strict=False))
+                hint = substituted(alias.__value__, given)
             except NameError:  # it is evaluated only now
                 return Any
         else:
@@ -83,7 +93,9 @@ def shown(hint: Any) -> str:
     """Return a hint as it is written where its names are imported: ``list[Line] | None``."""
     origin, args = get_origin(hint), get_args(hint)
     if origin is Annotated:
-        return shown(args[0])
+        limits = [repr(each) for each in args[1:] if type(each).__module__ == "msgspec"]
+        limits = [each.removeprefix("msgspec.") for each in limits]
+        return f"Annotated[{', '.join([shown(args[0]), *limits])}]" if limits else shown(args[0])
     if origin in UNIONS:
         return " | ".join(map(shown, args))
     if origin is not None and args:

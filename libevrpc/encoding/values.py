@@ -24,6 +24,10 @@ each, slots in their containers included, so 400 MiB; text and bytes come on top
 as long as they were in the message."""
 
 
+DEPTH_MAX: Final = 1024
+"""Levels of values in a message of msgpack: the limit of its library's decoder."""
+
+
 class BoundError(ValueError):
     """A message exceeds a limit; it may be well-formed."""
 
@@ -47,7 +51,7 @@ def load_msgpack(data: bytes) -> Any:
     """Read a value of msgpack.
 
     Raises:
-        BoundError: it has too many values, or they are nested more than 1024 levels deep.
+        BoundError: it has too many values, or they are nested more than `DEPTH_MAX` levels deep.
         ValueError, msgpack.UnpackException: it is no msgpack.
         TypeError: a key that no dict can have.
     """
@@ -186,6 +190,18 @@ def check_msgpack(data: bytes) -> None:
             count += counted
         if count > VALUES_MAX:
             raise too_many()
+
+
+def check_msgpack_depth(data: bytes) -> None:
+    """Raise BoundError for more than `DEPTH_MAX` levels; msgspec's limit depends on the Python."""
+    unpacker = msgpack.Unpacker(max_buffer_size=0)
+    unpacker.feed(data)
+    try:
+        unpacker.skip()
+    except msgpack.StackError:
+        raise _too_deep() from None
+    except (ValueError, msgpack.UnpackException):  # the decoder reports what is wrong
+        return
 
 
 def _step(data: bytes, pos: int) -> tuple[int, int]:

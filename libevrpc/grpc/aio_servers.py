@@ -27,6 +27,7 @@ class Server(ServerBase, grpc.aio.Server):
         if not self._host.started:
             self._watch_host()
             self._host.use_loop(asyncio.get_running_loop())
+            await self._host.start_hooks()
             self._host.start()
 
     async def stop(self, grace: float | None) -> None:

@@ -129,6 +129,10 @@ class Host(RpcServer):
             raise UsageError("a running asyncio loop cannot be forked: leave processes out")
         self._threads.start_runner(loop)
 
+    async def start_hooks(self) -> None:
+        """Run the start hooks of the added objects, on the loop of `use_loop`."""
+        await self._hooks.start_async()
+
     def start(self) -> None:
         """See `RpcServer.start`."""
         if self.started or self._stopping():

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
+from types import SimpleNamespace
 from typing import Any, Literal, NamedTuple
 
 BUCKETS_S = (*(step / 10**power for power in (4, 3, 2, 1, 0) for step in (1, 2.5, 5)), 10.0, 60.0)
@@ -68,18 +69,12 @@ def exposition(metrics: Iterable[Metric], families: Iterable[Family] | None = No
     """
     from prometheus_client import REGISTRY, core, generate_latest
 
-    class Collector:
-        def collect(self) -> Iterator[Any]:
-            yield from _collected(metrics)
-            if families is None:
-                yield from REGISTRY.collect()
-            for each in families or ():
-                family = core.Metric(each.name, each.help, each.kind)
-                for name, labels, value in each.samples:
-                    family.add_sample(name, dict(labels), value)
-                yield family
-
-    return generate_latest(Collector())
+    found = [*_collected(metrics), *(REGISTRY.collect() if families is None else ())]
+    for each in families or ():
+        found.append(core.Metric(each.name, each.help, each.kind))
+        for name, labels, value in each.samples:
+            found[-1].add_sample(name, dict(labels), value)
+    return generate_latest(SimpleNamespace(collect=found.copy))
 
 
 def families_of(metrics: Iterable[Metric]) -> list[Family]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import inspect
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Generator
+from functools import partial
 from typing import NamedTuple
 
 from libevrpc.call.hooks import hook_kind
@@ -19,9 +21,14 @@ Hook = Callable[[], object]
 WaitFor = Callable[[Awaitable[object]], object]
 """Awaits something on the loop of the async handlers."""
 _CHECK_S = 0.1
+_LATE_START_S = 5.0
+"""How long a stop waits for a start hook that runs on another thread, to stop its object too."""
+
+IN_STOP_HOOK: contextvars.ContextVar[object] = contextvars.ContextVar("libevrpc_hook", default=None)
+"""The `Hooks` whose stop hook runs in this context."""
 
 
-class _Owner(NamedTuple):
+class HookOwner(NamedTuple):
     """The server or a served object, with its hooks."""
 
     target: object
@@ -35,75 +42,114 @@ class Hooks:
     Owners start in the order in which they were added, and stop in the reverse one. Only an owner
     whose start hooks have all returned is stopped.
 
+    Attributes:
+        have_run: a start hook was called, or a stop hook is due.
+        abandoned: once it is set, no stop hook is begun or waited for.
+
     Raises:
         UsageError: a hook is no function without parameters.
     """
 
     def __init__(self, on_start: Hook | None, on_stop: Hook | None) -> None:
         starts, stops = ([each] if each is not None else [] for each in (on_start, on_stop))
-        self._waiting = [_checked(_Owner(None, starts, stops))]
-        self._started: list[_Owner] = []
-        self.have_run = False
-        """A start hook was called, or a stop hook is due."""
+        self._waiting = [_checked(HookOwner(None, starts, stops))]
+        self._started: list[HookOwner] = []
+        self._running: list[HookOwner] = []  # their start hooks
+        self._changed = threading.Condition()
+        self._stopped = self.have_run = False
+        self.abandoned = threading.Event()
 
-    def of(self, target: object) -> _Owner | None:
-        """Return the hooks of an object; None if it has none, or they were added before."""
-        if any(each.target is target for each in (*self._waiting, *self._started)):
-            return None
+    @staticmethod
+    def of(target: object) -> HookOwner | None:
+        """Return the hooks of an object; None if it has none."""
         classes = reversed(type(target).__mro__)
         spaces = [getattr(each, "__dict__", {}) for each in (*classes, target)]
         names = dict.fromkeys(name for each in spaces for name in each)
         kinds = {name: kind for name in names if (kind := hook_kind(target, name))}
         starts = [getattr(target, name) for name, kind in kinds.items() if kind == "start"]
         stops = [getattr(target, name) for name, kind in kinds.items() if kind == "stop"]
-        return _checked(_Owner(target, starts, stops)) if kinds else None
+        return _checked(HookOwner(target, starts, stops)) if kinds else None
 
-    def add(self, owner: _Owner) -> None:
+    @property
+    def has_stop_hooks(self) -> bool:
+        """True if an owner that waits for the start has one."""
+        return any(each.stops for each in self._waiting)
+
+    def add(self, owner: HookOwner) -> None:
         """Add what `of` has returned; the next `start` starts it."""
         self._waiting.append(owner)
 
-    def start(self, wait_for: WaitFor, only: _Owner | None = None) -> None:
-        """Run the start hooks that wait, or those of one owner; raise what one of them raises."""
-        for result in self._starting(self._waiting if only is None else [only]):
-            wait_for(result)
+    def start(self, wait_for: WaitFor, only: HookOwner | None = None) -> None:
+        """Run the start hooks that wait, or those of one owner; raise what one of them raises.
+
+        Raises:
+            UsageError: the server was stopped meanwhile.
+        """
+        with contextlib.closing(self._starting(self._waiting if only is None else [only])) as steps:
+            for result in steps:
+                wait_for(result)
 
     async def start_async(self) -> None:
         """Do `start` on the running loop."""
-        for result in self._starting(self._waiting):
-            await result
+        with contextlib.closing(self._starting(self._waiting)) as steps:
+            for result in steps:
+                await result
 
-    def _starting(self, owners: list[_Owner]) -> Iterator[Awaitable[object]]:
-        while owners:  # a hook may add further objects
-            owner = owners.pop(0)
-            self.have_run |= bool(owner.starts or owner.stops)
-            for hook in owner.starts:
-                if inspect.isawaitable(result := hook()):
-                    yield result
-            self._started.append(owner)
+    def _starting(self, owners: list[HookOwner]) -> Generator[Awaitable[object], None, None]:
+        while owners and not self._stopped:
+            with self._changed:
+                owner = owners.pop(0)
+                if any(each.target is owner.target for each in (*self._running, *self._started)):
+                    continue  # it is served under several names
+                self._running.append(owner)
+                self.have_run |= bool(owner.starts or owner.stops)
+            try:
+                for hook in owner.starts:
+                    if inspect.isawaitable(result := hook()):
+                        yield result
+                self._started.append(owner)
+            finally:
+                with self._changed:
+                    self._running = [each for each in self._running if each is not owner]
+                    self._changed.notify_all()
+        if self._stopped:
+            raise UsageError("the server was stopped while its start hooks ran")
 
-    def stop(self, wait_for: WaitFor, hurry: threading.Event) -> None:
-        """Run the stop hooks, and log their exceptions. Once `hurry` is set, none is waited for."""
-        hooks = [hook for each in self._started for hook in each.stops][::-1]
-        self._started = []
+    def stop(self, wait_for: WaitFor) -> None:
+        """Run the stop hooks, and log their exceptions. Once."""
+        with self._changed:
+            self._stopped = True
+            self._changed.wait_for(lambda: not self._running, _LATE_START_S)
+            left = [hook for each in self._started for hook in each.stops]
+            late = [hook for each in self._running for hook in each.stops]
 
         def run() -> None:
-            for hook in hooks:
+            IN_STOP_HOOK.set(self)
+            while left and not self.abandoned.is_set():
                 try:
-                    if inspect.isawaitable(result := hook()):
+                    if inspect.isawaitable(result := left[-1]()):
                         wait_for(result)
                 except BaseException:  # the other hooks must run all the same
-                    log.exception("stop hook failed hook=%s", _name_of(hook))
+                    log.exception("stop hook failed hook=%s", _name_of(left[-1]))
+                left.pop()
 
-        if hooks and not hurry.is_set():
-            context = contextvars.copy_context()
-            thread = threading.Thread(target=context.run, args=[run], name="libevrpc-hooks")
-            thread.daemon = True
+        if left:
+            self._run_aside(partial(contextvars.copy_context().run, run))
+        if left or late:
+            log.warning("stop hooks are not finished: %s", ", ".join(map(_name_of, left + late)))
+
+    def _run_aside(self, work: Callable[[], None]) -> None:
+        """Do work on a thread of its own, so that the wait for it can be `abandoned`."""
+        thread = threading.Thread(target=work, name="libevrpc-hooks", daemon=True)
+        try:
             thread.start()
-            while thread.is_alive() and not hurry.is_set():
-                thread.join(_CHECK_S)
+        except RuntimeError:  # Python 3.12 starts no thread in an exit function
+            work()
+        while thread.is_alive() and not self.abandoned.is_set():
+            thread.join(_CHECK_S)
 
 
-def _checked(owner: _Owner) -> _Owner:
+def _checked(owner: HookOwner) -> HookOwner:
     for hook in (*owner.starts, *owner.stops):
         try:
             if inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from enum import EnumType, Flag
 from typing import Annotated, Any
 from urllib.parse import quote
@@ -22,6 +22,7 @@ from libevrpc.server.calls.offers import ObjectOffer, Offer
 
 _REFERENCE = "#/components/schemas/{name}"
 _ERROR, _MODEL = "libevrpc.Error", "pydantic.{model}"
+_VALUE_KEYS = {"default", "examples", "minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"}
 _ERROR_SCHEMA = {
     "type": "object",
     "required": ["error"],
@@ -136,9 +137,7 @@ def _schemas(hints: list[Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
         if "enum" in schema and schema["title"] in flags:  # its members may be combined
             schema |= {"type": "integer", "examples": schema.pop("enum")}
     components |= of_models
-    for schema in _objects_in(components):
-        if "default" in schema and not _is_json(schema["default"]):
-            del schema["default"]
+    _drop_infinities([schemas, components])
     return schemas, components
 
 
@@ -157,11 +156,15 @@ def _model_schemas(models: list[Any]) -> tuple[dict[type, Any], dict[str, Any]]:
     )
 
 
-def _objects_in(schemas: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield the schema of each field."""
-    for schema in schemas.values():
-        yield from schema.get("properties", {}).values()
-        yield from schema.get("prefixItems", ())
+def _drop_infinities(schema: Any) -> None:
+    """Remove the defaults and limits that have NaN or infinity, which JSON lacks."""
+    if isinstance(schema, dict):
+        for key in schema.keys() & _VALUE_KEYS:
+            if not _is_json(schema[key]):
+                del schema[key]
+    if isinstance(schema, dict | list | tuple):
+        for each in schema.values() if isinstance(schema, dict) else schema:
+            _drop_infinities(each)
 
 
 def _is_json(value: Any) -> bool:
@@ -169,4 +172,4 @@ def _is_json(value: Any) -> bool:
         json.dumps(value, allow_nan=False)
     except (TypeError, ValueError):
         return False
-    return True
+    return not (isinstance(value, list) and None in value)  # Pydantic writes null for them

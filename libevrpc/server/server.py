@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import astuple
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, Self, Unpack
+from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from google.protobuf.descriptor import ServiceDescriptor
 
@@ -29,7 +29,7 @@ from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.listener import is_loopback, port_of, unbind
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.events import MessageLimits
-from libevrpc.protocols.http.pages import MonitorPage, Pages
+from libevrpc.protocols.http.pages import Pages
 from libevrpc.server.adapters import open_adapters
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import running_call
@@ -39,7 +39,8 @@ from libevrpc.server.calls.offers import Offer
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.services import object_services, service_entries
 from libevrpc.server.dispatch_thread import SharedPort
-from libevrpc.server.hooks import Hook, Hooks
+from libevrpc.server.hooks import IN_STOP_HOOK, Hook, Hooks
+from libevrpc.server.monitoring.own_pages import ChildPlace, OwnPages
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.pages import services_text
 from libevrpc.server.ports import Ports, Sockets, bound_addresses, bound_host
@@ -54,11 +55,9 @@ if TYPE_CHECKING:
 
     from libevrpc.gen.arguments import ServerArguments
     from libevrpc.net.tls import ServerTls
-    from libevrpc.protocols.http.messages import HttpReply, HttpRequest
-    from libevrpc.server.monitoring.figures import Figures
-    from libevrpc.server.monitoring.monitor import Monitor
     from libevrpc.server.processes.child import Parent
     from libevrpc.server.processes.group import ProcessGroup
+    from libevrpc.server.thread_pool import PoolThread
 
 log = logging.getLogger(__name__)
 
@@ -69,6 +68,8 @@ _WITHDRAW_MAX_S, _WITHDRAW_QUIET_S = 2.0, 0.25
 _REDIRECT_S = 90.0
 """Then its callers are sent to other servers: by this time all have the registry's new list."""
 _SIGNAL_CHECK_S = 0.05
+_EXIT_S, _STOP_HOOKS_S = 10.0, 11.0
+"""How long a child may take beyond `drain_s` for its registry and threads, and for stop hooks."""
 
 _servers: weakref.WeakSet[RpcServer] = weakref.WeakSet()
 
@@ -80,15 +81,6 @@ def _in_child() -> None:
 
 
 os.register_at_fork(after_in_child=_in_child)
-
-
-class _ChildPlace(NamedTuple):
-    """Which of several processes this one is; `ports` are those that it has alone."""
-
-    number: int
-    address: str
-    ports: list[int | str]
-    parent: Parent
 
 
 class RpcServer:
@@ -176,40 +168,19 @@ class RpcServer:
         self._change_lock = threading.Lock()  # services are added and removed one at a time
         self._threads = ServerThreads(self.settings, self._policy, self._authenticator, tls)
         self._group: ProcessGroup | None = None  # in the parent of several processes
-        self._child: _ChildPlace | None = None  # in one of its children
         self._interrupted: Callable[[], bool] = bool  # whether `run` has got a signal
         self._shut_down: Callable[[float], None] | None = None  # while it runs
         self._registration: Registration | None = None
         self._addresses: tuple[str, ...] = ()
         self._stop_now, self._stopped = threading.Event(), threading.Event()
         self._drain_s: float | None = None  # of the first `stop`
-        self._pages = self._make_pages()
+        self._own_pages = OwnPages(self.settings, self._read_for_pages, lambda: self._offers)
+        self._pages = self._own_pages.pages
         with self.settings.located():
             self._adapters = open_adapters(self.settings.wires, self._adapter_context())
 
-    def _make_pages(self) -> Pages:
-        def make(request: HttpRequest) -> HttpReply:
-            child, whole = self._child, None
-            if child is not None and request.port not in child.ports:
-                whole = self.address, child.parent.gather
-            return self._monitor().page(request, pages, whole)
-
-        def openapi(request: HttpRequest) -> HttpReply:
-            from libevrpc.server.openapi import openapi_page
-
-            return openapi_page(self._offers.values(), self._authenticator is not None)
-
-        pages = Pages()
-        if self.settings.monitor_pages:
-            pages.monitors = {f"/{name}": MonitorPage(make) for name in ("", *pages.menu)}
-        pages.monitors["/openapi.json"] = MonitorPage(openapi)
-        return pages
-
-    def _monitor(self) -> Monitor:
-        from libevrpc.server.monitoring.monitor import Monitor
-
-        number, address = self._child[:2] if self._child else (0, self.address)
-        return Monitor(address, number, self._threads.pool, self.statistics(), self._standing())
+    def _read_for_pages(self) -> tuple[str, Sequence[PoolThread], ServerStatistics, Standing]:
+        return self.address, self._threads.pool, self.statistics(), self._standing()
 
     def _open_tls(self, context: ssl.SSLContext | None) -> ServerTls | None:
         if context is not None and self.settings.tls == "auto":
@@ -553,8 +524,8 @@ class RpcServer:
             with self._stopping_hooks_on_error():
                 sockets = self._ports.open(self._adapters)
                 self._prepare_registration(sockets, self.settings.advertise)
-            self._addresses = bound_addresses(sockets)
-            self._serve(sockets)
+                self._addresses = bound_addresses(sockets)
+                self._serve(sockets)
         log.info("listening on %s", " ".join(self._addresses))
 
     def _check_start(self) -> None:
@@ -565,8 +536,6 @@ class RpcServer:
     def _start_hooks(self) -> None:
         with self._stopping_hooks_on_error():
             self._hooks.start(self._threads.wait_for)
-        if self._stopping():
-            raise UsageError("the server was stopped while its start hooks ran")
 
     @contextlib.contextmanager
     def _stopping_hooks_on_error(self) -> Iterator[None]:
@@ -580,7 +549,7 @@ class RpcServer:
             raise
 
     def _stop_hooks(self) -> None:
-        self._hooks.stop(self._threads.wait_for, self._stop_now)
+        self._hooks.stop(self._threads.wait_for)
 
     def _prepare_registration(self, sockets: Sockets, advertise: str) -> None:
         """Make the registration of the first address; close the sockets if that fails."""
@@ -641,6 +610,8 @@ class RpcServer:
         """
         if sys.is_finalizing():  # the server's threads no longer run, so they cannot be waited for
             return
+        if IN_STOP_HOOK.get() is self._hooks:  # it would wait for itself
+            return
         if on_any_loop():
             raise UsageError("stop() waits for the loops: call it on another thread")
         runner = self._threads.runner
@@ -667,6 +638,11 @@ class RpcServer:
     def _stopping(self) -> bool:
         return self._drain_s is not None
 
+    def _abort(self) -> None:
+        """Let a stop end at once, without its hooks."""
+        self._hooks.abandoned.set()
+        self._stop_now.set()
+
     def _stop(self, drain_s: float) -> None:
         self._readiness.stop()
         if self._registration is not None:
@@ -686,13 +662,13 @@ class RpcServer:
         Raises:
             EvrpcError: the server has stopped itself, since it cannot replace its processes.
         """
-        signals = StopSignals(self._stop_now.set)
-        if not self._addresses and self.settings.processes == 1:
-            self._check_start()
-            self._start_hooks()  # while the signals still end a hook that hangs
-        with signals:
+        with StopSignals(self._abort) as signals:
             self._interrupted = lambda: signals.received
-            if not self._addresses:
+            if not self._addresses and self.settings.processes == 1:
+                self._check_start()
+                with signals.interrupting():
+                    self._start_hooks()
+            if not (self._addresses or signals.received):
                 self.start()
             try:
                 if started is not None and not signals.received:
@@ -711,10 +687,21 @@ class RpcServer:
         """
         import asyncio
 
-        signals = StopSignals(self._stop_now.set, waits=False)
-        if not self._addresses:
-            await self.__aenter__()
-        with signals:
+        with StopSignals(self._abort, waits=False) as signals:
+            task, loop = asyncio.current_task(), asyncio.get_running_loop()
+            assert task is not None
+
+            def cancel_start() -> None:
+                if not self._addresses:
+                    task.cancel()
+
+            try:
+                with signals.interrupting(lambda: loop.call_soon_threadsafe(cancel_start)):
+                    if not self._addresses:
+                        await self.__aenter__()
+            except asyncio.CancelledError:
+                if not signals.received or task.uncancel():
+                    raise
             try:
                 # As in uvicorn: a signal that another thread gets does not wake the loop.
                 while not (signals.received or self._stopping()):
@@ -791,8 +778,10 @@ class RpcServer:
             apply=self._apply,
             stop=self.stop,
             wait=self.wait,
-            figures=self._figures,
-            abort=self._stop_now.set,
+            figures=self._own_pages.figures,
+            families=self._own_pages.families,
+            exit_s=_EXIT_S + _STOP_HOOKS_S * self._hooks.has_stop_hooks,
+            abort=self._abort,
             stop_drain_s=lambda: self._drain_s,
             ended=lambda number: common.leave(number - 1),
             release=common.close,
@@ -800,9 +789,8 @@ class RpcServer:
         )
         try:
             try:
-                self._group = ProcessGroup(
-                    size, child, self._state(), self.settings.process_timeout_s
-                )
+                times_s = self.settings.process_timeout_s, self.settings.drain_s + child.exit_s
+                self._group = ProcessGroup(size, child, self._state(), *times_s)
             finally:  # after the fork: neither is for the children's copy of this server
                 self._shut_down = partial(self._stop_processes, common)
                 _servers.add(self)
@@ -818,17 +806,11 @@ class RpcServer:
         self._prepare_registration(sockets, advertise)
         common.index = number - 1
         ports = [port_of(sock) for sock, _ in sockets]
-        self._child = _ChildPlace(number, bound_addresses(sockets)[0], ports, parent)
+        self._own_pages.child = ChildPlace(
+            number, bound_addresses(sockets)[0], ports, parent.gather
+        )
         self._serve(sockets, common)
-        return self._child.address
-
-    def _figures(self, with_families: bool) -> Figures:
-        """See `ChildServer`."""
-        from libevrpc.server.monitoring.figures import Figures
-
-        if not self._threads.pool:
-            return Figures()
-        return self._monitor().figures(self._pages if with_families else None)
+        return bound_addresses(sockets)[0]
 
     def _stop_processes(self, common: SharedPort, drain_s: float) -> None:
         for each in common.sockets:

@@ -1,16 +1,18 @@
 """Which classes are typed services, what implements them, and their exceptions."""
 
 import abc
+import asyncio
 import copy
 import dataclasses
 import errno
 import inspect
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol, TypeVar
 from unittest import mock
 
+import pydantic
 import pytest
 
 import libevrpc
@@ -148,6 +150,9 @@ def starred(self, *values: int) -> int: ...
 def uncarried(self, value: int) -> list[Path]: ...
 def unreadable(self, value: "Missing") -> int: ...  # noqa: F821
 def two_streams(self, one: Iterator[int], two: Iterator[int]) -> int: ...
+def default_stream(self, items: Iterator[int] = ()) -> int: ...
+def default_field(self, size: int = pydantic.Field(5)) -> int: ...
+def own_controller(self, controller: str) -> int: ...
 def yields(self) -> int:
     yield 1
 
@@ -161,6 +166,9 @@ def yields(self) -> int:
         (uncarried, "the result: Path cannot be carried"),
         (unreadable, "parameter value: name 'Missing' is not defined"),
         (two_streams, "one and two are both streams"),
+        (default_stream, "parameter items: a stream has no default"),
+        (default_field, "parameter size: Pydantic's Field"),
+        (own_controller, "parameter controller: this name is for the ServerController"),
         (yields, r"it is a generator: annotate its result as Iterator\[int\]"),
     ],
 )
@@ -199,6 +207,56 @@ def test_other_mistakes_of_a_server_are_named():
     ):
         with pytest.raises(UsageError, match=words):
             mistake()
+
+
+def test_the_type_variables_of_a_contract_are_filled_in():
+    key, item = TypeVar("key"), TypeVar("item")
+
+    @libevrpc.service
+    class Store(Protocol[key, item]):
+        def put(self, name: key, values: list[item]) -> item:
+            return values[0]
+
+    class Named(Store[str, key], Protocol[key]): ...
+
+    @libevrpc.service
+    class Lines(Named[Line]): ...
+
+    with testing.serve(Lines()) as served:
+        assert served.client.proxy(Lines).put("a", [{"item": "bolt"}]) == Line("bolt")
+        with pytest.raises(RpcError, match="name: Expected `str`"):
+            served.client.proxy(Lines).put(1, [])
+        with pytest.raises(UsageError, match="key of the class cannot be validated"):
+            served.client.proxy(Store)
+
+
+def test_the_kind_of_the_implementation_decides_its_iterators():
+    @libevrpc.service
+    class Sums(Protocol):
+        async def up(self, values: AsyncIterator[int]) -> int: ...
+        def down(self) -> AsyncIterator[int]: ...
+
+    class Plain(Sums):
+        def up(self, values):
+            return sum(values)
+
+        def down(self):
+            return iter([1, 2])
+
+    class Mistaken(Plain):
+        async def up(self, values: Iterator[int]): ...
+
+    async def main():
+        sums = served.async_client.proxy(Sums)
+        with pytest.raises(TypeError, match="async for"):
+            list(responses := sums.down())
+        await responses.aclose()
+        return await sums.up(await aio.as_async(sums.down)())
+
+    with testing.serve(Plain()) as served:
+        assert asyncio.run(main()) == 3
+    with pytest.raises(UsageError, match="values gets an AsyncIterator"):
+        RpcServer().add_object(Mistaken())
 
 
 def test_old_and_new_peers_understand_each_other():
@@ -249,7 +307,7 @@ class FrozenError(Exception):
 
 
 class VeryShortError(ShortError):
-    secret = "kept"
+    pass
 
 
 def carried(exception, *declared):
@@ -268,6 +326,7 @@ def carried(exception, *declared):
         WordedError("so"),
         FrozenError([1]),
         KeyError("bolt"),
+        ValueError("bolt", 1.5),
         TimeoutError(),
         FileNotFoundError(errno.ENOENT, "gone"),
     ],
@@ -294,6 +353,15 @@ def test_a_subclass_arrives_as_the_declared_class():
 def test_fields_that_cannot_be_sent_fail_the_call(value, caplog):
     assert "FrozenError cannot be sent" in carried(FrozenError(value)).text
     assert "declared exception cannot be sent" in caplog.text
+
+
+def test_the_fields_of_a_subclass_stay_private():
+    secret = dataclasses.make_dataclass("Secret", ["password"], bases=(FrozenError,), frozen=True)
+    sent = DeclaredErrors([[FrozenError]]).sent(secret("bob", "hunter2"))
+    assert (sent.text, sent.details["error-fields"]) == (
+        "FrozenError: value='bob'",
+        '{"value":"bob"}',
+    )
 
 
 def test_only_declared_names_are_raised():

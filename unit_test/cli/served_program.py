@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol
 
-from prometheus_client import Counter
+import psutil
+from prometheus_client import Counter, Gauge
 
 import libevrpc
 
@@ -37,6 +38,8 @@ class Worker(Work):
         if Path("fail").exists():
             raise OSError("no database")
         self.opened_in = os.getpid()
+        if Path("slow").exists():
+            Gauge("slow", "Takes long").set_function(lambda: threading.Event().wait(1.5))
         self.counter = Counter("own_calls", "Calls of pid") if Path("count").exists() else None
 
     @libevrpc.on_stop
@@ -78,6 +81,22 @@ def both():
     return [Worker(), Plain()]
 
 
+class Opened(Plain):
+    """It starts at once, and forks in its hook."""
+
+    @libevrpc.on_start
+    def open(self):
+        if not (pid := os.fork()):
+            if not any(each.status == "LISTEN" for each in psutil.Process().net_connections()):
+                note("portless")
+            os._exit(0)
+        os.waitpid(pid, 0)
+
+    @libevrpc.on_stop
+    def close(self):
+        note("closed")
+
+
 def whole_server():
     server = libevrpc.RpcServer("127.0.0.1:0")
     server.add_object(Plain(), "Whole")
@@ -92,6 +111,10 @@ def nothing():
 
 def broken():
     raise BrokenPipeError("of the program")
+
+
+def calls_badly():
+    raise libevrpc.RpcError(14, "of the program")
 
 
 if __name__ == "__main__":

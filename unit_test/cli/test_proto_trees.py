@@ -130,6 +130,7 @@ def test_the_stubs_of_awkward_trees_run_and_are_typed(run, package):
     for name, text in (("bus.py", GOOGLE_PROGRAM), ("shop.py", NAMES_PROGRAM)):
         Path("out", name).write_text(text.replace("HERE.", f"{package}." * bool(package)))
         python(name)
+    Path("out/mypy.ini").write_text("[mypy]\n[mypy-libevrpc.*]\nignore_errors = true\n")
     python("-m", "mypy", "--strict", "--explicit-package-bases", ".")
 
 

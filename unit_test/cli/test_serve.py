@@ -2,8 +2,10 @@
 
 import contextlib
 import os
+import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -146,7 +148,12 @@ def test_a_mistake_is_one_line(serve, words, named):
 
 def test_an_exception_of_the_program_has_its_traceback(serve, tmp_path):
     (tmp_path / "imports_badly.py").write_text("import no_such_library\n")
-    for target in ("imports_badly:X", "imports_badly.py:X", f"{HERE}:broken"):
+    for target in (
+        "imports_badly:X",
+        "imports_badly.py:X",
+        f"{HERE}:broken",
+        f"{HERE}:calls_badly",
+    ):
         status, text = serve(target)
         assert (status, "Traceback" in text) == (1, True)
 
@@ -181,10 +188,10 @@ def test_a_hook_that_fails_or_hangs_ends_the_program(start, tmp_path, processes)
     assert (failed.ends() in (1, 2), failed.process.stdout.read()) == (True, "")
     assert 'raise OSError("no database")' in failed.log
     (tmp_path / "fail").rename(tmp_path / "wait")
-    before, hung = failed.noted("starting"), start(*words)
+    before, hung = failed.noted("starting"), start("app:Opened", *words)
     wait_until(lambda: len(hung.noted("starting") - before) == int(processes))
-    hung.ends(signal.SIGINT)
-    assert hung.process.stdout.read() == ""
+    assert (hung.ends(signal.SIGINT), hung.process.stdout.read()) == (0, "")
+    assert len(hung.noted("closed")) == len(hung.noted("portless")) == int(processes)
     (tmp_path / "wait").rename(tmp_path / "hang")
     stuck = start(*words).listening()
     stuck.process.terminate()
@@ -193,28 +200,76 @@ def test_a_hook_that_fails_or_hangs_ends_the_program(start, tmp_path, processes)
     assert stuck.ends() == 0
 
 
+def test_children_in_their_hooks_end_with_their_parent(start, tmp_path):
+    (tmp_path / "wait").touch()
+    program = start("app:Opened", "app:Worker", *ANY_PORT, "--processes", "2")
+    wait_until(lambda: len(program.noted("starting")) == 2)
+    program.process.kill()
+    assert program.process.communicate(timeout=WAIT_S)[0] == ""  # all of them had its pipe
+    assert len(program.noted("closed")) == 2
+
+
 @pytest.mark.slow
-def test_a_process_registers_only_after_its_start_hook(start, tmp_path):
+def test_a_child_that_hangs_in_its_stop_hook_is_replaced(start, tmp_path):
+    program = start("app:Worker", *ANY_PORT, "--processes", "2", "--drain-s", "0").listening()
+    (tmp_path / "hang").touch()
+    os.kill(program.children()[0]["pid"], signal.SIGTERM)
+    wait_until(lambda: program.log.count("listens on") == 3, 50)
+    assert "stop hooks are not finished: Worker.close" in program.log
+
+
+def test_a_slow_collector_does_not_make_a_child_unreachable(start, tmp_path):
+    (tmp_path / "slow").touch()
+    program = start("app:Worker", *ANY_PORT, "--processes", "2").listening()
+    call(program.address, "Work.pid")
+    found = samples(program.address)
+    assert (found["server_ready",], found["server_calls_total", "pid", "Work"]) == (1, 1)
+
+
+def test_a_file_is_not_taken_for_another_module(serve, tmp_path):
+    (tmp_path / "queue.py").write_text("class Queue: ...")
+    assert "another module has the name queue" in serve("queue.py:Queue")[1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_process_registers_only_after_its_start_hook(start, tmp_path, count):
     (tmp_path / "wait").touch()
     (tmp_path / "centers").mkdir()
     with CenterCluster(tmp_path / "centers", 1) as cluster:
-        flags = "--processes", "2", "--registry", cluster.target(), "--state-dir", str(tmp_path)
+        flags = (
+            "--processes",
+            str(count),
+            "--registry",
+            cluster.target(),
+            "--state-dir",
+            str(tmp_path),
+        )
         program = start("app:Worker", *ANY_PORT, *flags)
-        wait_until(lambda: len(program.noted("starting")) == 2)
+        wait_until(lambda: len(program.noted("starting")) == count)
         with RpcClient(cluster.target(), state_dir=str(tmp_path)) as client:
             with pytest.raises(RpcError):
                 client.proxy(Work, timeout_s=1.5).pid()
             assert not client.endpoints("Work")
             (tmp_path / "wait").unlink()
-            wait_until(lambda: len(client.endpoints("Work")) == 2)
+            wait_until(lambda: len(client.endpoints("Work")) == count)
             assert set(client.broadcast("Work.pid").values()) == program.noted("starting")
 
 
-@pytest.mark.parametrize("unix", [False, True])
-def test_the_common_port_shows_all_children_and_an_own_port_one(start, tmp_path, unix):
+def test_unix_sockets_are_common_or_own_too(start, tmp_path):
+    def title(name):
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.connect(str(tmp_path / name))
+            sock.sendall(b"GET /status HTTP/1.0\r\n\r\n")
+            return re.search(r"Server unix://\S+/(.*)", sock.makefile().read())[1]
+
+    start("app:Plain", "--listen", f"unix://{tmp_path}/s", "--processes", "2").listening()
+    assert (title("s"), title("s.2")) == ("s", "s.2 (process 2)")
+
+
+def test_the_common_port_shows_all_children_and_an_own_port_one(start, tmp_path):
     (tmp_path / "count").touch()
-    more = ("--listen", f"unix://{tmp_path}/socket") * unix
-    program = start("app:Worker", *ANY_PORT, *more, "--processes", "2").listening()
+    program = start("app:Worker", *ANY_PORT, "--processes", "2").listening()
     one, two = program.children()
     for each in (one, two, two):
         assert call(each["address"], "Work.pid") == each["pid"]
@@ -245,7 +300,7 @@ def test_a_frozen_child_is_replaced(start, how):
         else:
             client.future("Work.hold_the_gil", 600, False)
         wait_until(lambda: program.log.count("listens on") == 3)
-    assert f"pid={one['pid']} is frozen" in program.log
+    assert f"pid={one['pid']} is frozen: silent for 4 s" in program.log
     assert not psutil.pid_exists(one["pid"])
     assert call(two["address"], "Work.pid") == two["pid"]
 
@@ -259,7 +314,7 @@ def test_a_child_that_computes_or_was_paused_with_its_parent_is_kept(start):
         computing = client.future("Work.hold_the_gil", 7, True)
         wait_until(lambda: program.noted("holding"))
         wait_until(lambda: "UNREACHABLE" in [each["state"] for each in program.children()])
-        computing.exception()
+        assert computing.result() is None
     os.killpg(program.process.pid, signal.SIGSTOP)
     with pytest.raises(subprocess.TimeoutExpired):
         program.process.wait(4)
@@ -275,11 +330,18 @@ def test_reload_serves_the_new_code_also_after_a_mistake(start, tmp_path, proces
     text = (tmp_path / "app.py").read_text()
     assert call(program.address, "Work.version") == 1
     (tmp_path / "app.py").write_text(text + "def (")
-    wait_until(lambda: "SyntaxError" in program.log)
+    wait_until(lambda: "SyntaxError" in program.log and "waiting for a change" in program.log)
+    (tmp_path / "wait").touch()
+    (tmp_path / "app.py").write_text(text)
+    wait_until(lambda: len(program.noted("starting")) == 2 * int(processes))
+    hung = program.noted("starting") - program.noted("stopped")
+    (tmp_path / "app.py").write_text(text + "def (")
+    wait_until(lambda: not any(map(psutil.pid_exists, hung)))
+    (tmp_path / "wait").unlink()
     (tmp_path / "app.py").write_text(text.replace("VERSION = 1", "VERSION = 2"))
     assert call(program.listening().address, "Work.version") == 2
     assert program.ends(signal.SIGINT) == 0
-    assert program.noted("stopped") == program.noted("starting")
+    assert program.noted("stopped") == program.noted("starting") - hung
 
 
 def test_a_server_ends_with_its_reloader(start):

@@ -84,7 +84,7 @@ class GoneError(Exception):
 class Line:
   """So many of an item."""
   item: str
-  count: int = 1
+  count: Annotated[int, Meta(ge=0)] = 1
 '''
     )
     assert run("describe", address, "Dog").out.split() == (

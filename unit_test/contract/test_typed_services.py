@@ -189,6 +189,9 @@ def test_http_gets_the_same_errors(site, protocol):
     wrong = error(b'{"lines": [{"item": "bolt", "count": -1}]}')
     assert (wrong["code"], wrong["text"][:15]) == ("INVALID_ARGUMENT", "lines[0].count:")
     assert not seen
+    assert (
+        "only PRPC and gRPC carry streams" in post(site, protocol, "/Orders/each", b"[]").decode()
+    )
     declared = error(b'[[{"item": "gold"}]]')
     assert declared["code"] == "FAILED_PRECONDITION"
     assert declared["details"]["error-type"] == "OutOfStockError"
@@ -205,6 +208,9 @@ def test_tinyrpc_does_not_pass_the_validation_by(site, codec):
         assert seen == [Line("a", 2), DUE, b"\xff"]
         with pytest.raises(RpcError, match=r"value\.count: Expected `int` >= 0"):
             client.call("Echoes.dataclass", Line("a", -1))
+        if codec != "gob":  # which leaves zeros out
+            with pytest.raises(RpcError, match=r"value\.item: this required field is missing"):
+                client.call("Echoes.dataclass", {"count": 1})
         with pytest.raises(libevrpc.UsageError, match="wire = prpc or grpc"):
             client.proxy(Echoes).int(1)
 
@@ -262,7 +268,7 @@ def test_a_caller_without_the_class_is_served(site, wire):
         ("too many arguments", [lines, due, 1], {}),
         ("given twice", [lines], {"lines": lines}),
         ("lines: this required field is missing", [], {}),
-        ("unknown field `when`", [lines], {"when": due}),
+        (r"place\(lines: .*unknown field `when`", [lines], {"when": due}),
     ):
         with pytest.raises(RpcError, match=f"INVALID_ARGUMENT.*{words}"):
             client.call("Orders.place", *positional, **keywords)

@@ -77,3 +77,7 @@ def test_fields_of_protobuf_are_checked():
 def test_keys_that_stand_for_the_same_bytes_are_refused():
     with pytest.raises(ProtocolError, match="same bytes"):
         places_of(dict[bytes, int]).converted({"YQ==": 1, "YR==": 2}, from_base64)
+
+
+def test_a_class_whose_hints_cannot_be_read_has_no_places():
+    assert places_of(TypedDict("Unread", {"data": bytes, "other": "Missing"})) is None  # noqa: F821

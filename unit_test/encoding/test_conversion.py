@@ -9,16 +9,17 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, NewType
+from typing import Annotated, Any, NamedTuple, NewType
 
+import msgpack
 import pytest
 
 from libevrpc import RpcClient, RpcError, UsageError, testing
 from libevrpc.encoding import conversion
 from libevrpc.encoding.conversion import converter, to_plain, to_plain_json
-from libevrpc.encoding.gob import GobEncoded, Typed, Uint
+from libevrpc.encoding.gob import GobEncoded, Typed, Uint, schema_of
 from libevrpc.errors import ProtocolError
-from libevrpc.protocols.tinyrpc.bodies import converter_with_zeros
+from libevrpc.protocols.tinyrpc.bodies import converter_with_zeros, gob_schema
 
 
 @dataclass
@@ -205,13 +206,66 @@ def test_a_sole_dataclass_arrives_as_one_whatever_its_fields(options: dict[str, 
         assert (sent["Due"], sent["tags"], sent["path"]) == ({"red": [due.isoformat()]}, ["a"], "p")
         again = client.call("Shop.echo", sent | {"inners": None}, **call_options)
         assert again == sent | {"inners": []}
-        with pytest.raises(RpcError, match=r"Rich\.colour: Invalid enum value 'blue'"):
-            client.call("Shop.echo", sent | {"colour": "blue"}, **call_options)
+        # Before these types were converted, programs sent them in forms of their own.
+        own = sent | {"colour": "RED", "Due": {"red": [1700000000]}, "tags": None}
+        assert client.call("Shop.echo", own, **call_options) == own
+        with pytest.raises(RpcError, match=r"Rich\.inners: Inner\.A: 'x' is no int"):
+            client.call("Shop.echo", sent | {"inners": [{"A": "x"}]}, **call_options)
 
 
 def test_a_result_may_have_the_types_of_typed_services() -> None:
     assert converter(list[datetime])(["2030-01-31T12:00:00"]) == [datetime(2030, 1, 31, 12)]
+    with pytest.raises(ProtocolError, match="Invalid enum value 'RED'"):
+        converter(Colour)("RED")
     with pytest.raises(UsageError, match=r"Rich\.path: Path cannot be carried"):
         converter(Rich)
     with pytest.raises(ProtocolError, match="two keys are the same int"):
         converter(dict[int, int])({"1": 1, "01": 1})
+
+
+@dataclass
+class Loose:
+    colour: Colour | None = None
+    note: str = None
+    odd: dict[str] = None
+
+
+@pytest.mark.parametrize(
+    "value", [SimpleNamespace(a=1), msgpack.Timestamp(1), msgpack.ExtType(5, b"a"), {(1,): [2]}]
+)
+def test_a_field_keeps_what_msgpack_carries(value: Any) -> None:
+    written = msgpack.packb([Loose(value, odd=value)], default=to_plain)
+    assert written == msgpack.packb([{"colour": value, "note": None, "odd": value}], default=vars)
+
+
+def test_none_is_taken_where_it_is_the_default() -> None:
+    assert converter(Loose)({"note": None}) == Loose()
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (dict[str, list[Inner | None]], {"a": [{}, None]}),
+        (tuple[tuple[Uint, Uint], ...], [[1, 2]]),
+        (list[Any], ["a"]),
+        (bytes, "AP8="),
+    ],
+)
+def test_a_schema_stands_for_its_hint(hint: Any, value: Any) -> None:
+    assert converter(schema_of(hint))(value) == converter(hint)(value)
+
+
+def test_a_hint_without_a_hash_has_no_schema() -> None:
+    assert gob_schema(Annotated[int, []]) is None
+
+
+class Defaults(NamedTuple):
+    a: int = 1
+    b: int = 2
+
+
+def test_the_defaults_that_msgspec_adds_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(conversion, "VALUES_MAX", 4)
+    assert converter(list[Defaults])([[], []]) == [(1, 2)] * 2
+    with pytest.raises(ProtocolError, match="more than 4 values"):
+        converter(list[Defaults], lenient=True)([[], [], []])

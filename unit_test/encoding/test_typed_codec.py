@@ -3,13 +3,15 @@
 import collections
 import dataclasses
 import enum
+import itertools
 import json
 import random
 import re
+import sys
 import types
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import date, datetime
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
@@ -22,6 +24,7 @@ from numpy.typing import NDArray
 
 from libevrpc import RpcError, UsageError
 from libevrpc.encoding import values
+from libevrpc.encoding.conversion import converter
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
 from libevrpc.encoding.typed.parts import check_hint
 from unit_test.support.typed import TYPES, Address, Cat, Dog, Line, Model, Tree
@@ -51,6 +54,11 @@ class Validated:
     count: int
 
 
+def model(field, hint=str, **config):
+    inner = pydantic.create_model("Inner", name=(hint, field), __config__=config)
+    return pydantic.create_model("Outer", inner=(list[inner], ...))
+
+
 @pytest.mark.parametrize(
     ("hint", "words"),
     [
@@ -69,6 +77,12 @@ class Validated:
         (Unreadable, "'Missing' is not defined; define or import it"),
         (list[Annotated[int, pydantic.Field(gt=0)]], "msgspec.Meta"),
         (Validated, "BaseModel"),
+        (dataclasses.make_dataclass("Page", [("size", int, pydantic.Field(5))]), "msgspec.Meta"),
+        (model(pydantic.Field("", serialization_alias="n")), "Inner.name: the model does not read"),
+        (model(pydantic.Field("", validation_alias="n")), "Inner.name: the model does not read"),
+        (model(pydantic.Field(exclude=True)), "Inner.name: the model does not read"),
+        (model(..., np.ndarray, arbitrary_types_allowed=True), "Outer cannot be carried in JSON"),
+        (model(..., "Missing"), "Outer cannot be carried in JSON"),
         (np.ma.MaskedArray, "MaskedArray cannot be carried"),
     ],
 )
@@ -96,6 +110,9 @@ class Picky:
         (list[Line], [{}], "it[0].item: this required field is missing"),
         (Address, {"street": "", "since": "x"}, "it.since: Invalid RFC3339 encoded date"),
         (dict[int, int], {"x": 1}, "it: a key: Expected `int`, got `str`"),
+        (date, datetime.fromisoformat("2030-01-31T00:00:00Z"), "it: Invalid RFC3339 encoded date"),
+        (model(...), {"inner": [{}] * 3}, "it.inner[0].name: Field required (and 2 more)"),
+        (model(...), {"inner": [{}] * 2000}, "it: 2000 values in it are wrong or missing"),
         (list[Picky], [{"count": -1}], "it[0]: negative"),
         (Picky, {"count": 0}, "it: AssertionError: none"),
         (
@@ -164,6 +181,8 @@ def test_a_result_is_converted_to_its_annotation(hint, value, sent, kind):
 def test_deep_nesting_is_refused(hint):
     opening = {Tree: '{"children":[', Line: '{"unknown":'}.get(hint, "[")
     assert "nested too deeply" in refusal(hint, opening.encode() * 200_000, JSON)
+    if hint in (Any, list[Any]):  # the limit of plain objects, whatever the Python allows
+        assert "nested too deeply" in refusal(hint, b"\x91" * 1025 + b"\x90")
     packed = {Tree: b"\x81\xa8children\x91", Line: b"\x81\xa1?"}.get(hint, b"\x91")
     assert "nested too deeply" in refusal(hint, packed * 200_000 + b"\x90")
 
@@ -203,6 +222,7 @@ class Made:
         (tuple[int, list[Wide]], lambda count: [1, [{}] * count]),
         (Pair, lambda count: [[{"item": ""}] * 100, {str(n): {} for n in range(count)}]),
         (list[Cat | Dog | WideStruct], lambda count: [{"type": "WideStruct"}] * count),
+        (model(..., list[Wide]), lambda count: {"inner": [{"name": [{}] * count}]}),
         (Outer | None, lambda count: {"inner": [{}] * count}),
     ],
 )
@@ -225,6 +245,7 @@ def test_fields_that_are_not_sent_count_as_values(hint, make, kind, monkeypatch)
         ({"dtype": "|O", "shape": [1]}, "Expected a dtype"),
         ({"dtype": "O8", "shape": [1]}, "Expected a dtype"),
         ({"dtype": "<i4,O"}, "Expected a dtype"),
+        ({"dtype": "<M8[0s]", "shape": [1]}, "Expected a dtype"),
         ({"dtype": "|V4"}, "Expected a dtype"),
         ({"dtype": "|S0", "data": b""}, "Expected a dtype"),
         ({"dtype": "<U1"}, "no Unicode"),
@@ -262,3 +283,47 @@ def test_damaged_messages_raise_nothing_else(kind):
                 codec.checked(codec.decode(bytes(data), kind))
             except RpcError as error:
                 assert error.errno == 1003  # noqa: PT017
+
+
+class Patch(pydantic.BaseModel):
+    name: str | None = None
+    height: int | None = None
+    tags: list[str] = []
+    number: int = pydantic.Field(default_factory=itertools.count().__next__)
+    other: str = pydantic.Field("", validation_alias="alias")
+    model_config = pydantic.ConfigDict(populate_by_name=True)
+
+
+@BOTH
+def test_a_model_in_a_request_keeps_its_unset_fields(kind):
+    check_hint(Patch)
+    (patch := Patch(height=None)).tags.append("changed in place")
+    found = Codec(Patch).decode(Codec(Patch).encode(patch, kind), kind)
+    assert (vars(found), found.model_fields_set) == (vars(patch), {"height", "tags", "number"})
+    assert b"name" in Codec(Patch, "result", 2002).encode_checked(patch, kind)
+
+
+def test_a_result_in_json_has_the_fields_that_took_their_default():
+    box = msgspec.defstruct("Box", [("lines", dict[str, list[Line]])])
+    codec = Codec(box)
+    received = codec.decode(b'{"lines": {"a": [{"item": ""}]}}', JSON)
+    assert codec.encode_checked(received, JSON) == b'{"lines":{"a":[{"item":"","count":1}]}}'
+
+
+def test_a_fault_of_a_class_is_not_blamed_on_the_caller():
+    faulty = dataclasses.make_dataclass("Faulty", [], namespace={"__post_init__": lambda _: 1 / 0})
+    with pytest.raises(ZeroDivisionError):
+        Codec(faulty).decode(b"{}", JSON)
+    with pytest.raises(RpcError, match=r"\(2002\): result: ZeroDivisionError"):
+        Codec(faulty, "result", 2002).decode(b"{}", JSON)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the statement `type`")
+def test_aliases_are_followed():
+    names = {"np": np, "NDArray": NDArray, "Line": Line}
+    exec("type F = np.float32; type Many[T] = list[T]; type Json = list[Json] | int", names)
+    assert "array of float32" in refusal(NDArray[names["F"]], np.ones(1))
+    check_hint(lines := names["Many"][Line])
+    assert converter(lines)([{"item": "a"}]) == [Line("a")]
+    with pytest.raises(UsageError, match="only a class may contain itself"):
+        check_hint(names["Json"])

@@ -1,15 +1,20 @@
 """Start and stop hooks in one process, and handlers that learn of a stop."""
 
 import asyncio
+import re
+import signal
 import socket
 import threading
+import weakref
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
 from launch.process import HOST, free_ports
 
 import libevrpc
+import libevrpc.grpc.aio
 from libevrpc import ConfigError, RpcClient, RpcServer, UsageError, on_start, on_stop, testing
+from libevrpc.server import threads
 from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
@@ -153,6 +158,120 @@ def test_a_failed_stop_hook_is_logged_and_the_others_run(caplog):
 def test_a_wrong_hook_is_refused_at_once(hook):
     with pytest.raises(UsageError, match="must be a function without parameters"):
         RpcServer(on_stop=hook)
+
+
+def test_a_method_is_only_one_hook():
+    with pytest.raises(UsageError, match="cannot be both hooks"):
+        on_start(on_stop(lambda self: None))
+
+
+def test_the_search_for_hooks_touches_no_proxy():
+    (plain := Plain([]))._gone = weakref.proxy(Plain([]))  # noqa: SLF001
+    RpcServer().add_object(plain)
+
+
+def test_a_stop_during_the_start_closes_what_has_opened():
+    class Stopping(Plain):
+        def open(self):
+            stop.start()
+            wait_until(lambda: server._hooks._stopped)  # noqa: SLF001
+            super().open()
+
+        def close(self):
+            server.stop()  # it must not wait for itself
+            super().close()
+
+    events = []
+    server = server_with(events, Stopping(events), Plain(events, "last"))
+    stop = threading.Thread(target=server.stop)
+    with pytest.raises(UsageError, match="stopped while"):
+        server.start()
+    stop.join(WAIT_S)
+    assert events == ["on_start", "plain opens", "plain closes", "on_stop"]
+
+
+def test_handlers_that_are_cancelled_clean_up_before_the_stop_hooks(monkeypatch):
+    class Endless(Plain):
+        async def job(self):
+            try:
+                events.append("begins")
+                await asyncio.Event().wait()
+            finally:
+                events.append("cleans up")
+
+    events = []
+    monkeypatch.setattr(threads, "_JOIN_S", 0.5)
+    with testing.serve(Endless(events)) as served:
+        served.client.oneway("Endless.job", timeout_s=600)
+        wait_until(lambda: "begins" in events)
+    assert events[2:] == ["cleans up", "plain closes"]
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("when", ["plain hook", "async hook", "serving"])
+@pytest.mark.parametrize("how", ["run", "run_async"])
+def test_a_signal_stops_what_has_started(how, when, number):
+    class Signalled(Plain):
+        def open(self):
+            if when == "plain hook":
+                signal.raise_signal(number)
+            return self._wait()
+
+        async def _wait(self):
+            if when == "serving":
+                threading.Thread(target=send_when_serving).start()
+                return
+            if when == "async hook":
+                signal.pthread_kill(threading.main_thread().ident, number)
+            await asyncio.Event().wait()
+
+    def send_when_serving():
+        wait_until(lambda: server.addresses)
+        signal.pthread_kill(threading.main_thread().ident, number)
+
+    events, before = [], signal.getsignal(number)
+    server = server_with(events, Awaited(events), Signalled(events, "last"))
+    server.run() if how == "run" else asyncio.run(server.run_async())
+    last = ["last closes"] * (when == "serving")
+    assert events == ["on_start", "plain opens", *last, "plain closes", "on_stop"]
+    assert (server.wait(0), signal.getsignal(number)) == (True, before)
+
+
+def test_a_second_signal_leaves_the_stop_hooks_and_names_them(caplog):
+    def hang():
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGTERM)
+        release.wait(WAIT_S)
+
+    release = threading.Event()
+    RpcServer("127.0.0.1:0", on_stop=hang).run(started=lambda: signal.raise_signal(signal.SIGINT))
+    release.set()
+    assert re.search("stop hooks are not finished: .*hang", caplog.text)
+
+
+def test_a_cancelled_run_async_stops_the_server():
+    async def main():
+        running = asyncio.create_task(server.run_async())
+        while not server.addresses:
+            await asyncio.sleep(0)
+        running.cancel()
+        await asyncio.wait([running])
+        return running.cancelled()
+
+    server = server_with(events := [])
+    assert (asyncio.run(main()), events) == (True, ["on_start", "on_stop"])
+
+
+def test_the_server_in_place_of_grpc_aio_runs_async_hooks():
+    async def main():
+        server = libevrpc.grpc.aio.server()
+        server.add_insecure_port("127.0.0.1:0")
+        server.rpc_server.add_object(Awaited(events))
+        await server.start()
+        await server.stop(0)
+
+    events = []
+    asyncio.run(main())
+    assert events == ["plain opens", "plain closes"]
 
 
 @libevrpc.service

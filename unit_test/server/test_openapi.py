@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, make_dataclass
 
 import jsonschema
 import numpy as np
+import pydantic
 import pytest
 from openapi_spec_validator import validate
 
@@ -21,11 +22,17 @@ pytestmark = pytest.mark.live
 OtherLine = make_dataclass("Line", [("width", int)])
 
 
+class Endless(pydantic.BaseModel):
+    limits: list[float] = pydantic.Field([math.inf])
+    limit: float = pydantic.Field(le=math.inf)
+
+
 @dataclass(frozen=True)
 class Odd:
     limit: float = math.inf
     anything: object = None
     part: Part | None = None
+    endless: Endless | None = None
     array: np.ndarray = field(default_factory=lambda: np.zeros(1))
 
 

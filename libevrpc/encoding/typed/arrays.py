@@ -9,13 +9,12 @@ from typing import Any, get_args, get_origin
 import numpy
 
 from libevrpc.encoding.byte_places import from_base64
-from libevrpc.encoding.hints import UNIONS
+from libevrpc.encoding.hints import UNIONS, bare
 from libevrpc.encoding.values import VALUES_MAX
 from libevrpc.errors import ProtocolError
 
-_DTYPE = (
-    r"[<>|](b1|[iu][1248]|f[248]|c(8|16)|[mM]8(\[[0-9]{0,4}[a-zA-Z]{1,2}\])?|[SU][1-9][0-9]{0,7})"
-)
+_TIMES = r"[mM]8(\[([1-9][0-9]{0,3})?[a-zA-Z]{1,2}\])?"
+_DTYPE = rf"[<>|](b1|[iu][1248]|f[248]|c(8|16)|{_TIMES}|[SU][1-9][0-9]{{0,7}})"
 """The types of the array interface ("typestr") whose bytes mean the same in every process. Those of
 an object array are pointers, and those of a long double depend on the processor."""
 _DIMENSIONS_MAX = 64
@@ -61,7 +60,9 @@ def read(hint: Any, value: Any) -> Any:
         }:
             pass
         case _:
-            raise ValueError("Expected an array: an object with dtype, shape and data")
+            raise ValueError(
+                "Expected an array of numpy; in JSON, an object of dtype, shape and data"
+            )
     if not re.fullmatch(_DTYPE, name):
         raise ValueError(f"Expected a dtype of numbers, times or texts, got {name[:40]!r}")
     if len(shape) > _DIMENSIONS_MAX or not all(type(each) is int and each >= 0 for each in shape):
@@ -79,16 +80,15 @@ def read(hint: Any, value: Any) -> Any:
     array = numpy.frombuffer(data, dtype)
     if dtype.kind == "U" and array.view(f"{name[0]}u4").max(initial=0) > _CODE_POINT_MAX:
         raise ValueError("The data is no Unicode text")
-    return (array.copy() if isinstance(data, bytes) else array).reshape(
-        shape
-    )  # bytes are read-only
+    is_writable = not isinstance(data, bytes)
+    return (array if is_writable else array.copy()).reshape(shape)
 
 
 def _check_hint(hint: Any, dtype: Any, dimensions: int) -> None:
     """Compare an array with `ndarray[shape, dtype[item]]`, or with its alias `NDArray[item]`."""
-    *shape, item = get_args(hint) or [Any]
+    *shape, item = map(bare, get_args(hint) or [Any])
     item = next(iter(get_args(item)), item) if get_origin(item) is numpy.dtype else item
-    items = [get_origin(each) or each for each in _members(item)]
+    items = [get_origin(each) or each for each in map(bare, _members(bare(item)))]
     if all(isinstance(each, type) and issubclass(each, numpy.generic) for each in items):  # noqa: SIM102
         if not any(numpy.issubdtype(dtype, each) for each in items):
             names = " or ".join(each.__name__ for each in items)

@@ -12,7 +12,13 @@ from msgspec import NODEFAULT
 from msgspec import inspect as info
 
 from libevrpc.encoding.typed.other_types import is_model
-from libevrpc.encoding.typed.parts import hints_in, nodes_in, unwrapped
+from libevrpc.encoding.typed.parts import (
+    contains_itself,
+    field_hints,
+    hints_in,
+    nodes_in,
+    unwrapped,
+)
 
 _CLASSES = (info.DataclassType, info.StructType, info.NamedTupleType)
 _COLLECTIONS = (info.CollectionType, info.DictType)
@@ -24,14 +30,9 @@ def most_defaults(root: info.Type) -> int:
     for node, _ in nodes_in(root):
         if isinstance(node, info.CustomType):
             most = max(most, _most_in_model(node.cls))
-        elif isinstance(node, _COLLECTIONS) or _contains_itself(node):
+        elif isinstance(node, _COLLECTIONS) or contains_itself(node):
             most = max(most, *(_all_defaults(each) for each, _ in nodes_in(node)))
     return most
-
-
-def _contains_itself(node: info.Type) -> bool:
-    inner = (each for field in getattr(node, "fields", ()) for each, _ in nodes_in(field.type))
-    return any(each is node for each in inner)
 
 
 def _all_defaults(node: info.Type) -> int:
@@ -46,13 +47,13 @@ def _weight(field: info.Field) -> int:
 
 
 def _most_in_model(kind: type) -> int:
-    models = [each for each in hints_in(kind) if is_model(each)]
-    counts = (sum(not each.is_required() for each in one.model_fields.values()) for one in models)
-    return max(counts, default=0)
+    """Return the most fields of a class in a model; a missing one is a default or an error."""
+    return max(len(field_hints(each)) for each in hints_in(kind)) if is_model(kind) else 0
 
 
-def has_more_defaults(value: Any, root: info.Type, limit: int) -> bool:
-    """Return True if a value that was decoded without types would get more than `limit`."""
+def count_defaults(value: Any, root: info.Type, most: int) -> int:
+    """Count what a value that was decoded without types would get, until it is above `most`."""
+    limit = most
     left, in_models = [(value, root)], dict[type, int]()
     while left and limit >= 0:
         value, node = left.pop()
@@ -77,7 +78,7 @@ def has_more_defaults(value: Any, root: info.Type, limit: int) -> bool:
             limit -= sum(_weight(each) for each in fields if each.encode_name not in value)
             inner = ((value.get(each.encode_name), each.type) for each in fields)
         left += (each for each in inner if isinstance(each[0], dict | list))
-    return limit < 0
+    return most - limit
 
 
 def _member_for(value: Any, node: info.Type) -> info.Type:

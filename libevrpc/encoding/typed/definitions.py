@@ -63,7 +63,7 @@ def _field_lines(kind: Any) -> Iterator[str]:
     hints = field_hints(kind)
     if is_model(kind):
         fields = [
-            (each.alias or name, hints[name], each.is_required(), each.default)
+            (each.serialization_alias or name, hints[name], each.is_required(), each.default)
             for name, each in kind.model_fields.items()
         ]
     else:
@@ -118,9 +118,11 @@ def _example(node: Any, depth: int) -> Any:
             each for each in getattr(node.cls, "model_fields", {}).items() if each[1].is_required()
         )
         return {
-            each.alias or name: _field_example(each.annotation, depth + 1)
+            each.serialization_alias or name: _field_example(each.annotation, depth + 1)
             for name, each in required
         }
+    if isinstance(node, info.IntType | info.FloatType) and (node.ge, node.gt) != (None, None):
+        return node.ge if node.gt is None else node.gt + 1
     if not hasattr(node, "fields") or depth > 2 * _DEPTH_MAX:  # required ones may form a circle
         return _EXAMPLES.get(type(node))
     values = {node.tag_field: node.tag} if getattr(node, "tag", None) is not None else {}

@@ -18,6 +18,8 @@ from libevrpc.errors import with_article
 _ARRAY_DATA = 1
 """The extension type of an array's data. msgspec would read a `bin` as read-only bytes, and the
 second copy for an array that can be written cost a third of a call with 8 MiB."""
+_ERRORS_READ_MAX = 1000
+"""Pydantic makes a dict of each of its errors if the first one is asked for."""
 WITHIN = "\0"
 """Separates, in the text of a hook's error, the problem from its path within the value."""
 
@@ -37,19 +39,28 @@ def is_array(kind: Any) -> bool:
     return kind is getattr(sys.modules.get("numpy"), "ndarray", NotImplemented)
 
 
-def write(value: Any) -> Any:
+def write(value: Any, *, packed: bool = False, as_given: bool = False) -> Any:
     """Return a value as one that msgspec has; its `enc_hook`.
+
+    Args:
+        packed: it is written as msgpack.
+        as_given: a model leaves out the defaults that were not set, so that its receiver has the
+            same `model_fields_set`, by which a partial update is read.
 
     Raises:
         TypeError: there is none.
     """
     kind = type(value)
     if is_model(kind):
-        return value.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
+        unset = _unset_fields(value) if as_given else None
+        return value.model_dump(
+            mode="json", by_alias=True, round_trip=True, warnings=False, exclude=unset
+        )
     if _is_subclass(kind, "numpy", "ndarray"):
         from libevrpc.encoding.typed import arrays
 
-        return arrays.write(value)
+        written = arrays.write(value)
+        return written | {"data": Ext(_ARRAY_DATA, written["data"])} if packed else written
     if _is_subclass(kind, "numpy", "generic") and type(value.item()) is not kind:
         return value.item()
     if isinstance(value, datetime):  # such as those of pandas and pendulum
@@ -63,12 +74,15 @@ def write(value: Any) -> Any:
     raise TypeError(with_article(kind.__name__))
 
 
-def write_packed(value: Any) -> Any:
-    """Return the same as `write`, with the data of an array as an extension of msgpack."""
-    written = write(value)
-    if _is_subclass(type(value), "numpy", "ndarray"):
-        written["data"] = Ext(_ARRAY_DATA, written["data"])
-    return written
+def _unset_fields(model: Any) -> set[str]:
+    """Return the fields that still have a constant default. A factory may make another value."""
+    return {
+        name
+        for name, each in type(model).model_fields.items()
+        if name not in model.model_fields_set
+        and each.default_factory is None
+        and getattr(model, name, NotImplemented) == each.default
+    }
 
 
 def read_extension(code: int, data: memoryview) -> Any:
@@ -98,6 +112,10 @@ def _read_model(model: Any, value: Any) -> Any:
     except ValueError as exc:
         if not hasattr(exc, "errors"):
             raise
-        first = exc.errors()[0]
+        count = exc.error_count()  # type: ignore[attr-defined]
+        if count > _ERRORS_READ_MAX:
+            raise ValueError(f"{count} values in it are wrong or missing") from None
+        first = exc.errors(include_url=False, include_context=False, include_input=False)[0]
         path = "".join(f"[{each}]" if type(each) is int else f".{each}" for each in first["loc"])
-        raise ValueError(f"{first['msg']}{WITHIN}{path}") from None
+        more = f" (and {count - 1} more)" if count > 1 else ""
+        raise ValueError(f"{first['msg']}{more}{WITHIN}{path}") from None

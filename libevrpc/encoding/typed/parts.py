@@ -15,6 +15,9 @@ from libevrpc.errors import UsageError
 
 IMPORT_IT = "define or import it at the top level of the module, not for a type checker alone"
 """The advice for an annotation that cannot be read."""
+_NO_CONSTRAINTS = (
+    "Pydantic's Field holds only in its models; write Annotated[..., msgspec.Meta(...)]"
+)
 _KEYS = (
     *(info.StrType, info.IntType, info.FloatType, info.BytesType, info.AnyType, info.EnumType),
     *(info.LiteralType, info.UUIDType, info.DecimalType),
@@ -48,7 +51,7 @@ def hints_in(*given: Any, in_models: bool = True) -> Iterator[Any]:
         seen.add(id(each))
         yield each
         origin = get_origin(each)
-        if bare(each) is not each:
+        if origin is Annotated or (origin is None and bare(each) is not each):
             hints.append(get_args(each)[0] if origin is Annotated else _aliased(each))
         elif origin is not None:
             hints += () if origin is Literal else (origin, *get_args(each))
@@ -77,6 +80,12 @@ def nodes_in(root: info.Type) -> Iterator[tuple[info.Type, str]]:
             nodes.append((each.type, f"{shown(node.cls)}.{each.name}: "))  # type: ignore[attr-defined]
 
 
+def contains_itself(node: info.Type) -> bool:
+    """Return True for a recursive class."""
+    inner = (each for field in getattr(node, "fields", ()) for each, _ in nodes_in(field.type))
+    return any(each is node for each in inner)
+
+
 def unwrapped(node: info.Type) -> info.Type:
     """Return a type without the metadata of `msgspec.Meta`."""
     return node.type if isinstance(node, info.Metadata) else node
@@ -93,20 +102,51 @@ def check_hint(hint: Any) -> None:
         root = info.type_info(hint)
     except NameError as exc:
         raise UsageError(f"{exc}; {IMPORT_IT}") from None
-    except (TypeError, ValueError, AttributeError, SyntaxError, RecursionError) as exc:
+    except RecursionError:
+        raise UsageError(
+            f"{shown(hint)} cannot be carried: only a class may contain itself"
+        ) from None
+    except (TypeError, ValueError, AttributeError, SyntaxError) as exc:
         raise UsageError(f"{shown(hint)} cannot be carried: {exc}") from None
     for node, field in nodes_in(root):
         if problem := _problem(node):
             raise UsageError(field + problem)
+        for member in getattr(node, "fields", ()):
+            check_default(member.default)
     for each in hints_in(hint, in_models=False):
         marks = get_args(each)[1:] if get_origin(each) is Annotated else ()
         modules = {type(mark).__module__.partition(".")[0] for mark in marks}
         if modules & {"pydantic", "annotated_types"}:
-            text = "Pydantic's constraints hold only in its models; write msgspec.Meta(...)"
-            raise UsageError(f"Annotated[{shown(each)}, ...]: {text}")
+            raise UsageError(f"Annotated[{shown(each)}, ...]: {_NO_CONSTRAINTS}")
         if dataclasses.is_dataclass(each) and hasattr(each, "__pydantic_validator__"):
             text = "the validators of Pydantic's dataclasses would not run; write a BaseModel"
             raise UsageError(f"{shown(each)}: {text}")
+        if is_model(each):
+            _check_model(each)
+
+
+def _check_model(model: Any) -> None:
+    """Refuse a model that cannot read what it writes as JSON."""
+    try:
+        model.model_rebuild()
+        model.model_json_schema()
+    except Exception as exc:  # noqa: BLE001 - Pydantic's errors have no common base
+        reason = str(exc).partition("\n")[0]
+        raise UsageError(f"{shown(model)} cannot be carried in JSON: {reason}") from None
+    for each in filter(is_model, hints_in(model)):
+        by_name = any(map(each.model_config.get, ("populate_by_name", "validate_by_name")))
+        for name, field in each.model_fields.items():
+            aliases = getattr(field.validation_alias, "choices", [field.validation_alias or name])
+            is_read = (field.serialization_alias or name) in [*aliases, *[name] * by_name]
+            if not is_read or (field.exclude and field.is_required()):
+                text = "the model does not read what it writes; give both ways the same alias, and"
+                raise UsageError(f"{shown(each)}.{name}: {text} an excluded field a default")
+
+
+def check_default(value: Any) -> None:
+    """Refuse Pydantic's `Field(...)` in the place of a default; it would be taken for the value."""
+    if any(each.__module__ == "pydantic.fields" for each in type(value).__mro__):
+        raise UsageError(_NO_CONSTRAINTS)
 
 
 def _problem(node: info.Type) -> str:

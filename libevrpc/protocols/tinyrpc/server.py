@@ -155,7 +155,9 @@ class TinyServer(ServerEngine):
             raise RpcError.from_errno(Errno.BAD_REQUEST, text)
         if shape.takes_nothing:
             return [], {}
-        hint = shape.argument if gob_schema(shape.argument) else None
+        # gob leaves zeros out. In JSON and msgpack, a typed service's own rules hold.
+        by_schema = not (shape.checked and isinstance(call.body, PlainBody))
+        hint = shape.argument if by_schema and gob_schema(shape.argument) else None
         try:
             value = call.body.decode(hint)
             if hint is None and is_record(shape.argument) and not shape.checked:

@@ -199,16 +199,23 @@ def send_all(call: ServerCall, responses: Iterable[Any], dump: _Dump = None) -> 
 
 
 async def send_all_async(
-    call: ServerCall, responses: AsyncIterable[Any], dump: _Dump = None
+    call: ServerCall, responses: AsyncIterable[Any] | Iterable[Any], dump: _Dump = None
 ) -> None:
     """See `send_all`."""
     assert call.stream is not None
+    if isinstance(responses, Iterable) and not isinstance(responses, AsyncIterable):
+        responses = _one_by_one(responses)
     try:
         async for message in responses:
             await call.stream.send_async(call.encode_message(dump(message) if dump else message))
     finally:
         if inspect.isasyncgen(responses):
             await responses.aclose()
+
+
+async def _one_by_one(responses: Iterable[Any]) -> AsyncIterator[Any]:
+    for each in responses:
+        yield each
 
 
 def is_non_blocking(function: object) -> bool:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ObjectOffer:
-    """A plain object, or with a `contract` a typed service. It is not changed once it is served."""
+    """A service without a .proto; only a typed one has a `contract`. Immutable once served."""
 
     description: ServiceDescription
     contract: Contract | None = None

@@ -142,6 +142,8 @@ class CallPolicy:
             text = f"{entry.label} has {_KINDS[entry.streams]},"
             text += f" but was called with {_KINDS[offered]}"
             hint = "; use client.stream() for a generator" if entry.shape else ""
+            if not request.engine.features.streams:
+                hint = "; only PRPC and gRPC carry streams"
             return RpcError.from_errno(Errno.BAD_REQUEST, text + hint)
         if self.gate is not None and (error := self.gate(entry, close)):
             return error

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from functools import partial
 from typing import Any
 
-from libevrpc.call.contract import Arguments, Contract, MethodContract
+from libevrpc.call.contract import Arguments, Contract, MethodContract, stream_kind
 from libevrpc.call.interception import is_async, is_generator
-from libevrpc.encoding.hints import shown
+from libevrpc.encoding.hints import hint_or, shown
 from libevrpc.encoding.typed.definitions import definition, definitions_in, example_of
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.protocols.engine import ObjectShape
@@ -94,8 +94,7 @@ def _entry(service: str, method: MethodContract, function: Function, inline: boo
     if is_generator(function) and not method.streams[1]:
         raise TypeError("it is a generator")
     takes_controller = "controller" in inspect.signature(function).parameters
-    # A plain function may return the async iterator that its annotation names.
-    runs_async = is_async(function) or (method.declares_async and not is_generator(function))
+    runs_async = _runs_async(method, function)
     handler = _by_keywords(method, function, takes_controller)
     if method.stream_name:
         handler = partial(_take_async if runs_async else _take, method.stream_name, handler)
@@ -114,6 +113,26 @@ def _entry(service: str, method: MethodContract, function: Function, inline: boo
         is_async=runs_async,
         streams=method.streams,
     )
+
+
+def _runs_async(method: MethodContract, function: Function) -> bool:
+    """Return True if a function runs on the asyncio loop, and so gets an async iterator.
+
+    Raises:
+        TypeError: its own annotation names the other kind of iterator.
+    """
+    result = stream_kind(hint_or(function, "return", method.written["return"]))
+    # A plain function may return the async iterator that its annotation names.
+    runs_async = is_async(function) or (result == "async" and not is_generator(function))
+    gets = "async" if runs_async else "plain"
+    if stream_kind(hint_or(function, method.stream_name, None)) not in ("", gets):
+        right = (
+            "an AsyncIterator, since it is async"
+            if runs_async
+            else "an Iterator, unless it is async"
+        )
+        raise TypeError(f"its parameter {method.stream_name} gets {right}")
+    return runs_async
 
 
 def _by_keywords(method: MethodContract, function: Function, takes_controller: bool) -> Function:

@@ -12,6 +12,9 @@ from functools import partial
 from libevrpc.observe.failures import escape_traceback
 from libevrpc.server.calls.call import ServerCall
 
+_CLEAN_UP_S = 1.0
+"""How long a stop waits for the handlers that it has cancelled, before the stop hooks run."""
+
 
 class CoroutineRunner:
     """Runs calls as tasks. Thread-safe.
@@ -58,13 +61,24 @@ class CoroutineRunner:
             except (SystemExit, KeyboardInterrupt) as exc:  # asyncio would end the loop's run
                 return None, exc
 
-        result, error = asyncio.run_coroutine_threadsafe(run(), self._loop).result()
+        future = asyncio.run_coroutine_threadsafe(run(), self._loop)
+        try:
+            result, error = future.result()
+        finally:
+            future.cancel()  # if a signal has ended the wait
         if error is not None:
             raise error
         return result
 
     def finish(self, timeout_s: float) -> None:
-        """Wait until the handlers have ended. For any other thread."""
+        """Wait until the handlers have ended, and cancel the others. For any other thread."""
+        self._wait_for_handlers(timeout_s)
+        with contextlib.suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._cancel_all)
+        if self._tasks:
+            self._wait_for_handlers(min(timeout_s, _CLEAN_UP_S))
+
+    def _wait_for_handlers(self, timeout_s: float) -> None:
         ended = threading.Event()
 
         def wait() -> None:
@@ -76,16 +90,18 @@ class CoroutineRunner:
             ended.wait(timeout_s)
 
     def stop(self, timeout_s: float) -> None:
-        """Cancel the handlers that are left, and end an own loop. For any other thread."""
+        """End an own loop. For any other thread."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._end)
         if self._thread is not None:
             self._thread.join(timeout_s)
 
-    def _end(self) -> None:
+    def _cancel_all(self) -> None:
         for call, task in self._tasks.items():
             call.cancelled = True  # so that it is not logged as a failure of its handler
             task.cancel()
+
+    def _end(self) -> None:
         self._stopped = True
         if self._thread is not None:
             self._loop.stop()

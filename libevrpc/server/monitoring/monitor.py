@@ -7,11 +7,11 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from time import monotonic
-from typing import Any
+from typing import Any, NamedTuple
 
 from libevrpc import native
 from libevrpc.errors import RpcError
-from libevrpc.observe.metrics import BUCKETS_S, Histogram, Metric, exposition, families_of, single
+from libevrpc.observe.metrics import BUCKETS_S, Histogram, Metric, exposition, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.protocols.http.report import Report, Table, render
@@ -21,35 +21,37 @@ from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.registration import Standing
 from libevrpc.server.thread_pool import PoolThread
 
-Whole = tuple[str, Callable[[bool], Figures]]
-"""The common address of several processes, and what returns their sum; see `Parent.gather`."""
+
+class Whole(NamedTuple):
+    """Several processes: their common address, and `Parent.gather`."""
+
+    address: str
+    gather: Callable[[bool], Figures]
 
 
 class Monitor:
     """Reads a running server for one page, without a lock.
 
     Args:
-        address: at which this process alone is reached.
-        number: of this process among several, from 1; 0: there is only one.
+        address: names this process in the titles.
     """
 
     def __init__(
         self,
         address: str,
-        number: int,
         pool: Sequence[PoolThread],
         counts: ServerStatistics,
         standing: Standing,
     ) -> None:
-        self._address = f"{address} (process {number})" if number else address
+        self._address = address
         self._pool, self._counts, self._standing = pool, counts, standing
         self._settings = pool[0].calls.settings
         self._sessions = [
             (n, each) for n, thread in enumerate(pool) for each in list(thread.sessions)
         ]
 
-    def figures(self, pages: Pages | None = None) -> Figures:
-        """Return the figures of this process; with `pages` also the program's own metrics."""
+    def figures(self) -> Figures:
+        """Return the figures of this process."""
         running = Counter(
             c.entry for _, each in self._sessions for c in list(each.calls.in_flight.values())
         )
@@ -68,8 +70,7 @@ class Monitor:
             for name, each in self._pool[0].calls.methods.by_name.items()
             if not each.internal
         }
-        families = families_of(each for read in pages.metrics for each in read()) if pages else ()
-        return Figures(self._counts, self._state(), methods, dict(errors), families)
+        return Figures(self._counts, self._state(), methods, dict(errors))
 
     def page(self, request: HttpRequest, pages: Pages, whole: Whole | None = None) -> HttpReply:
         """Return the page that the request names; with `whole`, that of all processes."""
@@ -78,9 +79,9 @@ class Monitor:
             report = self._connections() if path == "/connections" else self._past_calls()
             return render(request, report, pages.menu)
         try:
-            figures = whole[1](path == "/metrics") if whole else self.figures()
+            figures = whole.gather(path == "/metrics") if whole else self.figures()
             if path != "/metrics":
-                title = f"Server {whole[0] if whole else self._address}"
+                title = f"Server {whole.address if whole else self._address}"
                 return render(request, self._status(title, figures), pages.menu)
             own = () if whole else (each for read in pages.metrics for each in read())
             text = exposition([*self._metrics(figures), *own], figures.families if whole else None)

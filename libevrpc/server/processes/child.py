@@ -13,9 +13,10 @@ import select
 import signal
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from math import inf
 from typing import Any
 
 import msgpack
@@ -26,8 +27,10 @@ from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.exporters import flush_providers
 from libevrpc.observe.failures import get_logger
+from libevrpc.observe.metrics import Family
 from libevrpc.server.monitoring.figures import Figures
 from libevrpc.server.processes.forks import reset_signals_in_children
+from libevrpc.server.processes.signals import StartInterrupted
 from libevrpc.server.steering import Steering
 
 log = get_logger(__name__)
@@ -49,7 +52,8 @@ class ChildServer:
         start: begins to serve as the child with this number, from 1; returns its own address.
         apply: takes over what the parent has changed since the fork.
         stop, wait: as those of `RpcServer`.
-        figures: returns those of this process; with True also the program's own metrics.
+        figures, families: return those of this process; the latter are the program's own metrics.
+        exit_s: how long a stop may take beyond `drain_s`.
         abort: makes a stop end at once.
         stop_drain_s: returns the `drain_s` of the stop; None until `stop` is called.
         ended: called in the parent with the number of a child that has ended.
@@ -62,7 +66,9 @@ class ChildServer:
     apply: Callable[[dict[str, Any]], None]
     stop: Callable[[float | None], None]
     wait: Callable[[float], bool]
-    figures: Callable[[bool], Figures]
+    figures: Callable[[], Figures]
+    families: Callable[[], Sequence[Family]]
+    exit_s: float
     abort: Callable[[], None]
     stop_drain_s: Callable[[], float | None]
     ended: Callable[[int], None]
@@ -123,6 +129,7 @@ def run_child(server: ChildServer, number: int, sock: socket.socket) -> None:
     """Serve and answer the parent until the server has stopped."""
     # If a handler's child kept the socket, the parent would not notice the end of this process.
     os.register_at_fork(after_in_child=sock.close)
+    os.register_at_fork(after_in_child=server.release)  # also for those that a start hook forks
     reset_signals_in_children(True)
     sock.settimeout(None)
     try:
@@ -137,17 +144,17 @@ class _Child:
     def __init__(self, server: ChildServer, number: int, sock: socket.socket) -> None:
         self._server, self._number, self._sock, self._parent = server, number, sock, Parent(sock)
         self._stops: list[float | None] = []  # requests to stop, each with its `drain_s`
-        self._started = self._stopping = False
+        self._started = self._stopping = self._in_hooks = False
         # The program's collectors may be slow, and a silent main thread counts as frozen.
         self._collecting = SerialThread("libevrpc-metrics")
         server.steering.ask_parent = self._parent.steer
 
     def run(self) -> None:
         server, sock = self._server, self._sock
-        signal.signal(signal.SIGTERM, lambda *_: self._stops.append(None))
+        signal.signal(signal.SIGTERM, self._on_sigterm)
         poll, unpacker = select.poll(), msgpack.Unpacker()
         poll.register(sock, select.POLLIN)
-        report_at_s = 0.0
+        report_at_s, abort_at_s = 0.0, inf
         while not (self._stopping and server.wait(0.0)):
             if poll.poll(CHECK_S * 1000.0):
                 data = b""
@@ -165,10 +172,14 @@ class _Child:
             elif not self._stopping and self._stops:
                 self._stopping = True
                 server.stop_aside(self._stops[0])
+            if (drain_s := server.stop_drain_s()) is not None:  # the parent may not know of it
+                abort_at_s = min(abort_at_s, monotonic_s() + drain_s + server.exit_s)
+                if monotonic_s() >= abort_at_s:
+                    server.abort()
             if monotonic_s() >= report_at_s:
                 report_at_s = monotonic_s() + REPORT_S
-                self._report(0, False)
-        self._report(0, False)
+                self._report(0)
+        self._report(0)
 
     def _take(self, message: list[Any]) -> bool:
         """Act on a message of the parent; return False if the server cannot start."""
@@ -176,10 +187,10 @@ class _Child:
             case "state", state:
                 self._server.apply(state)
                 return self._started or self._stopping or self._start()
-            case "report", asked, False:
-                self._report(asked, False)
-            case "report", asked, True if not self._collecting.waiting:
-                self._collecting.run(partial(self._report, asked, True))
+            case "report", asked, with_families:
+                self._report(asked)
+                if with_families and not self._collecting.waiting:
+                    self._collecting.run(partial(self._report_families, asked))
             case "answer", asked, code, answer if answers := self._parent.answers.get(asked):
                 answers.put((code, answer))
             case "stop", drain_s:
@@ -188,29 +199,42 @@ class _Child:
                 self._server.abort()
         return True
 
+    def _on_sigterm(self, *_: object) -> None:
+        self._stops.append(None)
+        if self._in_hooks:
+            self._in_hooks = False  # further signals must not interrupt the stop hooks
+            raise StartInterrupted
+
     def _start(self) -> bool:
         self._started, send = True, self._parent.send
         try:
             send("hooks", True)
-            self._server.start_hooks()
+            try:
+                self._in_hooks = True
+                if self._stops:
+                    raise StartInterrupted
+                self._server.start_hooks()
+            finally:
+                self._in_hooks = False
             send("hooks", False)
             send("ready", self._server.start(self._number, self._parent))
         except BaseException as exc:
-            if not isinstance(exc, ConfigError):
+            if not isinstance(exc, ConfigError | StartInterrupted):
                 log.exception("process %d cannot start", self._number)
             self._server.stop(0.0)  # for the stop hooks
-            send(
-                "error",
-                str(exc) if isinstance(exc, ConfigError) else f"{type(exc).__name__}: {exc}",
-            )
+            text = str(exc) if isinstance(exc, ConfigError) else f"{type(exc).__name__}: {exc}"
+            send("error", text.removesuffix(": "))
             return False
         return True
 
-    def _report(self, asked: int, with_families: bool) -> None:
+    def _report(self, asked: int) -> None:
+        self._parent.send("figures", asked, self._server.figures().packed())
+
+    def _report_families(self, asked: int) -> None:
+        families: Sequence[Family] = ()
         try:
-            figures = self._server.figures(with_families)
+            families = self._server.families()
         except Exception as exc:
             if not isinstance(exc, ImportError):  # the page itself reports that
                 log.exception("the program's metrics cannot be read")
-            figures = self._server.figures(False)
-        self._parent.send("figures", asked, figures.packed())
+        self._parent.send("families", asked, families)

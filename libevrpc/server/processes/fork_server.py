@@ -19,6 +19,7 @@ from functools import partial
 
 import psutil
 
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import UsageError
 from libevrpc.observe import exporters
 from libevrpc.observe.failures import get_logger
@@ -29,6 +30,8 @@ log = get_logger(__name__)
 _LOG_THREAD = "libevrpc-log"
 """The thread of `libevrpc.logqueue`, which starts anew in a forked child."""
 _MESSAGE_BYTES = 64
+_ORPHANS_S = 0.1
+"""How often the children of a parent that has ended are looked at."""
 _ANSWER_S = 30.0
 """How long a fork, or the end of a killed child, may take: both grow with the memory in use."""
 
@@ -56,16 +59,20 @@ class ForkServer:
     Args:
         run_child: runs in each child, with the child's number and its socket to the parent.
         release: runs in the fork server when it will fork no more.
+        grace_s: how long children may outlive their parent, until they are killed.
     """
 
     def __init__(
-        self, run_child: Callable[[int, socket.socket], None], release: Callable[[], None]
+        self,
+        run_child: Callable[[int, socket.socket], None],
+        release: Callable[[], None],
+        grace_s: float,
     ) -> None:
         self._sock, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._sock.settimeout(_ANSWER_S)
         self._children: dict[int, psutil.Process] = {}
         with theirs:
-            self._pid = _fork(partial(_serve, theirs, run_child, release), self._sock)
+            self._pid = _fork(partial(_serve, theirs, run_child, release, grace_s), self._sock)
 
     def fork(self, number: int) -> tuple[int, socket.socket]:
         """Start a child; return its process id and the socket to it.
@@ -87,11 +94,18 @@ class ForkServer:
             self._children[pid] = psutil.Process(pid)
         return pid, ours
 
-    def processor_s(self, pid: int) -> float:
-        """Return the processor time that a child has used; 0 if that cannot be read."""
+    def thread_times(self, pid: int) -> dict[int, float]:
+        """Return the processor time of each thread of a child, by its id, if that can be read."""
         with contextlib.suppress(KeyError, psutil.Error):
-            return float(sum(self._children[pid].cpu_times()[:2]))
-        return 0.0
+            return {
+                each.id: each.user_time + each.system_time for each in self._children[pid].threads()
+            }
+        return {}
+
+    def terminate(self, pid: int) -> None:
+        """Send SIGTERM to a child."""
+        with contextlib.suppress(KeyError, psutil.Error):
+            self._children[pid].terminate()
 
     def end(self, pid: int) -> str:
         """Kill a child unless it has exited; return how it ended. Once for each child.
@@ -138,8 +152,9 @@ def _serve(
     sock: socket.socket,
     run_child: Callable[[int, socket.socket], None],
     release: Callable[[], None],
+    grace_s: float,
 ) -> None:
-    """Answer the parent until it has ended; then wait for the children, which drain."""
+    """Answer the parent until it has ended; then let the children drain and end."""
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     # Terminals and systemd signal the whole group; the parent decides. Not SIG_IGN: programs that
@@ -147,6 +162,7 @@ def _serve(
     for each in (signal.SIGINT, signal.SIGTERM):
         signal.signal(each, lambda *_: None)
     sock.settimeout(None)
+    children: set[int] = set()
     with contextlib.suppress(ConnectionError):
         while (received := socket.recv_fds(sock, _MESSAGE_BYTES, 1))[0]:
             command, number = received[0].split()
@@ -156,18 +172,22 @@ def _serve(
                     link.set_inheritable(False)
                     try:
                         answer = _fork(partial(run_child, int(number), link), sock)
+                        children.add(answer)
                     except OSError as exc:
                         answer = -(exc.errno or 1)
             elif command == b"end":
                 os.kill(int(number), signal.SIGKILL)
                 answer = os.waitstatus_to_exitcode(os.waitpid(int(number), 0)[1])
+                children.discard(int(number))
             else:
                 release()
             sock.send(b"%d" % answer)
     release()
-    with contextlib.suppress(ChildProcessError):
-        while True:
-            os.wait()
+    until_s, pause = monotonic_s() + grace_s, threading.Event()
+    while children := {pid for pid in children if not os.waitpid(pid, os.WNOHANG)[0]}:
+        for pid in children:  # a child in its start hooks does not see that its parent has ended
+            os.kill(pid, signal.SIGTERM if monotonic_s() < until_s else signal.SIGKILL)
+        pause.wait(_ORPHANS_S)
 
 
 def _fork(run: Callable[[], None], unused: socket.socket) -> int:

@@ -6,6 +6,7 @@ the other process.
     to the child:   state STATE (first, and at each change) | report NUMBER WITH_FAMILIES
                     | stop DRAIN_S | abort | answer NUMBER CODE BYTES_OR_TEXT
     to the parent:  hooks RUNNING | ready ADDRESS | error TEXT | figures NUMBER FIELDS
+                    | families NUMBER LIST
                     | stopping DRAIN_S | steer NUMBER REQUEST WHO | gather NUMBER WITH_FAMILIES
 """
 
@@ -42,15 +43,26 @@ _SILENT_S = 2.0
 """A child that has been silent for this long has missed a report."""
 _REPLACE_S_MIN, _REPLACE_S_MAX = 0.05, 10.0
 """Delay before a child is replaced; it doubles while children live shorter than the maximum."""
-_EXIT_S = 10.0
-"""How long a child may take beyond `drain_s`, for its registry and its threads, until SIGKILL."""
 _ABORT_S = 1.0
-"""The same after the second signal."""
+"""How long a child may take after the second signal or its time for a stop, until SIGKILL."""
+_BUSY_SHARE = 0.1
+"""A thread that only waits for the GIL wakes at each switch interval, and takes 2 % of a core."""
 _BUSY_FACTOR = 6
 """A silent child that computes gets so many times `process_timeout_s`: one long call of C code can
 hold the GIL."""
 _UNSENT_BYTES_MAX = 16 * 1024 * 1024
 """A child that leaves this much unread is killed."""
+
+
+def is_frozen(silent_s: float, busiest_s: float, timeout_s: float) -> bool:
+    """Return True if a silent child is to be killed.
+
+    Args:
+        busiest_s: the processor time of its busiest thread since `_SILENT_S` of its silence.
+        timeout_s: the setting `process_timeout_s`.
+    """
+    computes = busiest_s > _BUSY_SHARE * (silent_s - _SILENT_S)
+    return 0.0 < timeout_s * (_BUSY_FACTOR if computes else 1) < silent_s
 
 
 class _Child:
@@ -66,7 +78,8 @@ class _Child:
         self.families: Sequence[Family] = ()  # the last ones that it has sent
         self.in_hooks = False
         self.silent_s = 0.0
-        self.used_s = self.computed_s = 0.0  # its processor time, and when in its silence that grew
+        self.times_when_silent: dict[int, float] = {}  # of its threads, after `_SILENT_S`
+        self.families_reported = 0
         self.reported = 0  # number of the last `report` that it has answered
         self._group = group
         self._unpacker = msgpack.Unpacker(use_list=False)
@@ -74,6 +87,9 @@ class _Child:
     def send(self, *message: object) -> None:
         if not self.transport.send(msgpack.packb(message)):
             self.transport.close("it does not read")
+
+    def has_answered(self, report: int, with_families: bool) -> bool:
+        return self.reported >= report and (self.families_reported >= report or not with_families)
 
     def row(self, report: int) -> ProcessRow:
         """Return it for the table of processes, after it was asked for this `report`."""
@@ -109,16 +125,22 @@ class ProcessGroup:
 
     Args:
         timeout_s: the setting `process_timeout_s`.
+        grace_s: see `ForkServer`.
 
     Attributes:
         failure: why the group has stopped the server; empty: it has not.
     """
 
     def __init__(
-        self, size: int, server: ChildServer, state: dict[str, Any], timeout_s: float
+        self,
+        size: int,
+        server: ChildServer,
+        state: dict[str, Any],
+        timeout_s: float,
+        grace_s: float,
     ) -> None:
         self.failure = ""
-        self._forks = ForkServer(partial(run_child, server), server.release)
+        self._forks = ForkServer(partial(run_child, server), server.release, grace_s)
         server.release()
         self._size, self._timeout_s = size, timeout_s
         self._server = server
@@ -173,7 +195,9 @@ class ProcessGroup:
             self._send("report", number, with_families)
             listening = (self._children[each] for each in sorted(self._children))
             asked = [each for each in listening if each.address and each.silent_s < _SILENT_S]
-            self._changed.wait_for(lambda: all(each.reported >= number for each in asked), REPORT_S)
+            self._changed.wait_for(
+                lambda: all(each.has_answered(number, with_families) for each in asked), REPORT_S
+            )
             children = [self._children[each] for each in sorted(self._children)]
             rows = [each.row(number) for each in children]
             shown = (
@@ -190,11 +214,11 @@ class ProcessGroup:
             self._stopping = True
             self._loop.post(self._forks.release)
             self._send("stop", drain_s)
-            for child in list(self._children.values()):
-                if child.in_hooks:  # it has no calls, and reads no message before they return
-                    child.transport.close("it is still starting")
-            until_s = monotonic_s() + drain_s + _EXIT_S
+            until_s = monotonic_s() + drain_s + self._server.exit_s
             while self._children and not abort.is_set() and monotonic_s() < until_s:
+                for child in self._children.values():
+                    if child.in_hooks:  # it reads no message before they return
+                        self._forks.terminate(child.pid)
                 self._changed.wait(CHECK_S)
             self._send("abort")
             self._changed.wait_for(lambda: not self._children, _ABORT_S)
@@ -247,7 +271,7 @@ class ProcessGroup:
     def on_message(self, child: _Child, message: tuple[Any, ...]) -> None:
         """Take a message of a child."""
         with self._changed:
-            child.silent_s = 0.0
+            child.silent_s, child.times_when_silent = 0.0, {}
             match message:
                 case "ready", address:
                     child.address = address
@@ -259,7 +283,9 @@ class ProcessGroup:
                 case "figures", number, fields:
                     child.reported = max(child.reported, number)
                     child.figures = Figures.unpacked(fields)
-                    child.families = child.figures.families or child.families
+                case "families", number, families:
+                    child.families_reported = number
+                    child.families = [Family(*each) for each in families]
                 case "gather", number, with_families:
                     self._pages.run(partial(self._gather, child, number, with_families))
                 case "stopping", drain_s:
@@ -296,13 +322,14 @@ class ProcessGroup:
                 if self._stopping or child.in_hooks:  # a hook may load a model for minutes
                     continue
                 child.silent_s += _TURN_S
-                limit_s = self._timeout_s if child.address else _START_S
-                if child.silent_s >= _SILENT_S:
-                    used_s = self._forks.processor_s(child.pid)
-                    if child.silent_s == _SILENT_S or used_s > child.used_s:
-                        child.used_s, child.computed_s = used_s, child.silent_s - _SILENT_S
-                idle_s = child.silent_s - child.computed_s if child.silent_s >= _SILENT_S else 0.0
-                if limit_s and (idle_s > limit_s or child.silent_s > _BUSY_FACTOR * limit_s):
+                if child.silent_s < _SILENT_S:
+                    continue
+                times = self._forks.thread_times(child.pid)
+                before = child.times_when_silent = child.times_when_silent or times
+                busiest_s = max((times[key] - before.get(key, 0.0) for key in times), default=0.0)
+                if is_frozen(
+                    child.silent_s, busiest_s, self._timeout_s if child.address else _START_S
+                ):
                     child.error = f"pid={child.pid} is frozen: silent for {child.silent_s:.0f} s"
                     child.transport.close("it is frozen")
         self._loop.call_at(monotonic_s() + _TURN_S, self._check_silence)

@@ -1,0 +1,82 @@
+"""`OwnPages`: the pages that a server shows of itself. Their code is loaded at their first use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from libevrpc.config.settings import ServerSettings
+from libevrpc.observe.metrics import Family, families_of
+from libevrpc.protocols.http.pages import MonitorPage, Pages
+from libevrpc.server.calls.offers import Offer
+from libevrpc.server.monitoring.figures import Figures
+from libevrpc.server.monitoring.statistics import ServerStatistics
+from libevrpc.server.registration import Standing
+from libevrpc.server.thread_pool import PoolThread
+
+if TYPE_CHECKING:
+    from libevrpc.protocols.http.messages import HttpReply, HttpRequest
+    from libevrpc.server.monitoring.monitor import Monitor
+
+
+class ChildPlace(NamedTuple):
+    """One of several processes: `address` and `ports` are its own; `gather` is of its `Parent`."""
+
+    number: int
+    address: str
+    ports: list[int | str]
+    gather: Callable[[bool], Figures]
+
+
+class OwnPages:
+    """See the module. Thread-safe.
+
+    Args:
+        read: returns the server's first address and its present state.
+        offers: returns its services.
+
+    Attributes:
+        child: set in a child process before it serves.
+    """
+
+    def __init__(
+        self,
+        settings: ServerSettings,
+        read: Callable[[], tuple[str, Sequence[PoolThread], ServerStatistics, Standing]],
+        offers: Callable[[], Mapping[str, Offer]],
+    ) -> None:
+        self._read, self._offers, self._needs_token = read, offers, bool(settings.token_file)
+        self.child: ChildPlace | None = None
+        self.pages = pages = Pages()
+        if settings.monitor_pages:
+            pages.monitors = {f"/{name}": MonitorPage(self._page) for name in ("", *pages.menu)}
+        pages.monitors["/openapi.json"] = MonitorPage(self._openapi)
+
+    def figures(self) -> Figures:
+        """Return those of this child."""
+        return Figures() if self.child is None else self._monitor()[1].figures()
+
+    def families(self) -> list[Family]:
+        """Return the metrics that the program has added."""
+        return families_of(each for read in self.pages.metrics for each in read())
+
+    def _monitor(self) -> tuple[str, Monitor]:
+        """Return the common address, and a monitor of this process."""
+        from libevrpc.server.monitoring.monitor import Monitor
+
+        (address, pool, counts, standing), child = self._read(), self.child
+        name = address if child is None else f"{child.address} (process {child.number})"
+        return address, Monitor(name, pool, counts, standing)
+
+    def _page(self, request: HttpRequest) -> HttpReply:
+        from libevrpc.server.monitoring.monitor import Whole
+
+        (address, monitor), child = self._monitor(), self.child
+        if child is None or request.port in child.ports:
+            return monitor.page(request, self.pages)
+        return monitor.page(request, self.pages, Whole(address, child.gather))
+
+    def _openapi(self, request: HttpRequest) -> HttpReply:
+        from libevrpc.server.openapi import openapi_page
+
+        return openapi_page(self._offers().values(), self._needs_token)
