@@ -89,6 +89,8 @@ def notes() -> Iterator[Text]:
 def flags() -> set[str]:
     """Return the options of all our programs, and of our tests."""
     found = set(FOREIGN_FLAGS)
+    # `libevrpc serve` makes a flag of each setting.
+    found |= {f"--{name.replace('_', '-')}" for name in rules_of(KINDS["server"])}
     programs = (text for _, text in sources() if any(method in text for method in ADDING))
     for node in (node for text in programs for node in ast.walk(ast.parse(text))):
         if isinstance(node, ast.Constant) and FLAG.fullmatch(str(node.value)):
