@@ -18,14 +18,18 @@ log = get_logger(__name__)
 
 Hook = Callable[[], object]
 """A function or a coroutine function without parameters."""
-WaitFor = Callable[[Awaitable[object]], object]
-"""Awaits something on the loop of the async handlers."""
+WaitFor = Callable[[Awaitable[object], Callable[[], object]], object]
+"""See `ServerThreads.wait_for`."""
 _CHECK_S = 0.1
 _LATE_START_S = 5.0
 """How long a stop waits for a start hook that runs on another thread, to stop its object too."""
 
 IN_STOP_HOOK: contextvars.ContextVar[object] = contextvars.ContextVar("libevrpc_hook", default=None)
 """The `Hooks` whose stop hook runs in this context."""
+
+
+class StartInterrupted(BaseException):
+    """Ends the start hooks after the signal that stops the server, as KeyboardInterrupt would."""
 
 
 class HookOwner(NamedTuple):
@@ -44,6 +48,7 @@ class Hooks:
 
     Attributes:
         have_run: a start hook was called, or a stop hook is due.
+        interrupted: `interrupt` was called.
         abandoned: once it is set, no stop hook is begun or waited for.
 
     Raises:
@@ -56,7 +61,7 @@ class Hooks:
         self._started: list[HookOwner] = []
         self._running: list[HookOwner] = []  # their start hooks
         self._changed = threading.Condition()
-        self._stopped = self.have_run = False
+        self._stopped = self._in_hook = self.interrupted = self.have_run = False
         self.abandoned = threading.Event()
 
     @staticmethod
@@ -87,7 +92,7 @@ class Hooks:
         """
         with contextlib.closing(self._starting(self._waiting if only is None else [only])) as steps:
             for result in steps:
-                wait_for(result)
+                wait_for(result, self._check_interrupted if only is None else bool)
 
     async def start_async(self) -> None:
         """Do `start` on the running loop."""
@@ -105,7 +110,9 @@ class Hooks:
                 self.have_run |= bool(owner.starts or owner.stops)
             try:
                 for hook in owner.starts:
-                    if inspect.isawaitable(result := hook()):
+                    if inspect.isawaitable(
+                        result := self._call(hook) if owners is self._waiting else hook()
+                    ):
                         yield result
                 self._started.append(owner)
             finally:
@@ -114,6 +121,29 @@ class Hooks:
                     self._changed.notify_all()
         if self._stopped:
             raise UsageError("the server was stopped while its start hooks ran")
+
+    def _call(self, hook: Hook) -> object:
+        """Call a hook of the server's start; those of an object that is added later go on."""
+        try:
+            self._in_hook = True
+            self._check_interrupted()
+            return hook()
+        finally:
+            self._in_hook = False
+
+    def _check_interrupted(self) -> None:
+        if self.interrupted:
+            raise StartInterrupted
+
+    def interrupt(self) -> None:
+        """End the start hooks. For a signal handler.
+
+        It raises only into a hook's own code. Anywhere else, the exception could leave one of our
+        locks held or a stop half done.
+        """
+        first, self.interrupted = not self.interrupted, True
+        if first and self._in_hook:
+            raise StartInterrupted
 
     def stop(self, wait_for: WaitFor) -> None:
         """Run the stop hooks, and log their exceptions. Once."""
@@ -128,7 +158,7 @@ class Hooks:
             while left and not self.abandoned.is_set():
                 try:
                     if inspect.isawaitable(result := left[-1]()):
-                        wait_for(result)
+                        wait_for(result, bool)
                 except BaseException:  # the other hooks must run all the same
                     log.exception("stop hook failed hook=%s", _name_of(left[-1]))
                 left.pop()

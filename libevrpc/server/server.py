@@ -39,7 +39,7 @@ from libevrpc.server.calls.offers import Offer
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.services import object_services, service_entries
 from libevrpc.server.dispatch_thread import SharedPort
-from libevrpc.server.hooks import IN_STOP_HOOK, Hook, Hooks
+from libevrpc.server.hooks import IN_STOP_HOOK, Hook, Hooks, StartInterrupted
 from libevrpc.server.monitoring.own_pages import ChildPlace, OwnPages
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.pages import services_text
@@ -168,7 +168,6 @@ class RpcServer:
         self._change_lock = threading.Lock()  # services are added and removed one at a time
         self._threads = ServerThreads(self.settings, self._policy, self._authenticator, tls)
         self._group: ProcessGroup | None = None  # in the parent of several processes
-        self._interrupted: Callable[[], bool] = bool  # whether `run` has got a signal
         self._shut_down: Callable[[float], None] | None = None  # while it runs
         self._registration: Registration | None = None
         self._addresses: tuple[str, ...] = ()
@@ -662,14 +661,10 @@ class RpcServer:
         Raises:
             EvrpcError: the server has stopped itself, since it cannot replace its processes.
         """
-        with StopSignals(self._abort) as signals:
-            self._interrupted = lambda: signals.received
-            if not self._addresses and self.settings.processes == 1:
-                self._check_start()
-                with signals.interrupting():
-                    self._start_hooks()
-            if not (self._addresses or signals.received):
-                self.start()
+        with StopSignals(self._abort, on_first=self._hooks.interrupt) as signals:
+            if not self._addresses:
+                with contextlib.suppress(StartInterrupted):
+                    self.start()
             try:
                 if started is not None and not signals.received:
                     started()
@@ -687,20 +682,23 @@ class RpcServer:
         """
         import asyncio
 
-        with StopSignals(self._abort, waits=False) as signals:
-            task, loop = asyncio.current_task(), asyncio.get_running_loop()
-            assert task is not None
+        def on_first() -> None:
+            self._hooks.interrupt()
+            loop.call_soon_threadsafe(cancel_hook)
 
-            def cancel_start() -> None:
-                if not self._addresses:
-                    task.cancel()
+        def cancel_hook() -> None:
+            if task is not None and not (self._addresses or self._stopping()):
+                task.cancel()
 
+        task, loop = asyncio.current_task(), asyncio.get_running_loop()
+        with StopSignals(self._abort, on_first=on_first, waits=False) as signals:
             try:
-                with signals.interrupting(lambda: loop.call_soon_threadsafe(cancel_start)):
-                    if not self._addresses:
-                        await self.__aenter__()
+                if not self._addresses:
+                    await self.__aenter__()
+            except StartInterrupted:
+                pass
             except asyncio.CancelledError:
-                if not signals.received or task.uncancel():
+                if task is None or not signals.received or task.uncancel():
                     raise
             try:
                 # As in uvicorn: a signal that another thread gets does not wake the loop.
@@ -774,6 +772,7 @@ class RpcServer:
         self._addresses = bound_addresses(common.sockets)
         child = ChildServer(
             start_hooks=self._start_hooks,
+            interrupt_hooks=self._hooks.interrupt,
             start=partial(self._start_child, common),
             apply=self._apply,
             stop=self.stop,
@@ -794,7 +793,7 @@ class RpcServer:
             finally:  # after the fork: neither is for the children's copy of this server
                 self._shut_down = partial(self._stop_processes, common)
                 _servers.add(self)
-            self._group.start(self._interrupted)
+            self._group.start(lambda: self._hooks.interrupted)
         except BaseException:
             self.stop(0.0)
             raise

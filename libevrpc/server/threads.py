@@ -105,8 +105,10 @@ class ServerThreads:
             if self.runner is None and not self._ended:
                 self.runner = CoroutineRunner(loop)
 
-    def wait_for(self, awaitable: Awaitable[object]) -> object:
+    def wait_for(self, awaitable: Awaitable[object], check: Callable[[], object] = bool) -> object:
         """Return the result of an async hook or `ready_check`, which runs beside the handlers.
+
+        For `check`, see `CoroutineRunner.wait_for`.
 
         Raises:
             UsageError: the caller is that loop, or the server has stopped.
@@ -116,7 +118,7 @@ class ServerThreads:
             getattr(awaitable, "close", bool)()  # or Python warns that it was never awaited
             text = "an async hook needs the loop of the handlers: add its object on another thread"
             raise UsageError("the server has stopped" if self._ended else text)
-        return self.runner.wait_for(awaitable)
+        return self.runner.wait_for(awaitable, check)
 
     def _start_tasks(self, calls: list[ServerCall]) -> bool:
         return self.runner is not None and self.runner.submit(calls)

@@ -215,6 +215,7 @@ def test_a_signal_stops_what_has_started(how, when, number):
         def open(self):
             if when == "plain hook":
                 signal.raise_signal(number)
+                raise AssertionError("the hook was not interrupted")
             return self._wait()
 
         async def _wait(self):

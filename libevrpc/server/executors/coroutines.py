@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
 import logging
 import threading
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 from libevrpc.observe.failures import escape_traceback
 from libevrpc.server.calls.call import ServerCall
 
+_CHECK_S = 0.1
 _CLEAN_UP_S = 1.0
 """How long a stop waits for the handlers that it has cancelled, before the stop hooks run."""
 
@@ -52,8 +54,11 @@ class CoroutineRunner:
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(self._cancel, call)
 
-    def wait_for(self, awaitable: Awaitable[object]) -> object:
-        """Await something on the loop, and return its result. For any other thread."""
+    def wait_for(self, awaitable: Awaitable[object], check: Callable[[], object]) -> object:
+        """Await something on the loop, and return its result. For any other thread.
+
+        `check` is called now and then; an exception of it cancels the wait.
+        """
 
         async def run() -> tuple[object, BaseException | None]:
             try:
@@ -63,9 +68,11 @@ class CoroutineRunner:
 
         future = asyncio.run_coroutine_threadsafe(run(), self._loop)
         try:
+            while not concurrent.futures.wait([future], _CHECK_S).done and not future.done():
+                check()
             result, error = future.result()
         finally:
-            future.cancel()  # if a signal has ended the wait
+            future.cancel()
         if error is not None:
             raise error
         return result

@@ -28,9 +28,9 @@ from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.exporters import flush_providers
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.metrics import Family
+from libevrpc.server.hooks import StartInterrupted
 from libevrpc.server.monitoring.figures import Figures
 from libevrpc.server.processes.forks import reset_signals_in_children
-from libevrpc.server.processes.signals import StartInterrupted
 from libevrpc.server.steering import Steering
 
 log = get_logger(__name__)
@@ -48,7 +48,7 @@ class ChildServer:
     """The server as a child process uses it; `stop` is also what the parent stops itself by.
 
     Attributes:
-        start_hooks: runs them.
+        start_hooks, interrupt_hooks: see `Hooks`.
         start: begins to serve as the child with this number, from 1; returns its own address.
         apply: takes over what the parent has changed since the fork.
         stop, wait: as those of `RpcServer`.
@@ -62,6 +62,7 @@ class ChildServer:
     """
 
     start_hooks: Callable[[], None]
+    interrupt_hooks: Callable[[], None]
     start: Callable[[int, Parent], str]
     apply: Callable[[dict[str, Any]], None]
     stop: Callable[[float | None], None]
@@ -144,7 +145,7 @@ class _Child:
     def __init__(self, server: ChildServer, number: int, sock: socket.socket) -> None:
         self._server, self._number, self._sock, self._parent = server, number, sock, Parent(sock)
         self._stops: list[float | None] = []  # requests to stop, each with its `drain_s`
-        self._started = self._stopping = self._in_hooks = False
+        self._started = self._stopping = False
         # The program's collectors may be slow, and a silent main thread counts as frozen.
         self._collecting = SerialThread("libevrpc-metrics")
         server.steering.ask_parent = self._parent.steer
@@ -201,21 +202,13 @@ class _Child:
 
     def _on_sigterm(self, *_: object) -> None:
         self._stops.append(None)
-        if self._in_hooks:
-            self._in_hooks = False  # further signals must not interrupt the stop hooks
-            raise StartInterrupted
+        self._server.interrupt_hooks()
 
     def _start(self) -> bool:
         self._started, send = True, self._parent.send
         try:
             send("hooks", True)
-            try:
-                self._in_hooks = True
-                if self._stops:
-                    raise StartInterrupted
-                self._server.start_hooks()
-            finally:
-                self._in_hooks = False
+            self._server.start_hooks()
             send("hooks", False)
             send("ready", self._server.start(self._number, self._parent))
         except BaseException as exc:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import select
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import FrameType, TracebackType
 from typing import Any
 
@@ -15,15 +14,6 @@ from libevrpc.errors import UsageError
 from libevrpc.server.processes.forks import reset_signals_in_children
 
 _CHECK_MS = 500
-
-
-class StartInterrupted(BaseException):
-    """Raised in a start hook by the signal that stops the server, as KeyboardInterrupt would be."""
-
-
-def interrupt_start() -> None:
-    """Raise `StartInterrupted`; for a signal handler."""
-    raise StartInterrupted
 
 
 class StopSignals:
@@ -35,13 +25,19 @@ class StopSignals:
 
     Args:
         on_second: called for each signal after the first one.
+        on_first: called for the first one.
         waits: `wait` is used. Otherwise the pipe is left to asyncio, which has one of its own.
     """
 
-    def __init__(self, on_second: Callable[[], object], *, waits: bool = True) -> None:
-        self._on_second, self._waits = on_second, waits
+    def __init__(
+        self,
+        on_second: Callable[[], object],
+        *,
+        on_first: Callable[[], object] = bool,
+        waits: bool = True,
+    ) -> None:
+        self._on_first, self._on_second, self._waits = on_first, on_second, waits
         self._count = 0
-        self._on_first: Callable[[], object] | None = None
         self._before: dict[signal.Signals, Any] = {}
         self._wakeup_before = -1
         if threading.current_thread() is not threading.main_thread():
@@ -79,16 +75,6 @@ class StopSignals:
         """True once one of the two signals has come."""
         return self._count > 0
 
-    @contextlib.contextmanager
-    def interrupting(self, interrupt: Callable[[], object] = interrupt_start) -> Iterator[None]:
-        """Call `interrupt` in the signal handler if the first signal comes within the block."""
-        with contextlib.suppress(StartInterrupted):
-            self._on_first = interrupt
-            try:
-                yield
-            finally:
-                self._on_first = None
-
     def wait(self, or_until: Callable[[], bool] = lambda: False) -> None:
         """Block until one of the two signals has come, or `or_until` returns True."""
         ready = select.poll()  # select() takes no descriptor from 1024 on
@@ -101,5 +87,5 @@ class StopSignals:
         self._count += 1
         if self._count > 1:
             self._on_second()
-        elif self._on_first is not None:
+        else:
             self._on_first()
