@@ -26,7 +26,8 @@ from libevrpc.encoding.hints import UnreadableHintError, bare, hint_of, hint_or,
 from libevrpc.encoding.objects import KEYWORDS_KEY
 from libevrpc.encoding.typed.codec import MSGPACK, Codec
 from libevrpc.encoding.typed.definitions import own_doc, shown_default
-from libevrpc.encoding.typed.parts import IMPORT_IT, check_default, check_hint
+from libevrpc.encoding.typed.other_types import open_variables
+from libevrpc.encoding.typed.parts import IMPORT_IT, check_default, check_hint, hints_in
 from libevrpc.errors import Errno, RpcError, UsageError
 
 _ASYNC_STREAMS = (abc.AsyncIterator, abc.AsyncIterable, abc.AsyncGenerator)
@@ -122,7 +123,7 @@ class MethodContract:
         label = "the result" if name == "return" else f"parameter {name}"
         try:
             hint = self.written[name] = substituted(
-                hint_of(self.function, name, UNSET), self._types
+                hint_of(self.function, name, UNSET, self._types), self._types
             )
             if hint is UNSET:
                 raise UsageError("it has no annotation; write Any to take what is sent")
@@ -132,6 +133,9 @@ class MethodContract:
             if unbound := [each for each in variables if each in self._types.values()]:
                 text = "mark a subclass that gives it a type"
                 raise UsageError(f"{unbound[0]} of the class cannot be validated; {text}")
+            for each in hints_in(hint, in_models=False):
+                if not self._types.keys().isdisjoint(open_variables(each)):
+                    raise UsageError(f"{shown(each)} would not be validated; write it with a type")
             if streams := bool(stream_kind(hint)):
                 if default is not inspect.Parameter.empty:
                     raise UsageError("a stream has no default")

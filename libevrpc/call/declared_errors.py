@@ -71,8 +71,9 @@ class DeclaredError:
         """Return the error that carries an exception."""
         fields = {name: getattr(exception, name) for name in self.hints if hasattr(exception, name)}
         shown = str(exception)
-        if hasattr(exception, "__dataclass_fields__") and self._parameters:
-            # Its `args` are all arguments of its constructor, those of a subclass too.
+        # The `args` of these are all arguments of the constructor, also those of a subclass.
+        extends = self._parameters and type(exception).__init__ is not self.kind.__init__
+        if extends or hasattr(exception, "__dataclass_fields__"):
             if type(exception).__str__ is BaseException.__str__:
                 shown = ", ".join(f"{name}={value!r}" for name, value in fields.items())
         elif all(map(_is_scalar, exception.args)):

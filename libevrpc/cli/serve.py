@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import fcntl
 import functools
 import importlib
 import inspect
 import logging
 import os
+import select
 import signal
 import subprocess
 import sys
-import threading
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -80,6 +81,9 @@ def run(given: argparse.Namespace) -> ExitStatus:
     if given.reload and given.reloader_fd is None:
         return _keep_reloading(given, drain_s + _EXIT_S)
     sys.path.insert(0, os.getcwd())
+    server: RpcServer | None = None
+    if given.reloader_fd is not None:
+        _end_with_pipe(given.reloader_fd, lambda: server is not None and server.stopping)
     try:
         found = [each for target in given.targets for each in _load(target)]
         # Only now, so that a program's own set-up of logging counts.
@@ -87,7 +91,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
         logging.basicConfig(level=given.log_level.upper(), stream=sys.stderr, format=form)
         logging.getLogger("libevrpc.config.loading").handlers.clear()
         server = _server_for(found, given.config, settings)
-        server.run(started=functools.partial(_on_started, server, given.reloader_fd))
+        server.run(started=lambda: print(f"listening on {server.address}", flush=True))
     except Exception as exc:
         if isinstance(exc, UsageError) or type(exc) is EvrpcError:
             raise
@@ -179,17 +183,6 @@ def _server_for(found: list[Any], config: str | None, settings: dict[str, Any]) 
     return server
 
 
-def _on_started(server: RpcServer, reloader_fd: int | None) -> None:
-    print(f"listening on {server.address}", flush=True)
-
-    def stop_for_reload(descriptor: int) -> None:
-        os.read(descriptor, 1)
-        server.stop()
-
-    if reloader_fd is not None:
-        threading.Thread(target=stop_for_reload, args=[reloader_fd], daemon=True).start()
-
-
 # -- reloading ------------------------------------------------------------------------------
 
 
@@ -219,7 +212,6 @@ def _keep_reloading(given: argparse.Namespace, exit_s: float) -> ExitStatus:
             if child is not None and (changed or signals.received):
                 if not signals.received:
                     print_line(f"libevrpc: {min(changed)[1]} has changed; reloading", sys.stderr)
-                    child.process.terminate()  # this also ends a start hook
                 child.stop(exit_s)
                 child = None
             if signals.received:
@@ -228,6 +220,23 @@ def _keep_reloading(given: argparse.Namespace, exit_s: float) -> ExitStatus:
             if child.process.returncode is None and child.process.poll() is not None:
                 print_line("libevrpc: the server has ended; waiting for a change", sys.stderr)
     return ExitStatus.OK
+
+
+def _end_with_pipe(descriptor: int, is_stopping: Callable[[], bool]) -> None:
+    """Send this process SIGTERM when the pipe of its reloader is closed, unless it stops already.
+
+    The kernel reports that by SIGIO (fcntl(2), O_ASYNC): a thread could not be forked.
+    """
+
+    def check(*_: object) -> None:
+        if closed.poll(0) and not is_stopping():
+            signal.raise_signal(signal.SIGTERM)
+
+    (closed := select.poll()).register(descriptor, select.POLLIN)
+    signal.signal(signal.SIGIO, check)
+    fcntl.fcntl(descriptor, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_ASYNC)
+    check()
 
 
 class _Child:

@@ -156,7 +156,9 @@ class _Builder:
         def convert(value: Any, room: _Room) -> Any:
             room.take(codec.count_defaults(value))
             try:
-                return codec.convert(value)
+                found = codec.convert(value)
+                # A TypedDict keeps the keys that it does not declare.
+                return value | found if lenient and type(found) is dict else found
             except RpcError as error:
                 if lenient:  # the program may have a form of its own, such as seconds for a date
                     return value
@@ -222,6 +224,8 @@ def _unsigned(value: Any, room: _Room) -> int:
 def _list(hint: Any, make: type, convert: _Convert, value: Any, room: _Room) -> Any:
     if value is None:  # Go's nil slice
         return make()
+    if isinstance(value, str | bytes) and isinstance(value, get_origin(hint) or hint):
+        return value  # it is a Sequence itself
     if not isinstance(value, list | tuple):
         raise _unfit(value, hint)
     return make([convert(item, room) for item in value])

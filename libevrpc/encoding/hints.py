@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from types import NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
@@ -16,12 +16,13 @@ class UnreadableHintError(Exception):
     """An annotation names something that the running program does not have."""
 
 
-def hint_of(owner: Any, name: str, missing: Any = None) -> Any:
+def hint_of(owner: Any, name: str, missing: Any = None, variables: Iterable[Any] = ()) -> Any:
     """Return one annotation of a function or a class; another one may be unreadable.
 
     Args:
         name: of a parameter or a field, or "return".
         missing: the result if there is no such annotation.
+        variables: the type variables of a method's class, which no module has.
 
     Raises:
         UnreadableHintError: it is imported for a type checker only, for example.
@@ -39,7 +40,10 @@ def hint_of(owner: Any, name: str, missing: Any = None) -> Any:
                 known = getattr(each, "__globals__", {})
             if name in annotations:
                 alone = SimpleNamespace(__annotations__={name: annotations[name]})
-                own = {each.__name__: each for each in getattr(each, "__type_params__", ())}
+                own = {
+                    each.__name__: each
+                    for each in (*variables, *getattr(each, "__type_params__", ()))
+                }
                 return get_type_hints(alone, known, own, include_extras=True)[name]
     except (NameError, AttributeError, TypeError, SyntaxError) as exc:
         raise UnreadableHintError(str(exc)) from None

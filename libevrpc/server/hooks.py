@@ -28,8 +28,8 @@ IN_STOP_HOOK: contextvars.ContextVar[object] = contextvars.ContextVar("libevrpc_
 """The `Hooks` whose stop hook runs in this context."""
 
 
-class StartInterrupted(BaseException):
-    """Ends the start hooks after the signal that stops the server, as KeyboardInterrupt would."""
+class StartInterrupted(KeyboardInterrupt):
+    """Ends the start hooks after the signal that stops the server; asyncio passes it on."""
 
 
 class HookOwner(NamedTuple):
@@ -135,14 +135,14 @@ class Hooks:
         if self.interrupted:
             raise StartInterrupted
 
-    def interrupt(self) -> None:
-        """End the start hooks. For a signal handler.
+    def interrupt(self, again: bool = False) -> None:
+        """End the start hooks; `again`, also one that has ignored that. For a signal handler.
 
         It raises only into a hook's own code. Anywhere else, the exception could leave one of our
         locks held or a stop half done.
         """
         first, self.interrupted = not self.interrupted, True
-        if first and self._in_hook:
+        if (first or again) and self._in_hook:
             raise StartInterrupted
 
     def stop(self, wait_for: WaitFor) -> None:

@@ -145,10 +145,16 @@ def _model_schemas(models: list[Any]) -> tuple[dict[type, Any], dict[str, Any]]:
     """Return a reference for each of Pydantic's models, and the schemas by their names."""
     if not models:
         return {}, {}
-    from pydantic.json_schema import models_json_schema
+    from pydantic.json_schema import GenerateJsonSchema, models_json_schema
+
+    class Lenient(GenerateJsonSchema):
+        def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
+            return {}
 
     references, whole = models_json_schema(
-        [(each, "validation") for each in models], ref_template=_REFERENCE.format(name=_MODEL)
+        [(each, "validation") for each in models],
+        schema_generator=Lenient,
+        ref_template=_REFERENCE.format(name=_MODEL),
     )
     return (
         {model: reference for (model, _), reference in references.items()},

@@ -634,6 +634,11 @@ class RpcServer:
                 self._threads.stop(0.0, self._stop_now, self._stop_hooks)
             self._stopped.set()
 
+    @property
+    def stopping(self) -> bool:
+        """True once `stop` was called, or `run` has got its signal."""
+        return self._stopping() or self._hooks.interrupted
+
     def _stopping(self) -> bool:
         return self._drain_s is not None
 
@@ -641,6 +646,7 @@ class RpcServer:
         """Let a stop end at once, without its hooks."""
         self._hooks.abandoned.set()
         self._stop_now.set()
+        self._hooks.interrupt(again=True)
 
     def _stop(self, drain_s: float) -> None:
         self._readiness.stop()

@@ -6,10 +6,12 @@ import copy
 import dataclasses
 import errno
 import inspect
+import sys
+import types
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Generic, Protocol, TypeVar
 from unittest import mock
 
 import pydantic
@@ -229,6 +231,23 @@ def test_the_type_variables_of_a_contract_are_filled_in():
         with pytest.raises(UsageError, match="key of the class cannot be validated"):
             served.client.proxy(Store)
 
+    class Page(pydantic.BaseModel, Generic[item]):
+        items: list[item]
+
+    class Pages(Protocol[item]):
+        def first(self) -> list[Page[item]]: ...
+
+    with pytest.raises(UsageError, match="Page would not be validated"):
+        RpcServer().add_object(libevrpc.service(types.new_class("Odd", (Pages[Line],)))())
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs type parameters")
+def test_type_parameters_are_found_in_annotations_that_are_texts():
+    exec("class Store[T]:\n def get(self) -> 'T': return {'item': 'a'}", names := {})
+    kind = libevrpc.service(types.new_class("Lines", (names["Store"][Line],)))
+    with testing.serve(kind()) as served:
+        assert served.client.proxy(kind).get() == Line("a")
+
 
 def test_the_kind_of_the_implementation_decides_its_iterators():
     @libevrpc.service
@@ -362,6 +381,20 @@ def test_the_fields_of_a_subclass_stay_private():
         "FrozenError: value='bob'",
         '{"value":"bob"}',
     )
+
+    class LeakyError(WordedError):
+        def __init__(self, reason, password):
+            self.colour = Colour.RED
+
+    for declared, made in (
+        (WordedError, LeakyError),
+        (LookupError, dataclasses.make_dataclass("Secret", "ab", bases=(LookupError,))),
+    ):
+        sent = DeclaredErrors([[declared]]).sent(made("bob", "hunter2"))
+        assert (sent.details["error-type"], "hunter2" in f"{sent} {sent.details}") == (
+            declared.__name__,
+            False,
+        )
 
 
 def test_only_declared_names_are_raised():

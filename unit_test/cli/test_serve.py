@@ -300,24 +300,25 @@ def test_a_frozen_child_is_replaced(start, how):
         else:
             client.future("Work.hold_the_gil", 600, False)
         wait_until(lambda: program.log.count("listens on") == 3)
-    assert f"pid={one['pid']} is frozen: silent for 4 s" in program.log
+    silent_s = re.search(rf"pid={one['pid']} is frozen: silent for (\d+) s", program.log)[1]
+    assert int(silent_s) < 6  # one that computes has 18 s
     assert not psutil.pid_exists(one["pid"])
     assert call(two["address"], "Work.pid") == two["pid"]
 
 
 @pytest.mark.slow
 def test_a_child_that_computes_or_was_paused_with_its_parent_is_kept(start):
-    flags = "--processes", "2", "--process-timeout-s", "3"
+    flags = "--processes", "2", "--process-timeout-s", "5"
     program = start("app:Worker", *ANY_PORT, *flags).listening()
     one, two = program.children()
     with RpcClient(one["address"], timeout_s=60) as client:
-        computing = client.future("Work.hold_the_gil", 7, True)
+        computing = client.future("Work.hold_the_gil", 8, True)
         wait_until(lambda: program.noted("holding"))
         wait_until(lambda: "UNREACHABLE" in [each["state"] for each in program.children()])
         assert computing.result() is None
     os.killpg(program.process.pid, signal.SIGSTOP)
     with pytest.raises(subprocess.TimeoutExpired):
-        program.process.wait(4)
+        program.process.wait(6)
     os.killpg(program.process.pid, signal.SIGCONT)
     assert [call(each["address"], "Work.pid") for each in (one, two)] == [one["pid"], two["pid"]]
     assert "frozen" not in program.log
@@ -344,7 +345,13 @@ def test_reload_serves_the_new_code_also_after_a_mistake(start, tmp_path, proces
     assert program.noted("stopped") == program.noted("starting") - hung
 
 
-def test_a_server_ends_with_its_reloader(start):
-    program = start("app:Worker", "--reload", *ANY_PORT).listening()
-    program.process.kill()
-    wait_until(lambda: program.noted("stopped"))
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.parametrize("starting", [False, True])
+def test_a_server_ends_with_its_reloader(start, tmp_path, starting, number):
+    if starting:
+        (tmp_path / "wait").touch()
+    program = start("app:Opened", "app:Worker", "--reload", *ANY_PORT)
+    wait_until(lambda: program.noted("starting")) if starting else program.listening()
+    program.process.send_signal(number)
+    program.process.communicate(timeout=WAIT_S)  # the server has its pipe too
+    assert program.noted("closed")

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Annotated, Any, NamedTuple, NewType
+from typing import Annotated, Any, NamedTuple, NewType, TypedDict
 
 import msgpack
 import pytest
@@ -269,3 +269,12 @@ def test_the_defaults_that_msgspec_adds_are_counted(monkeypatch: pytest.MonkeyPa
     assert converter(list[Defaults])([[], []]) == [(1, 2)] * 2
     with pytest.raises(ProtocolError, match="more than 4 values"):
         converter(list[Defaults], lenient=True)([[], [], []])
+
+
+def test_what_fits_its_annotation_stays_whole() -> None:
+    assert converter(Sequence[str])("abc") == "abc"
+    known = TypedDict("known", {"colour": Colour})  # noqa: UP013
+    assert converter(known, lenient=True)({"colour": "red", "more": 1}) == {
+        "colour": Colour.RED,
+        "more": 1,
+    }

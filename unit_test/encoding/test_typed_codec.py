@@ -54,6 +54,11 @@ class Validated:
     count: int
 
 
+@pydantic.dataclasses.dataclass
+class Aliased:
+    limit: int = pydantic.Field(0, validation_alias="top")
+
+
 def model(field, hint=str, **config):
     inner = pydantic.create_model("Inner", name=(hint, field), __config__=config)
     return pydantic.create_model("Outer", inner=(list[inner], ...))
@@ -80,6 +85,8 @@ def model(field, hint=str, **config):
         (dataclasses.make_dataclass("Page", [("size", int, pydantic.Field(5))]), "msgspec.Meta"),
         (model(pydantic.Field("", serialization_alias="n")), "Inner.name: the model does not read"),
         (model(pydantic.Field("", validation_alias="n")), "Inner.name: the model does not read"),
+        (model(pydantic.Field(alias="n"), validate_by_alias=False), "the model does not read"),
+        (model(..., Aliased), "Aliased.limit: the model does not read"),
         (model(pydantic.Field(exclude=True)), "Inner.name: the model does not read"),
         (model(..., np.ndarray, arbitrary_types_allowed=True), "Outer cannot be carried in JSON"),
         (model(..., "Missing"), "Outer cannot be carried in JSON"),
@@ -301,6 +308,21 @@ def test_a_model_in_a_request_keeps_its_unset_fields(kind):
     found = Codec(Patch).decode(Codec(Patch).encode(patch, kind), kind)
     assert (vars(found), found.model_fields_set) == (vars(patch), {"height", "tags", "number"})
     assert b"name" in Codec(Patch, "result", 2002).encode_checked(patch, kind)
+
+
+def test_unset_fields_are_sent_where_another_class_is_built():
+    tall = pydantic.create_model("Tall", __base__=Patch, height=(int, 9))()
+    for hint in (tuple[Patch, Patch], tuple[Patch, type(tall)], tuple[Any, type(tall)]):
+        assert json.loads(Codec(hint).encode((tall, tall), JSON))[0]["height"] == 9
+
+
+def test_a_model_that_reads_its_json_needs_no_schema():
+    own = Annotated[
+        Path, pydantic.PlainValidator(lambda text: Path(text)), pydantic.PlainSerializer(str)
+    ]
+    check_hint(model(..., own))
+    check_hint(model(pydantic.Field(validation_alias=pydantic.AliasPath("name"))))
+    check_hint(model(pydantic.Field(len, exclude=True), Callable))
 
 
 def test_a_result_in_json_has_the_fields_that_took_their_default():

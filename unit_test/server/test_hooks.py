@@ -1,6 +1,7 @@
 """Start and stop hooks in one process, and handlers that learn of a stop."""
 
 import asyncio
+import contextlib
 import re
 import signal
 import socket
@@ -247,6 +248,18 @@ def test_a_second_signal_leaves_the_stop_hooks_and_names_them(caplog):
     RpcServer("127.0.0.1:0", on_stop=hang).run(started=lambda: signal.raise_signal(signal.SIGINT))
     release.set()
     assert re.search("stop hooks are not finished: .*hang", caplog.text)
+
+
+def test_a_hook_that_catches_the_first_signal_ends_by_the_second():
+    def stubborn():
+        with contextlib.suppress(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGTERM)
+        assert server.stopping
+        signal.raise_signal(signal.SIGTERM)
+        raise AssertionError("the hook was not interrupted")
+
+    (server := RpcServer("127.0.0.1:0", on_start=stubborn)).run()
+    assert not server.addresses
 
 
 def test_a_cancelled_run_async_stops_the_server():

@@ -3,7 +3,7 @@
 import json
 import math
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, make_dataclass
 
 import jsonschema
@@ -25,6 +25,7 @@ OtherLine = make_dataclass("Line", [("width", int)])
 class Endless(pydantic.BaseModel):
     limits: list[float] = pydantic.Field([math.inf])
     limit: float = pydantic.Field(le=math.inf)
+    hook: Callable | None = pydantic.Field(None, exclude=True)
 
 
 @dataclass(frozen=True)

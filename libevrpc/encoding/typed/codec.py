@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import fields
 from functools import partial
 from typing import Any, Final
@@ -44,15 +44,15 @@ _INDIRECT = (info.DateTimeType, info.AnyType, info.CustomType, info.BytesType, i
 """What may be a datetime needs `to_builtins`, by which bytes are also validated without a copy."""
 
 
-def encode(value: Any, content_type: int, errno: int = Errno.BAD_REQUEST) -> bytes:
-    """Write a value without validating it; `errno` is BAD_REQUEST for a request.
+def encode(
+    value: Any, content_type: int, errno: int = Errno.BAD_REQUEST, as_given: Collection[type] = ()
+) -> bytes:
+    """Write a value without validating it; for `as_given` see `other_types.write`.
 
     Raises:
         RpcError: `errno`, it has a type that cannot be carried.
     """
-    hook = partial(
-        other_types.write, packed=content_type == MSGPACK, as_given=errno == Errno.BAD_REQUEST
-    )
+    hook = partial(other_types.write, packed=content_type == MSGPACK, as_given=as_given)
     try:
         if content_type == MSGPACK:
             return _pack(msgspec.to_builtins(value, builtin_types=_PACKED, enc_hook=hook))
@@ -82,6 +82,14 @@ def _store_defaults(value: Any) -> None:
             left += held.values()
 
 
+def _exact_models(nodes: list[info.Type]) -> list[type]:
+    """Return the models whose objects the receiver builds by the same class, with its defaults."""
+    kinds = {each.cls for each in nodes if isinstance(each, info.CustomType)}
+    if any(isinstance(each, info.AnyType) for each in nodes):
+        return []
+    return [each for each in kinds if kinds.isdisjoint(each.__mro__[1:])]
+
+
 def _has_any_depth(node: info.Type) -> bool:
     if isinstance(node, info.CustomType):
         return not other_types.is_array(node.cls)
@@ -106,6 +114,7 @@ class Codec:
         self._is_direct = not any(isinstance(each, _INDIRECT) for each in nodes)
         classes = (each for each in nodes if isinstance(each, info.DataclassType))
         self._has_defaults = any(not f.required for each in classes for f in each.fields)
+        self._exact_models = _exact_models(nodes)
         self._may_be_deep = any(map(_has_any_depth, nodes))
         self._most_defaults = most_defaults(self._root)
         self._harmless_bytes = values.VALUES_MAX // (1 + self._most_defaults)
@@ -147,7 +156,7 @@ class Codec:
                 return _pack(value)
             except _UNFIT:  # the general way below reports it
                 pass
-        return encode(value, content_type, self._errno)
+        return encode(value, content_type, self._errno, self._exact_models)
 
     def encode_checked(self, value: Any, content_type: int) -> bytes:
         """Validate and write a value; fields that only its subclass has are left out.

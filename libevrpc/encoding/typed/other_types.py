@@ -34,17 +34,22 @@ def is_model(kind: Any) -> bool:
     return _is_subclass(kind, "pydantic.main", "BaseModel") and hasattr(kind, "model_fields")
 
 
+def open_variables(kind: Any) -> tuple[Any, ...]:
+    """Return the type variables of a generic model, which Python's substitution does not reach."""
+    return tuple(kind.__pydantic_generic_metadata__["parameters"]) if is_model(kind) else ()
+
+
 def is_array(kind: Any) -> bool:
     """Return True for the class `numpy.ndarray` itself."""
     return kind is getattr(sys.modules.get("numpy"), "ndarray", NotImplemented)
 
 
-def write(value: Any, *, packed: bool = False, as_given: bool = False) -> Any:
+def write(value: Any, *, packed: bool = False, as_given: Collection[type] = ()) -> Any:
     """Return a value as one that msgspec has; its `enc_hook`.
 
     Args:
         packed: it is written as msgpack.
-        as_given: a model leaves out the defaults that were not set, so that its receiver has the
+        as_given: models that leave out the defaults that were not set, so that the receiver has the
             same `model_fields_set`, by which a partial update is read.
 
     Raises:
@@ -52,7 +57,7 @@ def write(value: Any, *, packed: bool = False, as_given: bool = False) -> Any:
     """
     kind = type(value)
     if is_model(kind):
-        unset = _unset_fields(value) if as_given else None
+        unset = _unset_fields(value) if kind in as_given else None
         return value.model_dump(
             mode="json", by_alias=True, round_trip=True, warnings=False, exclude=unset
         )

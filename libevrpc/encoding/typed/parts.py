@@ -131,16 +131,25 @@ def _check_model(model: Any) -> None:
         model.model_rebuild()
         model.model_json_schema()
     except Exception as exc:  # noqa: BLE001 - Pydantic's errors have no common base
-        reason = str(exc).partition("\n")[0]
-        raise UsageError(f"{shown(model)} cannot be carried in JSON: {reason}") from None
-    for each in filter(is_model, hints_in(model)):
-        by_name = any(map(each.model_config.get, ("populate_by_name", "validate_by_name")))
-        for name, field in each.model_fields.items():
-            aliases = getattr(field.validation_alias, "choices", [field.validation_alias or name])
-            is_read = (field.serialization_alias or name) in [*aliases, *[name] * by_name]
-            if not is_read or (field.exclude and field.is_required()):
+        # A type with a validator of its own may lack a schema too; JSON is no instance of a class.
+        if "IsInstanceSchema" in str(exc) or not model.__pydantic_complete__:
+            reason = str(exc).partition("\n")[0]
+            raise UsageError(f"{shown(model)} cannot be carried in JSON: {reason}") from None
+    for each in hints_in(model):
+        config = getattr(each, "model_config", None) or getattr(each, "__pydantic_config__", {})
+        for name, field in getattr(each, "__pydantic_fields__", {}).items():
+            is_read = (field.serialization_alias or name) in _read_names(name, field, config)
+            if field.is_required() if field.exclude else not is_read:
                 text = "the model does not read what it writes; give both ways the same alias, and"
                 raise UsageError(f"{shown(each)}.{name}: {text} an excluded field a default")
+
+
+def _read_names(name: str, field: Any, config: Any) -> list[Any]:
+    """Return the keys from which Pydantic reads a field."""
+    alias = field.validation_alias if config.get("validate_by_alias", True) else None
+    paths = (getattr(each, "path", [each]) for each in getattr(alias, "choices", [alias or name]))
+    by_name = config.get("populate_by_name") or config.get("validate_by_name")
+    return [path[0] for path in paths if len(path) == 1] + [name] * bool(by_name)
 
 
 def check_default(value: Any) -> None:

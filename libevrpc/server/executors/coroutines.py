@@ -15,7 +15,7 @@ from libevrpc.server.calls.call import ServerCall
 
 _CHECK_S = 0.1
 _CLEAN_UP_S = 1.0
-"""How long a stop waits for the handlers that it has cancelled, before the stop hooks run."""
+"""How long a stop waits for a handler or a hook that it has cancelled, before stop hooks run."""
 
 
 class CoroutineRunner:
@@ -65,14 +65,18 @@ class CoroutineRunner:
                 return await awaitable, None
             except (SystemExit, KeyboardInterrupt) as exc:  # asyncio would end the loop's run
                 return None, exc
+            finally:
+                ended.set()
 
+        ended = threading.Event()
         future = asyncio.run_coroutine_threadsafe(run(), self._loop)
         try:
             while not concurrent.futures.wait([future], _CHECK_S).done and not future.done():
                 check()
             result, error = future.result()
         finally:
-            future.cancel()
+            if future.cancel():
+                ended.wait(_CLEAN_UP_S)
         if error is not None:
             raise error
         return result
