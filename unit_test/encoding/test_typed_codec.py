@@ -145,6 +145,12 @@ def test_what_is_no_message_is_named():
     assert "content_type 0" in refusal(Any, b"", 0)
 
 
+@pytest.mark.parametrize("end", [b"", b"\xc1"], ids=["cut", "unknown byte"])
+def test_a_broken_message_is_named_also_where_its_depth_is_checked(end):
+    data = msgpack.packb(["x" * values.DEPTH_MAX, 1])[:-1] + end
+    assert refusal(Any, data).startswith("body is not MSGPACK")
+
+
 @BOTH
 @pytest.mark.parametrize(
     "value", [object(), np.array([None]), np.ma.array([1]), np.zeros(1, "i,i")]
