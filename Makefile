@@ -23,7 +23,8 @@ PYTHON ?= $(eval PYTHON := $$(shell for name in python3 python3.13 python3.12 py
 need = test -e $(1) || { echo 'make $@ needs $(1), which is not here' >&2; exit 1; }
 
 # Programs start three times as fast from compiled files. These are kept in the venv, so that the
-# source folders stay clean.
+# source folders stay clean. A module is compiled when it is first imported, not by pip: most
+# modules of the dependencies never are.
 unexport PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
@@ -58,7 +59,7 @@ python:
 $(STAMP): setup.cfg setup.py pyproject.toml $(PLANE) | python
 	@echo 'installing libevrpc and what its tests need in $(VENV): about a minute' >&2
 	@test -x $(BIN)/python || '$(PYTHON)' -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --editable '.[dev,cli,crc,grpc,http,metrics,otel,snappy,sql,zk]'
+	@$(BIN)/python -m pip install --quiet --no-compile --editable '.[dev,cli,crc,grpc,http,metrics,otel,snappy,sql,zk]'
 	@touch $@
 
 demo: $(STAMP)

@@ -17,7 +17,7 @@ if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.cfg libevrpc/native/*.[ch] 
   if [ "$releases" = oldest ]; then
     .venv/bin/python tools/checks/oldest_releases.py "$version" >"$venv/constraints.txt"
   fi
-  "$venv/bin/python" -m pip install --quiet --constraint "$venv/constraints.txt" \
+  "$venv/bin/python" -m pip install --quiet --no-compile --constraint "$venv/constraints.txt" \
     --editable '.[dev,cli,crc,grpc,http,metrics,otel,snappy,sql,zk]'
   touch "$venv/.installed"
 fi
