@@ -303,13 +303,16 @@ class RpcProvider:
         self.server.add_service(service)
         self._names.add(descriptor.name)
 
-    def Run(self) -> None:
+    def Run(self, *, started: Callable[[], object] | None = None) -> None:
         """Serve until SIGTERM or SIGINT. Main thread only.
+
+        Args:
+            started: called once the server serves and the signals are handled.
 
         Raises:
             ConfigError: the address cannot be listened on or must not be announced.
         """
-        self.server.run()
+        self.server.run(started=started)
 
 
 class MprpcController:

@@ -77,7 +77,5 @@ def run(given: argparse.Namespace) -> ExitStatus:
         servers_max=given.servers_max,
     )
     with registry:
-        server.start()
-        print(f"listening on {server.address}", flush=True)
-        server.run()
+        server.run(started=lambda: print(f"listening on {server.address}", flush=True))
     return ExitStatus.OK

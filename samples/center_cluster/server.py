@@ -56,10 +56,8 @@ def main() -> int:
         node = CenterNode(given.id, given.centers_list, new_cluster=given.new_cluster, **kept)
         server = RpcServer(given.listen, registry=node.target, **state)
         server.add_object(Place(node))
-        with node:
-            server.start()
-            print(f"listening on {server.address}", flush=True)
-            server.run()  # the server withdraws first, then its center stops
+        with node:  # the server withdraws first, then its center stops
+            server.run(started=lambda: print(f"listening on {server.address}", flush=True))
     except ConfigError as exc:
         print(f"server.py: {exc}", file=sys.stderr)
         return 2

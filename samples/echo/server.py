@@ -45,12 +45,11 @@ def main() -> int:
     try:
         server = RpcServer(given.listen, registry=given.registry, processes=given.processes)
         server.add_service(EchoService(), ECHO, inline=given.inline)
-        server.start()
+        # This serves until SIGTERM or SIGINT; running calls are finished first.
+        server.run(started=lambda: print(f"listening on {server.address}", flush=True))
     except ConfigError as exc:
         print(f"server.py: {exc}", file=sys.stderr)
         return 2
-    print(f"listening on {server.address}", flush=True)
-    server.run()  # until SIGTERM or SIGINT; running calls are finished first
     return 0
 
 

@@ -64,12 +64,10 @@ def main() -> int:
         provider = RpcProvider()
         provider.NotifyService(UserService())
         provider.NotifyService(FriendService())
-        provider.server.start()
+        provider.Run(started=lambda: print(f"listening on {provider.server.address}", flush=True))
     except ConfigError as exc:
         print(f"callee.py: {exc}", file=sys.stderr)
         return 2
-    print(f"listening on {provider.server.address}", flush=True)
-    provider.Run()
     return 0
 
 

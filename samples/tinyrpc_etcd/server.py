@@ -58,12 +58,10 @@ def main() -> int:
             given.listen, registry=None if given.registry == "none" else given.registry
         )
         server.add_object(Foo(), name="Foo")
-        server.start()
+        server.run(started=lambda: print(f"listening on {server.address}", flush=True))
     except ConfigError as exc:
         print(f"server.py: {exc}", file=sys.stderr)
         return 2
-    print(f"listening on {server.address}", flush=True)
-    server.run()
     return 0
 
 

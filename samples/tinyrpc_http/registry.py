@@ -20,12 +20,10 @@ def main() -> int:
     try:
         server = RpcServer(given.listen)
         registry = HttpRegistry(server, expiry_s=300.0)
-        server.start()
+        server.run(started=lambda: print(f"listening on {server.address}", flush=True))
     except UsageError as exc:
         print(f"registry.py: {exc}", file=sys.stderr)
         return 2
-    print(f"listening on {server.address}", flush=True)
-    server.run()
     registry.close()
     return 0
 

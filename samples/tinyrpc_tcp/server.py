@@ -48,12 +48,10 @@ def main() -> int:
     try:
         server = RpcServer(given.listen)
         server.add_object(Foo(), name="Foo")
-        server.start()
+        server.run(started=lambda: print(f"listening on {server.address}", flush=True))
     except ConfigError as exc:
         print(f"server.py: {exc}", file=sys.stderr)
         return 2
-    print(f"listening on {server.address}", flush=True)
-    server.run()
     return 0
 
 

@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from unit_test.interop.clusters import ROOT, Cluster, Process
-from unit_test.support.net import dead_address
+from unit_test.support.net import dead_address, free_port
 from unit_test.support.rpc import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
@@ -139,6 +139,51 @@ def test_an_inline_server_answers_and_stops_by_a_signal(tmp_path: Path) -> None:
         assert "Traceback" not in (tmp_path / "log").read_text()
     finally:
         server.end()
+
+
+SIGTERM_AT_THE_FIRST_LINE = """
+import os, runpy, signal, sys
+
+def flush():
+    sys.stdout = sys.__stdout__
+    sys.stdout.flush()
+    signal.raise_signal(signal.SIGTERM)
+
+sys.stdout = type("Output", (), {"write": sys.stdout.write, "flush": staticmethod(flush)})()
+del sys.argv[0]
+if os.path.isfile(sys.argv[0]):
+    sys.path.insert(0, os.path.dirname(sys.argv[0]))
+    runpy.run_path(sys.argv[0], run_name="__main__")
+else:
+    runpy.run_module(sys.argv[0], run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "libevrpc.cli registry --listen 127.0.0.1:0",
+        "samples/center_cluster/server.py --listen 127.0.0.1:0 --centers-list {0}/list --id 1",
+        "samples/echo/server.py --listen 127.0.0.1:0",
+        "samples/lars_echo/echo.py --listen 127.0.0.1:0",
+        "samples/mprpc_user/callee.py -i {0}/conf",
+        "samples/plain_object/server.py --listen 127.0.0.1:0",
+        "samples/tinyrpc_etcd/server.py --listen 127.0.0.1:0 --registry none",
+        "samples/tinyrpc_http/registry.py --listen 127.0.0.1:0",
+        "samples/tinyrpc_http/server.py --listen 127.0.0.1:0 --registry none",
+        "samples/tinyrpc_tcp/server.py --listen 127.0.0.1:0",
+    ],
+    ids=lambda command: command.split()[0],
+)
+def test_a_server_handles_sigterm_from_its_first_line_on(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    (tmp_path / "list").write_text(f"1 127.0.0.1 {free_port()} {free_port()}\n")
+    (tmp_path / "conf").write_text("rpcserverip = 127.0.0.1\nrpcserverport = 0\nregistry = none\n")
+    done = run("-c", SIGTERM_AT_THE_FIRST_LINE, *command.format(tmp_path).split())
+    assert done.stdout.startswith("listening on "), done.stderr
+    assert done.returncode == 0, done.stderr
 
 
 def test_the_cluster_sample_goes_on_without_one_of_its_nodes(
