@@ -44,7 +44,7 @@ from libevrpc.server.monitoring.own_pages import ChildPlace, OwnPages
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.pages import services_text
 from libevrpc.server.ports import Ports, Sockets, bound_addresses, bound_host
-from libevrpc.server.processes.signals import StopSignals
+from libevrpc.server.processes.signals import InterruptibleEvent, StopSignals
 from libevrpc.server.readiness import Readiness, ReadyCheck
 from libevrpc.server.registration import Registration, Standing
 from libevrpc.server.steering import Overrides, SteeredServer, Steering, wait_until_idle
@@ -171,7 +171,7 @@ class RpcServer:
         self._shut_down: Callable[[float], None] | None = None  # while it runs
         self._registration: Registration | None = None
         self._addresses: tuple[str, ...] = ()
-        self._stop_now, self._stopped = threading.Event(), threading.Event()
+        self._stop_now, self._stopped = threading.Event(), InterruptibleEvent()
         self._drain_s: float | None = None  # of the first `stop`
         self._own_pages = OwnPages(self.settings, self._read_for_pages, lambda: self._offers)
         self._pages = self._own_pages.pages
@@ -588,7 +588,7 @@ class RpcServer:
         self._change_lock = threading.Lock()  # its holder may be in the parent
         self._steering.after_fork()
         self._stop_now = threading.Event()
-        self._stopped = threading.Event()
+        self._stopped = InterruptibleEvent()
         self._stopped.set()
 
     def wait(self, timeout_s: float | None = None) -> bool:

@@ -9,8 +9,10 @@ import threading
 
 import pytest
 
+import libevrpc.grpc
 from libevrpc import RpcServer, UsageError
-from libevrpc.server.processes.signals import StopSignals
+from libevrpc.server.processes.signals import InterruptibleEvent, StopSignals
+from unit_test.support.rpc import WAIT_S
 
 
 def nothing() -> None:
@@ -36,6 +38,50 @@ def test_a_signal_that_another_thread_receives_ends_the_wait() -> None:
         signals.wait()
         assert sent.wait(5.0)
         other.join()
+
+
+WAITS = {
+    "wait": lambda server: server.rpc_server.wait(),
+    "wait with a time-out": lambda server: server.rpc_server.wait(WAIT_S),
+    "wait_for_termination": lambda server: not server.wait_for_termination(),
+}
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_programs_own_handler_runs_during_a_wait_for_the_server(wait):
+    """The kernel may give a signal to any thread, and only the main thread runs its handler."""
+    server = libevrpc.grpc.server()
+    server.add_insecure_port("127.0.0.1:0")
+    server.start()
+    before = signal.signal(signal.SIGUSR1, lambda *_: server.stop(None))
+    other = threading.Timer(
+        0.05, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
+    )
+    try:
+        other.start()
+        assert WAITS[wait](server)
+    finally:
+        other.join()
+        signal.signal(signal.SIGUSR1, before)
+        server.stop(None)
+
+
+def test_an_interruptible_event_wakes_all_threads_that_wait(monkeypatch):
+    monkeypatch.setattr("libevrpc.server.processes.signals._HANDLER_DELAY_S", 10 * WAIT_S)
+    event, results = InterruptibleEvent(), []
+    assert [event.wait(timeout) for timeout in (-1.0, 0, 0.01)] == [False] * 3
+    waiters = [
+        threading.Thread(target=lambda: results.append(event.wait()), daemon=True) for _ in range(3)
+    ]
+    for each in (*waiters, threading.Timer(0.05, event.set)):
+        each.start()
+    for each in waiters:
+        each.join(WAIT_S)
+    assert results == [True] * 3
+    assert event.wait(0)
+    event.clear()
+    assert not event.wait(0.01)
 
 
 def test_other_signals_do_not_end_the_wait() -> None:

@@ -1,8 +1,16 @@
-"""Wait for SIGTERM and SIGINT without missing one."""
+"""Wait on the main thread without missing a signal.
+
+The kernel may deliver a signal to any thread (signal(7)), and Python runs the handler only on the
+main thread. A main thread that sleeps on a lock is not woken then, so the handler never runs. This
+does happen when SIGCONT follows SIGTERM at once, as systemd sends them (systemd.kill(5)).
+"""
 
 from __future__ import annotations
 
+import contextlib
+import math
 import os
+import queue
 import select
 import signal
 import threading
@@ -10,18 +18,43 @@ from collections.abc import Callable
 from types import FrameType, TracebackType
 from typing import Any
 
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import UsageError
 from libevrpc.server.processes.forks import reset_signals_in_children
 
 _CHECK_MS = 500
+_HANDLER_DELAY_S = 0.1
+"""How long a signal handler may be delayed by a wait; grpcio's waits have the same bound."""
+
+
+class InterruptibleEvent(threading.Event):
+    """An event whose `wait` lets signal handlers run, and holds no lock that their `set` needs."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
+
+    def set(self) -> None:
+        """Set the flag, and wake the threads that wait."""
+        super().set()
+        self._wakeups.put(None)
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Block until the flag is set; return False if `timeout` is over before."""
+        until_s = math.inf if timeout is None else monotonic_s() + timeout
+        while not self.is_set() and (left_s := until_s - monotonic_s()) > 0:
+            with contextlib.suppress(queue.Empty):
+                self._wakeups.get(timeout=min(left_s, _HANDLER_DELAY_S))
+                if self.is_set():
+                    self._wakeups.put(None)  # for the next thread that waits
+        return self.is_set()
 
 
 class StopSignals:
     """Handles SIGTERM and SIGINT within a `with` block. Main thread only.
 
-    It waits on a pipe that the interpreter writes to. The kernel may deliver a signal to any
-    thread, which does not wake a main thread that sleeps on a lock. A signal handler cannot set
-    an event either: the main thread may hold its lock at that moment.
+    It waits on a pipe that the interpreter writes to, whichever thread gets the signal. Its handler
+    cannot set a plain event: the main thread may hold the event's lock at that moment.
 
     Args:
         on_second: called for each signal after the first one.
