@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Mapping
@@ -11,7 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 from launch.etcd import EtcdCluster
-from launch.process import Process, ServiceError
+from launch.process import Process, ServiceError, closed_address
 
 import unit_test.support.services as services
 from unit_test.support.rpc import wait_until
@@ -70,6 +71,27 @@ def test_a_process_dies_with_the_one_that_started_it(tmp_path: Path) -> None:
         wait_until(lambda: orphan.name() == "sleep")  # its guard is set up by then
         parent.kill()
     wait_until(lambda: not orphan.is_running() or orphan.status() == psutil.STATUS_ZOMBIE)
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("program", ["caller", "witness"])
+def test_an_observer_ends_when_any_of_its_threads_gets_sigterm(tmp_path, program):
+    center = closed_address(0)
+    words = {
+        "caller": ["name", f"center://{center}", "1", str(tmp_path)],
+        "witness": [f"1={center}"],
+    }[program]
+    command = [sys.executable, "-m", f"measure.partitions.{program}", str(tmp_path / "history")]
+    observer = Process([*command, *words], tmp_path / "log").start()
+    try:
+        observer.first_line()
+        process = psutil.Process(observer.pid)
+        wait_until(lambda: process.status() == psutil.STATUS_SLEEPING)
+        other = next(each.id for each in process.threads() if each.id != observer.pid)
+        os.kill(other, signal.SIGTERM)  # Linux prefers the thread whose id was named
+        assert observer.wait() == 0
+    finally:
+        observer.kill()
 
 
 def test_what_is_not_installed_is_left_out_or_fails(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,6 @@ at that time. Ends after SIGTERM, when all running calls have returned.
 from __future__ import annotations
 
 import logging
-import signal
 import sys
 import threading
 from contextlib import closing
@@ -15,6 +14,7 @@ from pathlib import Path
 
 from libevrpc import EvrpcError, RpcClient
 from libevrpc.clock import monotonic_s
+from libevrpc.server.processes.signals import StopSignals
 from measure.partitions.history import Call, Stamp, Writer
 
 CALLERS = 4
@@ -76,9 +76,8 @@ def main() -> None:
     watched = logging.getLogger("libevrpc.registry.center")
     watched.setLevel(logging.DEBUG)
     watched.addHandler(held)
-    ending = threading.Event()
-    signal.signal(signal.SIGTERM, lambda number, frame: ending.set())
     with (
+        StopSignals(lambda: None) as signals,
         closing(Writer(Path(path))) as writer,
         RpcClient(target, state_dir=state_dir) as client,
     ):
@@ -88,7 +87,7 @@ def main() -> None:
             caller.start()
         sys.stdout.write("calling\n")
         sys.stdout.flush()
-        ending.wait()
+        signals.wait()
         for caller in callers:
             caller.ending.set()
         for caller in callers:

@@ -83,10 +83,10 @@ class Stage(CenterCluster):
 
     def close(self) -> None:
         """See `Cluster.close`; the hosts go too."""
-        with self._exit:
-            for process in self._observers:
-                process.end()
-            super().close()
+        with self._exit, ExitStack() as ending:  # it goes on after a process that does not end
+            ending.callback(super().close)
+            for process in reversed(self._observers):
+                ending.callback(process.end)
 
     # -- places -------------------------------------------------------------------------
 

@@ -7,7 +7,6 @@ time-out it drops the request and the connection. Ends after SIGTERM.
 
 from __future__ import annotations
 
-import signal
 import socket
 import sys
 import threading
@@ -20,6 +19,7 @@ from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.gen import center_pb2
 from libevrpc.protocols.events import MessageLimits, Reply
 from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_request
+from libevrpc.server.processes.signals import StopSignals
 from measure.partitions.history import Claim, Read, Writer
 
 NAME = "witness"
@@ -103,14 +103,15 @@ class Look(threading.Thread):
 def main() -> None:
     path, *centers = sys.argv[1:]
     ending = threading.Event()
-    signal.signal(signal.SIGTERM, lambda number, frame: ending.set())
-    with closing(Writer(Path(path))) as writer:
+    with StopSignals(lambda: None) as signals, closing(Writer(Path(path))) as writer:
         named = (center.partition("=") for center in centers)
         looks = [Look(center, address, writer, ending) for center, _, address in named]
         for look in looks:
             look.start()
         sys.stdout.write("looking\n")
         sys.stdout.flush()
+        signals.wait()
+        ending.set()
         for look in looks:
             look.join()
 
