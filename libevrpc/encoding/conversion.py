@@ -105,8 +105,8 @@ class _Builder:
         if kind in UNIONS and len(args) == 2 and NoneType in args:
             return partial(_optional, self.build(args[args[0] is NoneType]))
         if kind in _LISTS or (kind is tuple and args[1:] == (...,)):
-            make = tuple if kind is tuple else list
-            return partial(_list, hint, make, self.build(args[0] if args else Any))
+            make, item = tuple if kind is tuple else list, args[0] if args else Any
+            return partial(_list, hint, make, _strings_that_fit(kind, item), self.build(item))
         if kind is tuple and args:
             return partial(_tuple, hint, [self.build(each) for each in args])
         if kind in _MAPS:
@@ -152,13 +152,15 @@ class _Builder:
                 raise
             return _unchanged
         self.uses_msgspec, codec, lenient = True, Codec(hint), self._lenient
+        # `is_typeddict` misses the TypedDict of typing_extensions.
+        is_typed_dict = any(hasattr(each, "__required_keys__") for each in _kinds(hint))
+        keeps_undeclared_keys = lenient and is_typed_dict
 
         def convert(value: Any, room: _Room) -> Any:
             room.take(codec.count_defaults(value))
             try:
                 found = codec.convert(value)
-                # A TypedDict keeps the keys that it does not declare.
-                return value | found if lenient and type(found) is dict else found
+                return value | found if keeps_undeclared_keys and type(found) is dict else found
             except RpcError as error:
                 if lenient:  # the program may have a form of its own, such as seconds for a date
                     return value
@@ -185,6 +187,21 @@ def _hint_for(schema: Schema) -> Any:
             return GenericAlias(dict, (key, elem))
     special = {Kind.STRUCT: schema.make, Kind.UINT: Uint, Kind.INTERFACE: Any}
     return special.get(schema.kind) or type(schema.zero())
+
+
+def _strings_that_fit(kind: type, item: Any) -> tuple[type, ...]:
+    """Return those of str and bytes that are such a collection, as a str is a Sequence[str]."""
+    return tuple(
+        string
+        for string, part in ((str, str), (bytes, int))
+        if issubclass(string, kind) and any(each in (Any, object, part) for each in _kinds(item))
+    )
+
+
+def _kinds(hint: Any) -> list[Any]:
+    """Return the class of a hint, or the classes of a union's members."""
+    kind = get_origin(hint := bare(hint)) or hint
+    return [one for each in get_args(hint) for one in _kinds(each)] if kind in UNIONS else [kind]
 
 
 def _weight(hint: Any) -> int:
@@ -221,11 +238,13 @@ def _unsigned(value: Any, room: _Room) -> int:
     return value
 
 
-def _list(hint: Any, make: type, convert: _Convert, value: Any, room: _Room) -> Any:
+def _list(
+    hint: Any, make: type, strings: tuple[type, ...], convert: _Convert, value: Any, room: _Room
+) -> Any:
     if value is None:  # Go's nil slice
         return make()
-    if isinstance(value, str | bytes) and isinstance(value, get_origin(hint) or hint):
-        return value  # it is a Sequence itself
+    if isinstance(value, strings):
+        return value
     if not isinstance(value, list | tuple):
         raise _unfit(value, hint)
     return make([convert(item, room) for item in value])

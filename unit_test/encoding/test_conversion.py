@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import enum
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import date, datetime
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Annotated, Any, NamedTuple, NewType, TypedDict
@@ -271,10 +271,36 @@ def test_the_defaults_that_msgspec_adds_are_counted(monkeypatch: pytest.MonkeyPa
         converter(list[Defaults], lenient=True)([[], [], []])
 
 
-def test_what_fits_its_annotation_stays_whole() -> None:
-    assert converter(Sequence[str])("abc") == "abc"
+@pytest.mark.parametrize(
+    ("hint", "fitting"),
+    [
+        (Sequence[str], ["abc"]),
+        (Iterable[int], [b"abc"]),
+        (Sequence, ["abc", b"abc"]),
+        (Sequence[Any], ["abc", b"abc"]),
+        (Sequence[str | None], ["abc"]),
+        (Sequence[Colour], []),
+        (Sequence[float], []),
+        (list[str], []),
+        (tuple[int, ...], []),
+    ],
+)
+@pytest.mark.parametrize("lenient", [False, True])
+def test_a_string_is_a_collection_only_of_its_own_items(hint, fitting, lenient):
+    convert = converter(hint, lenient=lenient)
+    for value in ("abc", b"abc"):
+        if value in fitting:
+            assert convert(value) is value
+        else:
+            with pytest.raises(ProtocolError, match="is no"):
+                convert(value)
+
+
+def test_only_a_typed_dict_keeps_keys_as_they_came():
     known = TypedDict("known", {"colour": Colour})  # noqa: UP013
-    assert converter(known, lenient=True)({"colour": "red", "more": 1}) == {
-        "colour": Colour.RED,
-        "more": 1,
-    }
+    for hint in (known, known | str | None, Annotated[known | int, "note"]):
+        found = converter(hint, lenient=True)({"colour": "red", "more": 1})
+        assert found == {"colour": Colour.RED, "more": 1}
+    assert converter(dict[int, str] | str, lenient=True)({"1": "a"}) == {1: "a"}
+    by_day = converter(dict[date, int] | str, lenient=True)
+    assert by_day({"2020-01-01": 1}) == {date(2020, 1, 1): 1}
