@@ -71,7 +71,8 @@ class DeclaredError:
         """Return the error that carries an exception."""
         fields = {name: getattr(exception, name) for name in self.hints if hasattr(exception, name)}
         shown = str(exception)
-        # The `args` of these are all arguments of the constructor, also those of a subclass.
+        # The `args` of a dataclass, or of a subclass with its own constructor, may hold values that
+        # the declared class does not name. They are not sent; the client's constructor makes them.
         extends = self._parameters and type(exception).__init__ is not self.kind.__init__
         if extends or hasattr(exception, "__dataclass_fields__"):
             if type(exception).__str__ is BaseException.__str__:
