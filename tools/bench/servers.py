@@ -60,9 +60,7 @@ def serve_libevrpc(work: Work, *, inline: bool, processes: int = 1) -> None:
 
     server = RpcServer("127.0.0.1:0", workers=THREADS, processes=processes)
     server.add_service(Echo(), echo_pb2.DESCRIPTOR.services_by_name["EchoService"], inline=inline)
-    server.start()
-    announce(server.address)
-    server.run()
+    server.run(started=lambda: announce(server.address))
 
 
 def grpc_handlers(echo: Callable[..., Any]) -> Any:

@@ -64,9 +64,7 @@ def main() -> None:
     logging.basicConfig(level="WARNING", stream=sys.stderr)
     spans = {"handshake_timeout_s": 2.0, "half_request_timeout_s": 2.0, "drain_s": 1.0}
     server = server_of({"wires": tuple(sys.argv[1:]), "body_bytes_max": 1 << 20, **spans})
-    server.start()
-    print(f"listening on {server.address}", flush=True)
-    server.run()
+    server.run(started=lambda: print(f"listening on {server.address}", flush=True))
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import subprocess
@@ -87,8 +88,10 @@ def test_an_observer_ends_when_any_of_its_threads_gets_sigterm(tmp_path, program
         observer.first_line()
         process = psutil.Process(observer.pid)
         wait_until(lambda: process.status() == psutil.STATUS_SLEEPING)
-        other = next(each.id for each in process.threads() if each.id != observer.pid)
-        os.kill(other, signal.SIGTERM)  # Linux prefers the thread whose id was named
+        for other in {each.id for each in process.threads()} - {observer.pid}:
+            with contextlib.suppress(ProcessLookupError):  # the thread has ended
+                os.kill(other, signal.SIGTERM)  # Linux prefers the thread whose id was named
+                break
         assert observer.wait() == 0
     finally:
         observer.kill()

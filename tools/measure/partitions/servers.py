@@ -27,9 +27,8 @@ def main() -> None:
     for server in servers:
         server.add_object(Echo(), name=service)
         server.start()
-    sys.stdout.write("listening on " + " ".join(server.address for server in servers) + "\n")
-    sys.stdout.flush()
-    servers[0].run()
+    addresses = " ".join(server.address for server in servers)
+    servers[0].run(started=lambda: print(f"listening on {addresses}", flush=True))
     for server in servers[1:]:
         server.stop(1.0)
 
