@@ -15,6 +15,7 @@ from center.served_snapshot import ServedSnapshot
 from libevrpc import Deferred
 from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2
+from libevrpc.net.inbox import Inbox
 from libevrpc.observe.failures import Throttle, get_logger
 
 log = get_logger(__name__)
@@ -284,7 +285,7 @@ class LongPolls:
         self._clients_max = clients_max
         self._full = Throttle(FULL_LOG_S)
         self._due_s = math.inf  # of the thread; infinity also while it finds that out
-        self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._jobs: Inbox[Callable[[], object] | None] = Inbox()
         self._thread = threading.Thread(target=self._run, name="center-polls", daemon=True)
 
     def start(self) -> None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import os
-import queue
 import random
 import threading
 from collections import deque
@@ -71,6 +70,7 @@ from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.errors import ConfigError, Errno, EvrpcError
 from libevrpc.gen import center_pb2
+from libevrpc.net.inbox import Inbox
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import MonitorPage
@@ -267,7 +267,7 @@ class JobThread:
     ) -> None:
         self._on_done = on_done
         self._at_end = at_end
-        self._jobs: queue.SimpleQueue[Callable[[], Item] | None] = queue.SimpleQueue()
+        self._jobs: Inbox[Callable[[], Item] | None] = Inbox()
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
 
     def start(self) -> None:
@@ -499,7 +499,7 @@ class Runner:
         """Wait for the node's status. On the thread that makes pages; an exception is a 500."""
         from center.monitor import ClusterView  # pages take memory only where they are read
 
-        answers: queue.SimpleQueue[NodeStatus] = queue.SimpleQueue()
+        answers: Inbox[NodeStatus] = Inbox()
         self.request_status(lambda status, _: answers.put(status))
         status = answers.get(timeout=JOIN_S)
         return ClusterView(status, self._snapshot, self._polls.clients, self._overview)

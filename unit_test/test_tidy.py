@@ -176,6 +176,17 @@ def test_no_banned_call() -> None:
     )
 
 
+def test_no_simple_queue_is_read_with_a_time_out() -> None:
+    require_none(
+        [
+            f"{named(path)}:{line}: SimpleQueue.get can miss its time-out: instead, net.inbox.Inbox"
+            for path in sources(*SHIPPED, "samples", "tools")
+            for line, call in calls_of(path)
+            if call == "queue.SimpleQueue" and ".get(timeout" in path.read_text()
+        ]
+    )
+
+
 def test_no_banned_module() -> None:
     require_none(
         [

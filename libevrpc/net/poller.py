@@ -12,12 +12,13 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable
-from queue import Empty, SimpleQueue
+from queue import Empty
 from time import monotonic
 from typing import Any, Protocol
 
 from libevrpc.errors import UsageError
 from libevrpc.native import replaceable
+from libevrpc.net.inbox import Inbox
 
 READ, WRITE = 0x1, 0x4
 """EPOLLIN and EPOLLOUT of <sys/epoll.h>; a library that patches `select` may remove those names."""
@@ -98,7 +99,7 @@ class Poller:
         self.busy_s = 0.0
         self._epoll, self._on_failure = epoll, on_failure
         self._unclaimed: dict[int, float] = {}  # removing a key is atomic
-        self._alarm: SimpleQueue[None] = SimpleQueue()  # a MemoryError can leave an Event locked
+        self._alarm: Inbox[None] = Inbox()  # a MemoryError can leave an Event locked
         self._parked = False
         self._given_back = 0
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.config.settings import ClientSettings, ServerSettings, tls_mode
 from libevrpc.errors import ConfigError, Errno, RpcError
+from libevrpc.net.inbox import Inbox
 from libevrpc.registry.targets import Target
 
 if TYPE_CHECKING:
@@ -226,7 +227,7 @@ def look_up(
     Raises:
         RpcError: the registry has no answer within `wait_s`.
     """
-    answers: queue.SimpleQueue[EndpointSet] = queue.SimpleQueue()
+    answers: Inbox[EndpointSet] = Inbox()
     with closing(open_resolver(target, service, settings)) as resolver:
         resolver.start(lambda found: None if found.remembered else answers.put(found))
         try:

@@ -5,7 +5,6 @@ The results arrive on the background loop and are put into a queue, which those 
 
 from __future__ import annotations
 
-import queue
 import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -22,6 +21,7 @@ from libevrpc.errors import ConfigError, Errno, StatusCode, status_of
 from libevrpc.gen import center_pb2
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.net.dialer import DialOptions, Outcome, Secure, dial_in_background
+from libevrpc.net.inbox import Inbox
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.prpc.codec import encode_request
 
@@ -77,7 +77,7 @@ class CenterLink:
             secure: see `DialOptions`.
         """
         self._on_lost = on_lost
-        self.events: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
+        self.events: Inbox[Callable[[], object]] = Inbox()
         self._loop = acquire_loop()
         self._channels: dict[str, Channel] = {}
         self._options = ConnectionOptions(

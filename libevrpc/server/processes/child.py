@@ -24,6 +24,7 @@ import msgpack
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, RpcError, StatusCode
 from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
+from libevrpc.net.inbox import Inbox
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.exporters import flush_providers
 from libevrpc.observe.failures import get_logger
@@ -90,7 +91,7 @@ class Parent:
         self._sock = sock
         self._lock = threading.Lock()
         self._numbers = itertools.count()
-        self.answers: dict[int, queue.SimpleQueue[tuple[int, Any]]] = {}
+        self.answers: dict[int, Inbox[tuple[int, Any]]] = {}
 
     def send(self, *message: object) -> None:
         """Send a message."""
@@ -113,7 +114,7 @@ class Parent:
 
     def _ask(self, timeout_s: float, question: str, *arguments: object) -> Any:
         number = next(self._numbers)
-        self.answers[number] = queue.SimpleQueue()
+        self.answers[number] = Inbox()
         try:
             self.send(question, number, *arguments)
             code, answer = self.answers[number].get(timeout=timeout_s)

@@ -1,7 +1,7 @@
 """Wait on the main thread without missing a signal.
 
 The kernel may deliver a signal to any thread (signal(7)), and Python runs the handler only on the
-main thread. A main thread that sleeps on a lock is not woken then, so the handler never runs. This
+main thread. A main thread that sleeps on a lock is not woken then, so the handler waits too. This
 does happen when SIGCONT follows SIGTERM at once, as systemd sends them (systemd.kill(5)).
 """
 
@@ -20,6 +20,7 @@ from typing import Any
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import UsageError
+from libevrpc.net.inbox import Inbox
 from libevrpc.server.processes.forks import reset_signals_in_children
 
 _CHECK_MS = 500
@@ -28,25 +29,29 @@ _HANDLER_DELAY_S = 0.1
 
 
 class InterruptibleEvent(threading.Event):
-    """An event whose `wait` lets signal handlers run, and holds no lock that their `set` needs."""
+    """An event for the main thread. A signal handler can run during `wait`, and may call `set`."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._waiters: list[Inbox[None]] = []
 
     def set(self) -> None:
         """Set the flag, and wake the threads that wait."""
         super().set()
-        self._wakeups.put(None)
+        for waiter in self._waiters.copy():
+            waiter.put(None)
 
     def wait(self, timeout: float | None = None) -> bool:
         """Block until the flag is set; return False if `timeout` is over before."""
         until_s = math.inf if timeout is None else monotonic_s() + timeout
-        while not self.is_set() and (left_s := until_s - monotonic_s()) > 0:
-            with contextlib.suppress(queue.Empty):
-                self._wakeups.get(timeout=min(left_s, _HANDLER_DELAY_S))
-                if self.is_set():
-                    self._wakeups.put(None)  # for the next thread that waits
+        waiter: Inbox[None] = Inbox()
+        self._waiters.append(waiter)
+        try:
+            while not self.is_set() and (left_s := until_s - monotonic_s()) > 0:
+                with contextlib.suppress(queue.Empty):
+                    waiter.get(timeout=min(left_s, _HANDLER_DELAY_S))
+        finally:
+            self._waiters.remove(waiter)
         return self.is_set()
 
 
