@@ -172,6 +172,7 @@ class RpcServer:
         self._registration: Registration | None = None
         self._addresses: tuple[str, ...] = ()
         self._stop_now, self._stopped = threading.Event(), InterruptibleEvent()
+        self._threads_in_stop: set[int] = set()
         self._drain_s: float | None = None  # of the first `stop`
         self._own_pages = OwnPages(self.settings, self._read_for_pages, lambda: self._offers)
         self._pages = self._own_pages.pages
@@ -609,14 +610,22 @@ class RpcServer:
         """
         if sys.is_finalizing():  # the server's threads no longer run, so they cannot be waited for
             return
-        if IN_STOP_HOOK.get() is self._hooks:  # it would wait for itself
-            return
+        thread = threading.get_ident()
+        if IN_STOP_HOOK.get() is self._hooks or thread in self._threads_in_stop:
+            return  # a stop hook, or a signal handler during a stop, would wait for itself
         if on_any_loop():
             raise UsageError("stop() waits for the loops: call it on another thread")
         runner = self._threads.runner
         if runner and runner.is_current() and not self._stopped.is_set():
             raise UsageError("stop() waits for the async handlers: await server.stop_async()")
         self._policy.callbacks.excuse_caller()
+        self._threads_in_stop.add(thread)
+        try:
+            self._stop_or_wait(drain_s)
+        finally:
+            self._threads_in_stop.discard(thread)
+
+    def _stop_or_wait(self, drain_s: float | None) -> None:
         with self._change_lock:
             shut_down, self._shut_down = self._shut_down, None
             stopping = self._stopping()

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import resource
 import signal
+import sys
 import threading
+import traceback
 
 import pytest
 
 import libevrpc.grpc
 from libevrpc import RpcServer, UsageError
 from libevrpc.server.processes.signals import InterruptibleEvent, StopSignals
-from unit_test.support.rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S, wait_until
 
 
 def nothing() -> None:
@@ -40,6 +43,29 @@ def test_a_signal_that_another_thread_receives_ends_the_wait() -> None:
         other.join()
 
 
+@contextlib.contextmanager
+def signal_during(function, handler, *, to_main):
+    """Send a signal from another thread, once the main thread is inside a function of this name."""
+    main = threading.get_ident()
+
+    def send():
+        def inside():
+            frames = traceback.walk_stack(sys._current_frames()[main])  # noqa: SLF001
+            return function in [frame.f_code.co_qualname for frame, _ in frames]
+
+        wait_until(inside)
+        signal.pthread_kill(main if to_main else threading.get_ident(), signal.SIGUSR1)
+
+    before = signal.signal(signal.SIGUSR1, lambda *_: handler())
+    sender = threading.Thread(target=send)
+    sender.start()
+    try:
+        yield
+    finally:
+        sender.join()
+        signal.signal(signal.SIGUSR1, before)
+
+
 WAITS = {
     "wait": lambda server: server.rpc_server.wait(),
     "wait with a time-out": lambda server: server.rpc_server.wait(WAIT_S),
@@ -54,17 +80,37 @@ def test_a_programs_own_handler_runs_during_a_wait_for_the_server(wait):
     server = libevrpc.grpc.server()
     server.add_insecure_port("127.0.0.1:0")
     server.start()
-    before = signal.signal(signal.SIGUSR1, lambda *_: server.stop(None))
-    other = threading.Timer(
-        0.05, lambda: signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
-    )
     try:
-        other.start()
-        assert WAITS[wait](server)
+        with signal_during("RpcServer.wait", lambda: server.stop(None), to_main=False):
+            assert WAITS[wait](server)
     finally:
-        other.join()
-        signal.signal(signal.SIGUSR1, before)
         server.stop(None)
+
+
+@pytest.mark.live
+def test_a_wait_for_the_server_keeps_its_time_out_after_a_slow_signal_handler():
+    def slow():
+        handled.append(threading.Event().wait(0.15))
+
+    handled = []
+    with RpcServer("127.0.0.1:0") as server, signal_during("RpcServer.wait", slow, to_main=True):
+        while not handled:
+            assert not server.wait(0.3)
+
+
+@pytest.mark.live
+def test_a_signal_handler_may_stop_a_server_that_its_thread_is_stopping():
+    def stop_again():
+        server.stop()
+        returned.set()
+
+    returned, in_hook = threading.Event(), []
+    server = RpcServer("127.0.0.1:0", on_stop=lambda: in_hook.append(returned.wait(WAIT_S)))
+    server.start()
+    with signal_during("RpcServer._stop", stop_again, to_main=True):
+        server.stop()
+    assert in_hook == [True]
+    assert server.wait(0.0)
 
 
 def test_an_interruptible_event_wakes_all_threads_that_wait(monkeypatch):
