@@ -471,6 +471,10 @@ class Bus:
         router.setsockopt(zmq.RCVHWM, RECEIVED_MAX)
         router.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)
         router.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_TIMEOUT_MS)
+        # A domain makes ZeroMQ refuse its protocols 1.0 and 2.0, also without keys and a handler.
+        # It takes any foreign bytes for those, and libzmq 4.3.5 aborts the process if they arrive
+        # while the socket closes (`process_routing_id_msg` in zmtp_engine.cpp).
+        router.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
         if key_ring is not None:
             if not zmq.has("curve"):
                 raise ConfigError("this ZeroMQ was built without CURVE: no keys can be used")
@@ -480,7 +484,6 @@ class Bus:
             self._poller.register(self._zap, zmq.POLLIN)
             router.setsockopt(zmq.CURVE_SERVER, 1)
             router.setsockopt(zmq.CURVE_SECRETKEY, key_ring.secret)
-            router.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
             router.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # without an answer nothing is accepted
 
     def _listen(self, bind: str) -> None:

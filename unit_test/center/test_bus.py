@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import socket
@@ -280,7 +281,7 @@ def test_junk_is_counted_and_dropped(
         sender.send_multipart([good, b"", good])
         sender.send(good)
         with socket.create_connection(("127.0.0.1", ports[0])) as raw:
-            raw.sendall(os.urandom(2000))  # which may look like messages of an old ZMTP
+            raw.sendall(os.urandom(2000))
             got = received(bus, 2)
         assert [each.from_id for each in got] == [2, 2]
         assert bus.counts.junk >= 3
@@ -288,6 +289,23 @@ def test_junk_is_counted_and_dropped(
     finally:
         sender.close()
         context.term()
+        bus.close()
+
+
+ZMTP_2_GREETING = b"\xff" + bytes(8) + b"\x7f\x01\x05"
+
+
+@pytest.mark.parametrize("first", [b"PRPC", b"GET / ", ZMTP_2_GREETING], ids=["prpc", "http", "2"])
+def test_a_connection_of_another_protocol_is_closed(ports, wakeup, monkeypatch, first):
+    """ZeroMQ would take it for one of its old protocols, and could abort when the port closes."""
+    monkeypatch.setattr(bus_module, "HANDSHAKE_TIMEOUT_MS", int(10_000 * WAIT_S))
+    bus = bus_of(1, ports, wakeup)
+    try:
+        with socket.create_connection(("127.0.0.1", ports[0]), WAIT_S) as sock:
+            sock.sendall(first)
+            with contextlib.suppress(ConnectionResetError), sock.makefile("rb") as received:
+                assert received.read()[:1] in (b"", b"\xff")  # at most its own greeting
+    finally:
         bus.close()
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import zmq
+from launch.process import Process
 
 from libevrpc import RpcServer
 from libevrpc.gen import center_pb2
@@ -239,10 +239,21 @@ def test_a_server_in_place_of_a_center_is_an_error(run: Any, serving: Any) -> No
     assert done.err.endswith("; not a center")
 
 
-def test_the_peer_port_in_place_of_the_client_port_is_explained(run: Any) -> None:
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
-        port = router.bind_to_random_port("tcp://127.0.0.1")
-        done = run("status", f"127.0.0.1:{port}")
+ROUTER = """
+import sys, zmq
+router = zmq.Context().socket(zmq.ROUTER)
+print(router.bind_to_random_port("tcp://127.0.0.1"), flush=True)
+sys.stdin.read()
+"""
+
+
+def test_the_peer_port_in_place_of_the_client_port_is_explained(run: Any, tmp_path: Path) -> None:
+    """A plain ROUTER always greets first. Closing it could abort its process: see `center.bus`."""
+    router = Process([sys.executable, "-c", ROUTER], tmp_path / "router.log").start()
+    try:
+        done = run("status", f"127.0.0.1:{router.first_line()}")
+    finally:
+        router.kill()
     hint = "; this looks like the peer port: centers are asked at their client port"
     assert (done.status, done.err.endswith(hint)) == (1, True)
 
