@@ -87,7 +87,9 @@ class Opened(Plain):
     @libevrpc.on_start
     def open(self):
         if not (pid := os.fork()):
-            if not any(each.status == "LISTEN" for each in psutil.Process().net_connections()):
+            process = psutil.Process()  # psutil 6 has renamed the method
+            connections = getattr(process, "net_connections", None) or process.connections
+            if not any(each.status == "LISTEN" for each in connections()):
                 note("portless")
             os._exit(0)
         os.waitpid(pid, 0)
