@@ -159,6 +159,7 @@ class WaitingClients:
         with self._lock:
             snapshot, urgent = self._snapshot(), []
             compared, self._compared = self._compared, snapshot.stamp
+            gains_leader = snapshot.has_leader and not self._has_leader
             self._note_leader(snapshot, now_s)
             changed = [v for k, v in self._by_service.items() if snapshot.has_changed(k, compared)]
             for poll in chain(self._ahead, *changed):
@@ -171,6 +172,10 @@ class WaitingClients:
             if len(self._in_turn) <= TURN_CLIENTS:  # so few need not wait for a turn
                 urgent += [e for e in self._in_turn if snapshot.has_changed(e.service, e.stamp)]
             self._ahead = {each: None for each in self._ahead if snapshot.is_behind(each.stamp)}
+            if gains_leader and self._ahead:
+                # If all disks are old, the leader must learn of the clients' map. Only a request
+                # to a center with a leader reports that, so one client is made to ask again.
+                urgent.append(max(self._ahead, key=lambda each: each.stamp))
             urgent = self._take(urgent)
             self._pace(len(self._in_turn))
         self._answer(urgent)

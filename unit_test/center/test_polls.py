@@ -137,6 +137,21 @@ def test_a_short_election_answers_no_client(
     assert waiting.answer().map
 
 
+def test_a_new_leader_makes_the_client_with_the_newest_map_ask_again(center, monkeypatch) -> None:
+    """Only a request to a center with a leader shows that the disks of all centers are old."""
+    monkeypatch.setattr(long_polls, "LEADERLESS_S", LONG_S)
+    center.publish(snapshot_of(1, State.LOOKING))
+    center.settle()
+    waiting = {version: center.ask(version, wait_s=LONG_S)[0] for version in (1, 7, 5)}
+    for state in (State.OBSERVING, State.LEADING, State.LEADING):
+        center.publish(snapshot_of(1, state))
+        center.settle()
+        answered = [version for version, each in waiting.items() if not each.replies.empty()]
+        assert answered == [7] * (state is State.LEADING)
+    answer = waiting[7].answer()
+    assert (answer.map, answer.not_ready) == (b"", False)
+
+
 def test_too_many_are_asked_to_back_off_and_the_log_says_so(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
