@@ -38,10 +38,7 @@ def main() -> None:
         report_s=float(settings[0]),
     )
     server.add_object(Work())
-    server.start()
-    sys.stdout.write(f"listening on {server.address}\n")
-    sys.stdout.flush()
-    server.run()
+    server.run(started=lambda: print(f"listening on {server.address}", flush=True))  # noqa: T201
 
 
 if __name__ == "__main__":

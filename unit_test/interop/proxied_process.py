@@ -24,10 +24,7 @@ def main() -> None:
     logging.basicConfig(level="INFO", stream=sys.stderr)
     server = RpcServer(listen, threads=1, **json.loads(settings))
     server.add_service(Telling())
-    server.start()
-    sys.stdout.write(f"listening on {server.address}\n")
-    sys.stdout.flush()
-    server.run()
+    server.run(started=lambda: print(f"listening on {server.address}", flush=True))  # noqa: T201
 
 
 if __name__ == "__main__":

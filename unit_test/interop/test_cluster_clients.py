@@ -69,7 +69,9 @@ def test_clients_follow_centers_that_lost_their_disks_to_the_servers_of_now(
 ) -> None:
     with client_of(cluster) as client:
         client.call("Echo.pid")
-        shutil.copytree(cluster.folder / "client-state", cluster.folder / "older-state")
+        state = cluster.folder / "client-state"  # written later, through a file with a suffix
+        wait_until(lambda: any(not each.suffix for each in state.glob("map-*")))
+        shutil.copytree(state, cluster.folder / "older-state", ignore=shutil.ignore_patterns("*.*"))
         for center in cluster.ids:
             cluster.kill(center)
             shutil.rmtree(cluster.folder / f"data-{center}")

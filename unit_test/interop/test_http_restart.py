@@ -27,9 +27,7 @@ class Work:
         return number
 server = RpcServer(sys.argv[1], threads=1)
 server.add_object(Work())
-server.start()
-print("listening on", server.address, flush=True)
-server.run()
+server.run(started=lambda: print("listening on", server.address, flush=True))
 """
 
 

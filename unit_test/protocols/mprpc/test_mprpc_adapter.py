@@ -228,9 +228,7 @@ from libevrpc import RpcServer
 from unit_test.support.rpc import ECHO, EchoHandler
 server = RpcServer("127.0.0.1:0")
 server.add_service(EchoHandler(), ECHO)
-server.start()
-print(server.address, flush=True)
-server.run()
+server.run(started=lambda: print(server.address, flush=True))
 """
 
 
