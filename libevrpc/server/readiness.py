@@ -20,12 +20,17 @@ CHECK_MIN_S = 3.0
 """A check that takes longer than both of these counts as failed until it returns."""
 
 
+class CheckFailedError(Exception):
+    """Raised by a check of our own; its text alone is logged as the reason."""
+
+
 class Readiness:
     """See the module. The check runs on the thread `libevrpc-ready`. Thread-safe.
 
     Args:
         check: None: only `set` decides.
         on_change: called after each change of `ready`.
+        name: of the check, for the log.
 
     Raises:
         UsageError: the check is no function.
@@ -34,11 +39,13 @@ class Readiness:
         wanted: the last value of `set`.
     """
 
-    def __init__(self, check: ReadyCheck | None, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, check: ReadyCheck | None, on_change: Callable[[], None], name: str = "ready_check"
+    ) -> None:
         if check is not None and not callable(check):
             raise UsageError(f"ready_check = {check!r}: pass a function without parameters")
         self.wanted = True
-        self._check, self._on_change = check, on_change
+        self._check, self._on_change, self._name = check, on_change, name
         self._passed: bool | None = None if check else True  # None: it has not run yet
         self._stopped = threading.Event()
 
@@ -54,10 +61,16 @@ class Readiness:
             log.warning("set_ready(%s)", ready)
             self._on_change()
 
-    def start(self, every_s: float, wait_for: Callable[[Awaitable[object]], object]) -> None:
-        """Begin to call the check; `wait_for` returns the result of an async one. Once."""
+    def start(
+        self, every_s: float, wait_for: Callable[[Awaitable[object]], object], limit_s: float = 0.0
+    ) -> None:
+        """Begin to call the check; `wait_for` returns the result of an async one. Once.
+
+        A check that runs for `limit_s` counts as failed; 0: see `CHECK_MIN_S`.
+        """
         if self._check is not None:
-            arguments = self._check, every_s, wait_for
+            limit_s = limit_s or max(CHECK_MIN_S, CHECK_PERIODS_MAX * every_s)
+            arguments = self._check, every_s, limit_s, wait_for
             threading.Thread(
                 target=self._run, args=arguments, name="libevrpc-ready", daemon=True
             ).start()
@@ -67,9 +80,12 @@ class Readiness:
         self._stopped.set()
 
     def _run(
-        self, check: ReadyCheck, every_s: float, wait_for: Callable[[Awaitable[object]], object]
+        self,
+        check: ReadyCheck,
+        every_s: float,
+        limit_s: float,
+        wait_for: Callable[[Awaitable[object]], object],
     ) -> None:
-        limit_s = max(CHECK_MIN_S, CHECK_PERIODS_MAX * every_s)
         while not self._stopped.is_set():
             overdue = threading.Timer(limit_s, self._note, [f"it has run for {limit_s:g} s"])
             overdue.daemon = True
@@ -79,6 +95,8 @@ class Readiness:
                 if inspect.isawaitable(result):
                     result = wait_for(result)
                 failure = "" if result else f"it has returned {result!r}"
+            except CheckFailedError as exc:
+                failure = str(exc)
             except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the checks
                 failure = f"it has raised {exc!r}"
             overdue.cancel()
@@ -92,7 +110,7 @@ class Readiness:
         if passed == self._passed or self._stopped.is_set():
             return
         if failure:
-            log.warning("not ready, ready_check fails: %s", one_line(failure))
+            log.warning("not ready, %s fails: %s", self._name, one_line(failure))
         elif passed is not None:
-            log.warning("ready_check passes again")
+            log.warning("%s passes again", self._name)
         self._on_change()

@@ -13,7 +13,7 @@ from libevrpc.balancing.tags import FIXED_WEIGHT, share_tag
 from libevrpc.config.settings import ServerSettings, spelled_tags
 from libevrpc.errors import ConfigError
 from libevrpc.net.dialer import resolve
-from libevrpc.registry.base import Announcement, Registrar, open_registrar
+from libevrpc.registry.base import Announcement, LoadSample, Registrar, open_registrar
 from libevrpc.registry.targets import Target, parse_targets
 from libevrpc.server.calls.offers import Offer
 from libevrpc.server.monitoring.statistics import LoadSampler, ServerStatistics
@@ -58,7 +58,8 @@ class Registration:
     Args:
         settings: with the registry targets and the address to advertise.
         listen_address: the first address that the server listens on.
-        statistics: returns the counters from which the load is computed.
+        statistics: returns the counters from which the load is computed; None for a server that is
+            another program, whose load is not known.
         by_service: returns the calls and errors of each service.
         loopback: the server listens on loopback addresses only, whatever their names.
 
@@ -70,7 +71,7 @@ class Registration:
         self,
         settings: ServerSettings,
         listen_address: str,
-        statistics: Callable[[], ServerStatistics],
+        statistics: Callable[[], ServerStatistics] | None,
         by_service: Callable[[], Mapping[str, tuple[int, int]]] = dict,
         *,
         loopback: bool = False,
@@ -82,17 +83,18 @@ class Registration:
             self._address = advertised_address(address, each, loopback=loopback)
         self._registrars = [open_registrar(each, settings) for each in targets]
         self._tags: tuple[str, ...] = ()
-        self._samples = [
-            LoadSampler(statistics, settings.workers, by_service).sample for _ in targets
+        self._samples: list[Callable[[], LoadSample]] = [
+            LoadSampler(statistics, settings.workers, by_service).sample if statistics else _no_load
+            for _ in targets
         ]
 
-    def start(self, offers: Mapping[str, Offer], standing: Standing) -> None:
+    def start(self, offers: Mapping[str, Offer | None], standing: Standing) -> None:
         """Announce the server with its services, and report its load from now on."""
         announcement = self._announcement(offers, standing)
         for registrar, sample in zip(self._registrars, self._samples, strict=True):
             registrar.start(announcement, sample)
 
-    def update(self, offers: Mapping[str, Offer], standing: Standing) -> None:
+    def update(self, offers: Mapping[str, Offer | None], standing: Standing) -> None:
         """Announce a change."""
         announcement = self._announcement(offers, standing)
         for registrar in self._registrars:
@@ -110,7 +112,7 @@ class Registration:
         for thread in others:
             thread.join()
 
-    def _announcement(self, offers: Mapping[str, Offer], standing: Standing) -> Announcement:
+    def _announcement(self, offers: Mapping[str, Offer | None], standing: Standing) -> Announcement:
         settings = standing.settings
         for tag in settings.tags if settings.tags != self._tags else ():
             if any(map(str.isspace, tag)):
@@ -139,30 +141,42 @@ class Registration:
         )
 
 
+def _no_load() -> LoadSample:
+    return LoadSample(0.0, 0.0, 0, 0, 0.0, 0)
+
+
 def _withdraw(registrar: Registrar) -> None:
     registrar.withdraw(_WITHDRAW_S)
     registrar.close()
 
 
-def _methods_of(offers: Mapping[str, Offer]) -> Iterator[str]:
+def _methods_of(offers: Mapping[str, Offer | None]) -> Iterator[str]:
     """Yield ``pkg.Service/Method`` of each method."""
     for service, offer in offers.items():
-        yield from (f"{service}/{name}" for name in offer.methods_by_name)
+        if offer is not None:  # the methods of another program are not known
+            yield from (f"{service}/{name}" for name in offer.methods_by_name)
 
 
-def advertised_address(address: str, target: Target, *, loopback: bool = False) -> str:
+def advertised_address(
+    address: str,
+    target: Target,
+    *,
+    loopback: bool = False,
+    fix: str = "set advertise = HOST:PORT to",
+) -> str:
     """Return the address for clients.
 
     Args:
         address: of the server.
         target: the registry.
         loopback: the server is reachable by loopback alone, whatever the name in `address`.
+        fix: how an error's advice begins.
 
     Raises:
         ConfigError: a wildcard, or loopback although the registry is on another machine.
     """
     endpoint = parse_endpoint(address)
-    hint = "; set advertise = HOST:PORT to what clients can dial"
+    hint = f"; {fix} what clients can dial"
     if _is_unspecified(endpoint.host):
         raise ConfigError(f"cannot advertise {address}: it means every interface{hint}")
     if loopback or _is_local(endpoint.host):

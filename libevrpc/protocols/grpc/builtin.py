@@ -155,7 +155,7 @@ def respond(context: AdapterContext, path: str, request: bytes) -> bytes:
 
 
 @cache
-def _health_service() -> ServiceDescriptor:
+def health_service() -> ServiceDescriptor:
     """Describe the health service by its real name, so that grpcurl can call it."""
     text = str(FileDescriptorProto.FromString(health_pb2.DESCRIPTOR.serialized_pb))
     pool = DescriptorPool()
@@ -175,7 +175,7 @@ def _with_imports(roots: Iterable[FileDescriptor]) -> dict[str, FileDescriptor]:
 
 
 def _reflect(context: AdapterContext, query: Query) -> Answer:
-    offers = {HEALTH: _health_service(), **context.services()}.values()
+    offers = {HEALTH: health_service(), **context.services()}.values()
     services = [each for each in offers if isinstance(each, ServiceDescriptor)]
     answer, kind = Answer(host=query.host, query=query), query.WhichOneof("kind")
     if kind == "services":
