@@ -43,7 +43,7 @@ help:
 	@echo 'make ladder    processor time of a call with each feature, beside grpcio (in a venv of its own)'
 	@echo 'make bench     that, and calls per second under load beside other frameworks'
 	@echo 'make sim       simulated clusters: SEEDS=$(SEEDS)'
-	@echo 'make services  Debian packages that further tests need'
+	@echo 'make services  Debian packages and other programs that further tests need'
 	@echo 'make install   the program under PREFIX=$(PREFIX)'
 	@echo 'make clean     remove what was built'
 

@@ -13,7 +13,8 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
 LARGE_BYTES = 128 * 1024
 """Larger blocks are mapped separately, so that they can be returned to the system."""
 BLOCKS_PER_CONNECTION = 100
-"""Python's memory blocks for a waiting client or a reporting server; about 70 were measured."""
+"""Python's memory blocks for a waiting client or a reporting server; about 70 were measured.
+An xDS client has about 180, and counts twice."""
 
 
 def keep_one_heap() -> None:

@@ -43,7 +43,11 @@ _DEPARTED = "STOPPED: it left on purpose. LOST: it crashed, or no longer reports
 
 
 class ClusterView:
-    """The cluster as one center sees it at one moment."""
+    """The cluster as one center sees it at one moment.
+
+    Args:
+        xds_streams: how many are open here; None: the center answers no xDS.
+    """
 
     def __init__(
         self,
@@ -51,7 +55,9 @@ class ClusterView:
         snapshot: ServedSnapshot,
         clients: WaitingClients,
         overview: Overview,
+        xds_streams: int | None = None,
     ) -> None:
+        self._xds_streams = xds_streams
         self._status, self._map, self._overview = status, snapshot.map, overview
         self._clients, self._refused = clients.polls(), clients.refused
         self._services = overview.services(snapshot.map)
@@ -88,6 +94,8 @@ class ClusterView:
         yield single("center_report_age_max_seconds", "Exact only at the leader", oldest_s)
         yield single("center_clients", "Clients that wait for maps here", len(self._clients))
         yield single("center_clients_refused_total", "Long-polls over clients_max", self._refused)
+        if self._xds_streams is not None:
+            yield single("center_xds_streams", "Streams of xDS clients here", self._xds_streams)
         services, waiting = self._services.items(), Counter(each.service for each in self._clients)
         by_state = {
             (name, state): each.servers[state] for name, each in services for state in STATES
@@ -134,6 +142,8 @@ class ClusterView:
         here = "Those that get their maps from this center."
         if self._refused:
             here += f" {self._refused} requests found no place to wait (clients_max)."
+        if self._xds_streams is not None:
+            here += f" {self._xds_streams} streams of xDS clients are open besides."
         tables = (
             self._service_table("services", self._services),
             self._centers(),

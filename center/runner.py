@@ -4,8 +4,9 @@ The thread `center-main` owns the node and every ZeroMQ socket. Slow work is don
 no heartbeat is late: `center-disk` writes the record, `center-plan` makes maps, `center-read`
 decodes large ones, `center-ask` asks silent centers for their list, `center-dial-N` connects to
 servers, `center-lookup-HOST` resolves a name, `center-polls` answers waiting clients,
-`center-overview` collects figures from the other centers. The loops of an `RpcServer` answer all
-other requests from a snapshot. These threads reach the node by its `Mailbox`.
+`center-overview` collects figures from the other centers, `libevrpc-asyncio` serves xDS clients.
+The loops of an `RpcServer` answer all other requests from a snapshot. These threads reach the node
+by its `Mailbox`.
 """
 
 from __future__ import annotations
@@ -77,6 +78,7 @@ from libevrpc.protocols.http.pages import MonitorPage
 
 if TYPE_CHECKING:
     from center.monitor import ClusterView
+    from center.xds.service import Discovery
 
 __all__ = ["JobThread", "Mailbox", "ReadMap", "Runner", "StatusRequest", "timing_of"]
 
@@ -408,6 +410,7 @@ class Runner:
             with settings.located("data_dir"):
                 self._node = self._make_node(data_dir, new_cluster)
             self._polls = LongPolls(self.snapshot, settings.clients_max)
+            self._xds = self._make_xds() if settings.xds else None
             self._server = self._make_server()
         except BaseException:
             self._store.close()
@@ -451,10 +454,16 @@ class Runner:
             new_cluster=new_cluster,
         )
 
+    def _make_xds(self) -> Discovery:
+        from center.xds.service import Discovery  # it loads asyncio, which takes memory
+
+        return Discovery(self.snapshot, self.give_way, self._settings.clients_max)
+
     def _make_server(self) -> RpcServer:
         settings = self._settings
         has_http = find_spec("httptools") is not None  # of the extra `http`
-        server = RpcServer(
+        make: Callable[..., RpcServer] = RpcServer if self._xds is None else self._xds.make_server
+        server = make(
             format_address(settings.client_bind or self._me.host, self._me.client_port),
             threads=settings.threads,
             workers=1,
@@ -481,7 +490,7 @@ class Runner:
             inline_warn_s=HELD_WARN_S,
             slow_call_s=2 * WAIT_MAX_S,
         )
-        service = CenterService(self.snapshot, self._polls, self, self._figures)
+        service = CenterService(self.snapshot, self._polls, self, self._figures, xds=settings.xds)
         server.add_service(service, inline=True)
         server.add_service({"Figures": self._overview.answer}, OVERVIEW, inline=True)
         if has_http:
@@ -502,7 +511,8 @@ class Runner:
         answers: Inbox[NodeStatus] = Inbox()
         self.request_status(lambda status, _: answers.put(status))
         status = answers.get(timeout=JOIN_S)
-        return ClusterView(status, self._snapshot, self._polls.clients, self._overview)
+        streams = None if self._xds is None else self._xds.streams
+        return ClusterView(status, self._snapshot, self._polls.clients, self._overview, streams)
 
     def _page(self, request: HttpRequest) -> HttpReply:
         return self._view().page(request, self._history, self._server.pages.menu)
@@ -529,8 +539,8 @@ class Runner:
         return self._failure is not None
 
     def connections(self) -> int:
-        """Return how many connections the client port has."""
-        return self._server.statistics().connections
+        """Return how many connections the client port has; an xDS stream counts as another one."""
+        return self._server.statistics().connections + (self._xds.streams if self._xds else 0)
 
     def submit(self, event: Event) -> bool:
         """Pass an event of a server to the node; return False if too many wait."""
@@ -641,7 +651,7 @@ class Runner:
         """Send servers and clients to other centers, since the node has ended."""
         self._snapshot = replace(self._snapshot, state=State.LOOKING, leader=None)
         if self._started.is_set() and not self._stopping:
-            self._polls.snapshot_changed()
+            self._snapshot_changed()
             self._server.stop(0.0)
 
     def _open_and_serve(self) -> None:
@@ -738,7 +748,7 @@ class Runner:
                     self._history.add_role(action)
                     self._snapshot = replace(self._snapshot, state=state, leader=leader)
                     self._status = None  # it may claim to lead in an epoch that has ended
-                    self._polls.snapshot_changed()
+                    self._snapshot_changed()
                 case Log(level, text):
                     log.log(_LEVELS[level], "%s", text)
                     self._history.add_message(level.name, text)
@@ -779,8 +789,13 @@ class Runner:
     def _serve_map(self, read: ReadMap) -> None:
         if read.map is not None and read.record.stamp > self._snapshot.stamp:
             self._snapshot = self._snapshot.with_map(read.map, read.record)
-            self._polls.snapshot_changed()
+            self._snapshot_changed()
             self._polls.post(partial(self._history.add_map, read.map))  # after the clients
+
+    def _snapshot_changed(self) -> None:
+        self._polls.snapshot_changed()
+        if self._xds is not None:
+            self._xds.snapshot_changed()
 
 
 def _require_same_list(record: Record, voters: Voters, folder: Path) -> None:

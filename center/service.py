@@ -104,6 +104,7 @@ class CenterService:
         node: the node's thread.
         figures: the figures of the servers that report here.
         clock: returns the time by which `polls` goes.
+        xds: the center answers xDS too.
     """
 
     DESCRIPTOR = center_pb2.DESCRIPTOR.services_by_name["Center"]
@@ -115,7 +116,10 @@ class CenterService:
         node: NodeHandle,
         figures: Figures,
         clock: Callable[[], float] = monotonic_s,
+        *,
+        xds: bool = False,
     ) -> None:
+        self._xds = xds
         self._snapshot = snapshot
         self._polls = polls
         self._node = node
@@ -130,6 +134,7 @@ class CenterService:
             not_ready=not snapshot.has_leader,
             centers=snapshot.centers,
             cluster_id=snapshot.cluster_id,
+            xds=self._xds,
         )
 
     def places(self, request: center_pb2.PlacesRequest) -> center_pb2.PlacesResponse:

@@ -38,7 +38,7 @@ class CenterConfig:
     @property
     def warnings(self) -> tuple[str, ...]:
         """What works but may surprise, for the log."""
-        return tuple(self.centers.warnings())
+        return (*self.centers.warnings(), *xds_warnings(self.settings))
 
     def runner(self, on_end: Callable[[], object] | None = None) -> Runner:
         """Create the center; see `Runner`.
@@ -138,6 +138,24 @@ def check_security(centers: CentersList, settings: CenterSettings) -> None:
         host = getattr(settings, key)
         if host and not is_loopback(host):
             raise ConfigError(f"{key} = {host}: reachable from other machines,{hint}")
+
+
+def xds_warnings(settings: CenterSettings) -> list[str]:
+    """Return what is amiss with the admission of xDS clients, which cannot send a token."""
+    asks = (
+        settings.tls_ca_file and tls_mode(settings) != "off" and settings.tls_client_cert != "off"
+    )
+    if settings.xds and settings.token_file and not asks:
+        return [
+            "xds: gRPC's clients cannot send the token, and this center asks for no client"
+            " certificate (tls_ca_file); only a proxy that adds the token gets them in"
+        ]
+    if settings.xds and asks and not settings.token_file:
+        return [
+            "xds: without token_file, the certificate of an xDS client also lets it register and"
+            " withdraw servers"
+        ]
+    return []
 
 
 def local_hosts(hosts: Collection[str]) -> set[str]:

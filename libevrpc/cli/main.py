@@ -25,6 +25,7 @@ from libevrpc.cli import (
     serve,
     status,
     steer,
+    xds,
 )
 from libevrpc.cli.arguments import Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
@@ -54,6 +55,7 @@ COMMANDS: dict[str, tuple[Command, str]] = {
     "weight": (steer.WEIGHT, "set the weight of a running server"),
     "share": (steer.SHARE, "give a running server a fixed share of the calls, as for a canary"),
     "register": (register, "keep a server of another language in a registry while it is healthy"),
+    "xds": (xds, "print the bootstrap file with which gRPC's own clients ask the centers"),
     "registry": (registry, "run an HTTP registry for servers of libevrpc, TinyRPC and gee-rpc"),
     "keygen": (keygen, "make the key of a center, or the token of a cluster"),
     "gen": (gen, "write messages, typed clients and service bases for .proto files"),

@@ -472,8 +472,12 @@ class CenterSettings(Settings):
     log_level: str = rules.log_level()
     clients_max: int = rules.count(
         20_000,
-        "clients that may wait here for a change; further ones ask again every 5 s",
+        "clients that may wait here for a change; further ones ask again every 5 s. As many xDS"
+        " streams may be open besides",
         at_most=400_000,
+    )
+    xds: bool = rules.setting(
+        False, "answer gRPC's own clients by xDS, on the port for servers and clients"
     )
 
     def _check_together(self) -> None:

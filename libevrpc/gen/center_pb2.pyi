@@ -11,14 +11,16 @@ class CentersRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class CentersResponse(_message.Message):
-    __slots__ = ("not_ready", "centers", "cluster_id")
+    __slots__ = ("not_ready", "centers", "cluster_id", "xds")
     NOT_READY_FIELD_NUMBER: _ClassVar[int]
     CENTERS_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    XDS_FIELD_NUMBER: _ClassVar[int]
     not_ready: bool
     centers: _containers.RepeatedScalarFieldContainer[str]
     cluster_id: str
-    def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[str] = ...) -> None: ...
+    xds: bool
+    def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[str] = ..., xds: _Optional[bool] = ...) -> None: ...
 
 class PlacesRequest(_message.Message):
     __slots__ = ("address",)

@@ -12,7 +12,7 @@ import os
 import socket
 import ssl
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from time import monotonic
 from typing import IO, Any
 
@@ -252,15 +252,20 @@ class AcceptedSocket(TlsSocket):
 class ServerTls:
     """The TLS of one server. Thread-safe.
 
+    Args:
+        alpn: the protocols to offer, the preferred one first; empty: as `alpn_names` has them.
+
     Raises:
         ConfigError: a file or the context is wrong.
     """
 
-    def __init__(self, settings: ServerSettings, given: ssl.SSLContext | None) -> None:
+    def __init__(
+        self, settings: ServerSettings, given: ssl.SSLContext | None, alpn: Sequence[str] = ()
+    ) -> None:
         if given is None and not settings.tls_cert_file:
             raise ConfigError(f"tls = {settings.tls}: needs tls_cert_file, or an ssl_context")
         self.required = settings.tls != "optional"
-        self.context = _contexts(settings, given, ssl.PROTOCOL_TLS_SERVER)
+        self.context = _contexts(settings, given, ssl.PROTOCOL_TLS_SERVER, alpn)
         wish = settings.tls_client_cert
         asks = bool(settings.tls_ca_file) if wish == "auto" else wish != "off"
         least = ssl.CERT_OPTIONAL if wish == "optional" else ssl.CERT_REQUIRED
@@ -331,12 +336,12 @@ class ClientTls:
 
 
 def _contexts(
-    settings: ClientSettings | ServerSettings, given: Any, protocol: Any
+    settings: ClientSettings | ServerSettings, given: Any, protocol: Any, alpn: Sequence[str] = ()
 ) -> Reloading[ssl.SSLContext]:
     """Return what returns the context for each new connection."""
     if given is None:
         paths = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
-        return Reloading("certificate", paths, lambda: _load(settings, protocol))
+        return Reloading("certificate", paths, lambda: _load(settings, protocol, alpn))
     if not isinstance(given, ssl.SSLContext) or given.protocol not in (protocol, ssl.PROTOCOL_TLS):
         raise ConfigError(f"argument ssl_context: must be an ssl.SSLContext({protocol.name})")
     return Reloading("certificate", (), lambda: given)
@@ -386,11 +391,13 @@ def _nameless_file() -> IO[bytes]:
     return tempfile.TemporaryFile(buffering=0, dir=folder)
 
 
-def _load(settings: ClientSettings | ServerSettings, protocol: Any) -> ssl.SSLContext:
+def _load(
+    settings: ClientSettings | ServerSettings, protocol: Any, alpn: Sequence[str] = ()
+) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)  # TLS 1.2 or later
     context.options |= ssl.OP_NO_RENEGOTIATION
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        context.set_alpn_protocols(alpn_names(getattr(settings, "wires", ())))
+        context.set_alpn_protocols(alpn or alpn_names(getattr(settings, "wires", ())))
     elif getattr(settings, "wire", "") == "grpc":
         context.set_alpn_protocols(["h2"])
     cert, key, issuers = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file

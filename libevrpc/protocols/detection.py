@@ -56,6 +56,10 @@ class AdapterContext:
     takes_http2_metadata: bool = True
 
 
+class NotAcceptingError(ProtocolError):
+    """Raised by an adapter's `open`: the connection is closed, and its peer is not at fault."""
+
+
 class Probe(Enum):
     """Whether the first bytes of a message are a protocol's."""
 

@@ -207,8 +207,11 @@ class Callee(Protocol):
         shape: the signature of a plain object's method; None for protobuf services.
         decode: makes the handler's arguments of request bytes and content type; raises RpcError.
         encode: makes reply bytes of the handler's result and content type; raises RpcError.
+        admits_certificates: a caller without a token may call it if it has a client certificate.
+            Only for a stream of requests, since the server checks that before any message is kept.
     """
 
+    admits_certificates: bool
     service: str
     method: str
     shape: ObjectShape | None

@@ -71,7 +71,8 @@ class TokenWatch:
                 session.calls.screens = True
             peer.revoked_s = min(peer.revoked_s, now_s) if revoked else inf
             for call in list(session.calls.in_flight.values()) if peer.token_name is None else ():
-                if is_revoked(call.request.token or b"", call.token_name):
+                by_certificate = call.entry.admits_certificates and call.request.token is None
+                if not by_certificate and is_revoked(call.request.token or b"", call.token_name):
                     self._calls[call] = earlier.get(call, now_s)
 
     def _end_drained(self, now_s: float) -> None:

@@ -16,7 +16,7 @@ from libevrpc.net.pieces import LONG_BYTES
 from libevrpc.net.poller import Poller
 from libevrpc.net.transport import Transport
 from libevrpc.observe.failures import Throttle, get_logger
-from libevrpc.protocols.detection import ProtocolAdapter
+from libevrpc.protocols.detection import NotAcceptingError, ProtocolAdapter
 from libevrpc.protocols.engine import IDLE, Outcome, PlainFrames, ServerEngine
 from libevrpc.protocols.events import (
     Broken,
@@ -239,7 +239,8 @@ class Session(SessionCore):
         page.start(binding.poster(answer), port_of(self.transport.sock))
 
     def _break(self, error: ProtocolError, notified: bool = False) -> None:
-        log.warning("closing peer=%s: %s", self.transport.peer, error)
+        write = log.debug if isinstance(error, NotAcceptingError) else log.warning
+        write("closing peer=%s: %s", self.transport.peer, error)
         self.transport.uncork()
         (self.transport.finish if notified else self.transport.close)(str(error))
 

@@ -42,6 +42,7 @@ SOURCES = (
     Source("libevrpc/proto/lars.proto", "libevrpc/lars.proto", "libevrpc/gen"),
     Source("libevrpc/proto/health.proto", "libevrpc/health.proto", "libevrpc/gen"),
     Source("libevrpc/proto/reflection.proto", "libevrpc/reflection.proto", "libevrpc/gen"),
+    Source("libevrpc/proto/xds.proto", "libevrpc/xds.proto", "libevrpc/gen"),
     Source("samples/lars_echo/echo_message.proto", "echo_message.proto", "samples/lars_echo"),
     Source("samples/echo/echo.proto", "echo.proto", "samples/echo"),
     Source("samples/mprpc_user/fixbug.proto", "fixbug.proto", "samples/mprpc_user"),

@@ -25,6 +25,8 @@ packages=(
   haproxy
   prometheus            # scrapes a cluster: unit_test/center/test_services.py
 )
+command -v npm >/dev/null || packages+=(npm)  # with Node, for its gRPC client: tools/launch/xds
+services=$(cd "$(dirname "$0")/../.." && pwd)/.services
 
 fail() { echo "make services: $*" >&2; exit 1; }
 
@@ -42,12 +44,23 @@ disable_units_of() {
 
 # Debian has no Consul. Its tests are skipped without it, so a failure here ends nothing.
 install_consul() {
-  local prefix
-  prefix=$(cd "$(dirname "$0")/../.." && pwd)/.services/consul  # tools/launch/consul.py looks here
+  local prefix=$services/consul  # tools/launch/consul.py looks here
   if [ -x "$prefix/bin/consul" ]; then return; fi
   command -v micromamba >/dev/null &&
     timeout 180 micromamba create -q -y -p "$prefix" --override-channels -c conda-forge consul=1.7 ||
     echo "make services: Consul needs micromamba and conda-forge; its tests will be skipped" >&2
+}
+
+# The messages of xDS are the tests' oracle. They stay out of the venv, where their folder `google`
+# would replace files of googleapis-common-protos.
+install_xds() {
+  local prefix=$services/xds  # tools/launch/xds/clients.py looks here
+  [ -d "$prefix/node_modules/@grpc/grpc-js-xds" ] ||
+    npm install --silent --prefix "$prefix" --ignore-scripts --no-audit --no-fund \
+      @grpc/grpc-js@1.14 @grpc/grpc-js-xds@1.14 || fail "npm cannot install @grpc/grpc-js-xds"
+  [ -d "$prefix/python/envoy" ] ||
+    python3 -m pip install --quiet --no-deps --no-compile --target "$prefix/python" xds-protos==1.85.0 ||
+    fail "pip cannot install xds-protos"
 }
 
 missing=()
@@ -57,7 +70,7 @@ for package in "${packages[@]}"; do
 done
 if [ "${1-}" = --missing ]; then echo "${missing[@]}"; exit; fi
 install_consul
-if [ ${#missing[@]} = 0 ]; then echo "installed already: ${packages[*]}"; exit; fi
+if [ ${#missing[@]} = 0 ]; then install_xds; echo "installed already: ${packages[*]}"; exit; fi
 command -v apt-get >/dev/null || fail "no apt-get here: install these yourself: ${missing[*]}"
 [ "$(id -u)" = 0 ] || fail "only root can install ${missing[*]}: run sudo make services"
 
@@ -82,3 +95,4 @@ for try in 1 2 3; do
 done
 patiently install -y --no-install-recommends "${missing[@]}" || fail "apt-get install failed"
 for package in "${missing[@]}"; do disable_units_of "$package"; done
+install_xds

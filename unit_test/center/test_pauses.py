@@ -11,6 +11,8 @@ from types import SimpleNamespace
 import pytest
 from launch.centers import ask
 from launch.process import closed_address, free_ports
+from launch.xds.clients import SERVICE, named_server
+from launch.xds.stream import AdsStream, StreamEndedError
 
 from center import memory, overview, precedence
 from center.embed import CenterNode
@@ -64,6 +66,26 @@ def test_waiting_clients_leave_no_cycles(tmp_path, garbage):
                 sock.sendall(bytes(encode_request("evrpc.Center", "Pull", 1, body, timeout_ms=0)))
             assert sock.recv(4) == b"PRPC"
         wait_until(lambda: samples(node.address)["center_clients",] == 0)
+        assert max(garbage.found().values(), default=0) < CLIENTS / 4
+
+
+@pytest.mark.live
+def test_xds_streams_leave_no_cycles(tmp_path, garbage):
+    peer_port, port = free_ports(2)
+    (tmp_path / "list").write_text(f"1 127.0.0.1 {peer_port} {port}\n")
+    node = CenterNode(1, tmp_path / "list", data_dir=tmp_path / "data", in_process=True, xds=True)
+    with node, ExitStack() as servers:
+        servers.callback(named_server("one", node.target).stop)
+        wait_until(lambda: node.status().servers)
+        garbage.begin()
+        for number in range(CLIENTS):
+            with AdsStream(node.address) as stream:
+                stream.subscribe(SERVICE)
+                if number % 2:  # refused, or left by the client
+                    stream.send_bytes(b"\xff")
+                    with pytest.raises(StreamEndedError):
+                        stream.receive()
+        wait_until(lambda: samples(node.address)["center_xds_streams",] == 0)
         assert max(garbage.found().values(), default=0) < CLIENTS / 4
 
 

@@ -124,7 +124,9 @@ class Terminal:
 
 @pytest.mark.skipif(not all(map(shutil.which, ("bash", "curl"))), reason="needs bash and curl")
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorial.md", "docs/guide.md", "docs/lars.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", "docs/tutorial.md", "docs/guide.md", "docs/lars.md", "docs/languages.md"]
+)
 def test_commands_print_what_the_page_shows(page: str, tmp_path: Path) -> None:
     text = (ROOT / page).read_text().replace("127.0.0.", NETWORK)
     folder, log = tmp_path / "folder", tmp_path / "log"

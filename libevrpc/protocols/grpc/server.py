@@ -247,7 +247,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             self._events.append(Handshake(request.token))
             return None
         call.message_bytes_max = self._request_bytes_max
-        if isinstance(entry, MissingMethod) or not allowed:
+        if isinstance(entry, MissingMethod) or not (allowed or entry.admits_certificates):
             # The server answers it at once. It names a missing token before any other reason.
             call.discards = True
             reason = entry if isinstance(entry, MissingMethod) else _NO_TOKEN

@@ -24,6 +24,7 @@ MISSING_FROM_ADAPTER = (
     "no token was sent, and this server takes calls only with one: HTTP and gRPC send it as"
     " Authorization: Bearer; mprpc and TinyRPC have no place for one"
 )
+NO_CERTIFICATE = "this method takes calls only with a client certificate or a token"
 WRONG = "the token that was sent is not one of this server's: check the client's token_file"
 REVOKED = "the token that was sent has been removed from this server's token_file"
 ONEWAY_GRACE_S = 1.0
@@ -98,14 +99,23 @@ class PeerCredentials:
         """Return the names of a caller whose request has a token of this name."""
         return (token_name, *self.names) if token_name else self.names
 
-    def check(self, request: Request, peer: str, now_s: float) -> str | RpcError:
-        """Return the name of a request's own token, empty if there is none; or its refusal."""
+    def check(
+        self, request: Request, peer: str, now_s: float, by_certificate: bool = False
+    ) -> str | RpcError:
+        """Return the name of a request's own token, empty if there is none; or its refusal.
+
+        With `by_certificate`, a client certificate replaces a token that each request would carry.
+        """
         if self.revoked_s < inf and not self._outlasts_token(request, now_s):
             return RpcError.from_errno(Errno.STOPPING, REVOKED)  # clients repeat it with a new one
         if (authenticator := self._authenticator) is None:
             self.has_passed = True
             return ""
         token, features = request.token, request.engine.features
+        by_certificate &= token is None and features.token is TokenPlace.EACH_REQUEST
+        if by_certificate and "x509_pem_cert" in self.properties():  # TLS has verified it
+            self.has_passed = True
+            return ""
         name = None if self.ends_connection else authenticator.name_of(token)
         if name is not None and token is not None:
             self.has_passed, self.token = True, token
@@ -122,6 +132,7 @@ class PeerCredentials:
             # for which earlier versions too read their token again. Others see only the status.
             return RpcError(StatusCode.UNAUTHENTICATED, REVOKED, errno=Errno.STOPPING)
         missing = MISSING if features.token is TokenPlace.FIRST_REQUEST else MISSING_FROM_ADAPTER
+        missing = NO_CERTIFICATE if by_certificate else missing
         text = WRONG if token or (token is None and self.ends_connection) else missing
         if authenticator.warnings.due(now_s):
             log.warning("refused peer=%s: %s", peer, text)

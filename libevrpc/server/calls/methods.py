@@ -39,7 +39,7 @@ class MethodEntry:
         service, method: full service name and method name, as in requests.
         inline: the handler runs on the pool thread.
         internal: it is of the internal service, whose requests are no calls.
-        decode, encode, shape: see `Callee`.
+        decode, encode, shape, admits_certificates: see `Callee`.
         handler: takes the arguments, and the controller if `takes_controller`.
         around: runs the handler within interceptors, streams or a task; see `chain.compose`.
         declared: returns the error for an exception that its service declares; see `sent_for`.
@@ -60,6 +60,7 @@ class MethodEntry:
 
     __slots__ = (
         "_mean_s",
+        "admits_certificates",
         "around",
         "callers",
         "calls",
@@ -112,7 +113,7 @@ class MethodEntry:
         self.callers: frozenset[str] | None = None
         self.limiter: Limiter | None = None
         self.screened = any(streams)
-        self.internal = self.fast = False
+        self.internal = self.fast = self.admits_certificates = False
         self.times, self.latency, self.warnings = HandlerTimes(handler), Histogram(), Throttle()
         if is_async:  # calling it only makes a coroutine, so there is nothing to measure
             self.times.due_s = inf

@@ -260,9 +260,10 @@ class CallTable(TableCore):
     def screen(self, request: Request) -> None:
         """Apply all rules to a request; then refuse it, or `enter` and start its call."""
         host, credentials = self.host, self.credentials
-        token_name = credentials.check(request, self.peer, self.poller.now_s)
-        self.screens = not credentials.settled or host.stopping or self.settings.log_calls
         entry = host.methods.find(*request.head.name, request.streams)
+        by_certificate = not isinstance(entry, MissingMethod) and entry.admits_certificates
+        token_name = credentials.check(request, self.peer, self.poller.now_s, by_certificate)
+        self.screens = not credentials.settled or host.stopping or self.settings.log_calls
         if isinstance(token_name, RpcError):
             self.refuse(request, token_name)
         elif isinstance(entry, MissingMethod):

@@ -1,0 +1,162 @@
+"""The lists of servers that a center's xDS clients get, each encoded once for all of them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from center.lookup import is_numeric
+from center.served_snapshot import ServedSnapshot
+from center.xds import resources
+from center.xds.hosts import Hosts
+from libevrpc.balancing.endpoints import is_canonical_ipv4, parse_endpoint
+from libevrpc.clock import monotonic_s
+from libevrpc.cluster.clustermap import ServiceTable
+
+REMOVED_S = 2.0
+"""How long a list marks a server that has left it; see `resources.assignment`."""
+_VERSION = re.compile(r"(\w*)/([0-9]{1,19})\.([0-9]{1,19})/")
+
+
+@dataclass(slots=True)
+class _Service:
+    """What is kept of a service that has subscribers.
+
+    Attributes:
+        assignment: None while there is no server to call.
+        outdated: it must be made again.
+        hosts: the names among the addresses of its servers.
+        listed: the servers of the last assignment.
+        removed: those that have left it, each with the end of its mark.
+    """
+
+    assignment: bytes | None = None
+    outdated: bool = True
+    hosts: set[str] = field(default_factory=set)
+    listed: set[str] = field(default_factory=set)
+    removed: dict[str, float] = field(default_factory=dict)
+
+
+class Catalog:
+    """Makes the assignment of a service when it is first asked for. On the asyncio loop.
+
+    Args:
+        snapshot: the first one; it may have no map.
+        on_resolved: called when `update` has something to do since a host's addresses changed.
+
+    Attributes:
+        version: the cluster, the stamp of its map, and a number that also counts other changes.
+    """
+
+    def __init__(self, snapshot: ServedSnapshot, on_resolved: Callable[[], object]) -> None:
+        self.version = ""
+        self._snapshot = ServedSnapshot(snapshot.addresses)
+        self._on_resolved = on_resolved
+        self._hosts = Hosts(self._note_resolved)
+        self._tables: dict[str, ServiceTable] = {}
+        self._services: dict[str, _Service] = {}
+        self._resolved: set[str] = set()
+        self._updates = 0
+        self.update(snapshot)
+
+    def update(self, snapshot: ServedSnapshot) -> dict[str, bool]:
+        """Take the present snapshot; return the changed services, and which changes are urgent.
+
+        One of weights alone is not.
+        """
+        old, served = self._snapshot, snapshot.map
+        if served is None or (served is old.map and not self._resolved):
+            return {}
+        changed = {}
+        if served is not old.map:
+            had, changes, held = self._tables, snapshot.changes, old.stamp
+            self._tables = {name: table for table in served.tables for name in table.services}
+            for name in had.keys() | self._tables.keys():
+                if snapshot.cluster_id != old.cluster_id or not changes.is_unchanged(name, held):
+                    changed[name] = changes.is_urgent(name, held)
+        for name, kept in self._services.items() if self._resolved else ():
+            if not kept.hosts.isdisjoint(self._resolved):
+                changed[name] = True
+        self._snapshot, self._resolved = snapshot, set()
+        return self._outdate(changed)
+
+    def expire(self) -> dict[str, bool]:
+        """Drop old marks, and the names that no service has any more. Returns as `update`."""
+        services, now_s = self._services, monotonic_s()
+        self._hosts.keep_only(set().union(*(kept.hosts for kept in services.values())))
+        changed = {}
+        for name, kept in services.items():
+            if kept.removed and min(kept.removed.values()) <= now_s:
+                kept.removed = {each: at_s for each, at_s in kept.removed.items() if at_s > now_s}
+                changed[name] = False
+        return self._outdate(changed) if changed else {}
+
+    def _outdate(self, changed: dict[str, bool]) -> dict[str, bool]:
+        for name in changed.keys() & self._services.keys():
+            self._services[name].outdated = True
+        self._updates += 1
+        epoch, version = self._snapshot.stamp
+        self.version = f"{self._snapshot.cluster_id}/{epoch}.{version}/{self._updates}"
+        return changed
+
+    def is_behind(self, version: str) -> bool:
+        """Return whether a client got `version` from a newer map of this cluster."""
+        found = _VERSION.match(version)
+        if found is None or found[1] != self._snapshot.cluster_id:
+            return False
+        return self._snapshot.is_behind((int(found[2]), int(found[3])))
+
+    def offers(self, service: str) -> bool:
+        """See `Source`."""
+        return service in self._tables
+
+    def assignment(self, service: str) -> bytes | None:
+        """See `Source`."""
+        kept = self._services.get(service)
+        if kept is None:
+            if service not in self._tables:
+                return None
+            kept = self._services[service] = _Service()
+        if kept.outdated:
+            kept.assignment, kept.outdated = self._make(service, kept), False
+        return kept.assignment
+
+    def forget(self, service: str) -> None:
+        """Drop what is kept for a service that has lost its last subscriber."""
+        self._services.pop(service, None)
+
+    def _note_resolved(self, host: str) -> None:
+        self._resolved.add(host)
+        self._on_resolved()
+
+    def _make(self, service: str, kept: _Service) -> bytes | None:
+        servers = resources.to_call(self._located(service, kept))
+        if not servers:
+            return None
+        listed = {each.entry.address for each in servers}
+        kept.removed |= dict.fromkeys(kept.listed - listed, monotonic_s() + REMOVED_S)
+        kept.removed = {each: at_s for each, at_s in kept.removed.items() if each not in listed}
+        kept.listed = listed
+        return resources.assignment(service, servers, kept.removed)
+
+    def _located(self, service: str, kept: _Service) -> list[resources.Located]:
+        """Return the servers of a service; none while a name's first look-up is awaited.
+
+        A part of the list would send all calls to the servers whose names were resolved first.
+        """
+        served, table = self._snapshot.map, self._tables.get(service)
+        servers, kept.hosts, waits = [], set(), False
+        for entry in (served.servers[each] for each in table.members) if served and table else ():
+            endpoint = parse_endpoint(entry.address)
+            addresses: tuple[str, ...] | None = (endpoint.host,)
+            if endpoint.path:  # A27 has IP addresses only
+                continue
+            if not (is_canonical_ipv4(entry.address) or is_numeric(endpoint.host)):
+                kept.hosts.add(endpoint.host)
+                addresses = self._hosts.addresses(endpoint.host)
+            waits |= addresses is None
+            # The zone of a link-local address names an interface of another machine.
+            usable = tuple(each for each in addresses or () if "%" not in each)
+            servers.append(resources.Located(entry, usable, endpoint.port))
+        return [] if waits else servers

@@ -1,0 +1,1 @@
+"""Clients of xDS for tests and measurements: those of grpcio and Node, and a bare stream."""

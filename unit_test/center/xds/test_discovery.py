@@ -1,0 +1,356 @@
+"""The discovery service on its server, with maps that the tests make and bare streams."""
+
+from __future__ import annotations
+
+import random
+import socket
+import threading
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+
+import pytest
+from launch.xds.stream import AdsStream, StreamEndedError, weights_in
+
+from center.core.messages import State
+from center.core.record import MapRecord
+from center.served_snapshot import ServedSnapshot
+from center.xds import catalog, hosts, service
+from center.xds.resources import ASSIGNMENT, LISTENER
+from center.xds.service import Discovery
+from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
+from libevrpc.gen import xds_pb2
+from unit_test.support.rpc import WAIT_S, wait_until
+
+pytestmark = pytest.mark.live
+
+ONE, TWO, THREE = (f"10.0.0.{each}:80" for each in (1, 2, 3))
+
+
+class Center:
+    """What a runner does for the service."""
+
+    def __init__(self, stack, streams_max):
+        self._stack, self.snapshot = stack, ServedSnapshot({1: "a:1"})
+        self.discovery = Discovery(lambda: self.snapshot, lambda: None, streams_max)
+        self.server = self.discovery.make_server(
+            "127.0.0.1:0", wires=(), inflated_bytes_max=1 << 20
+        )
+        stack.callback(self.server.stop, 0.0)
+        self.server.start()
+
+    def publish(self, cluster_id="c", **services):
+        """Commit a map with these addresses, or entries, for each service."""
+        servers, tables = [], []
+        for name, listed in services.items():
+            members = tuple(range(len(servers), len(servers) + len(listed)))
+            servers += [ServerEntry(e, (name,)) if isinstance(e, str) else e for e in listed]
+            tables.append(ServiceTable((name,), members, b"\0\0"))
+        version = self.snapshot.stamp[1] + 1
+        made = ClusterMap(cluster_id, 1, version, tuple(servers), tuple(tables))
+        self.snapshot = self.snapshot.with_map(made, MapRecord(1, version, (0, 0), b""))
+        self.change_role(State.FOLLOWING)
+
+    def change_role(self, state):
+        self.snapshot = replace(self.snapshot, state=state)
+        self.discovery.snapshot_changed()
+
+    def open(self, **options):
+        return self._stack.enter_context(AdsStream(self.server.address, **options))
+
+    def refuses_connections(self):
+        stream = self.open()
+        with suppress(StreamEndedError):
+            while not stream.has_settings:
+                stream.read()
+        return not stream.has_settings
+
+
+@pytest.fixture
+def start(monkeypatch):
+    monkeypatch.setattr(service, "TICK_S", 0.02)
+    monkeypatch.setattr(catalog, "REMOVED_S", 3600.0)
+    with ExitStack() as stack:
+        yield lambda streams_max=1000: Center(stack, streams_max)
+
+
+@pytest.fixture
+def center(start):
+    made = start()
+    made.publish(a=[ONE], b=[TWO])
+    return made
+
+
+def next_list(stream, *names):
+    """Acknowledge the next response, and return its lists."""
+    stream.acknowledge(response := stream.receive(), names)
+    return weights_in(response)
+
+
+def test_a_client_hears_only_of_its_own_service(center):
+    stream = center.open()
+    first = stream.subscribe("a")
+    assert weights_in(first) == {"a": {ONE: 100}}
+    center.publish(a=[ONE], b=[TWO, THREE])
+    center.publish(a=[ServerEntry(ONE, ("a",), load=0.5, tags=("zone=a",))], b=[TWO])
+    center.publish(a=[ONE, ServerEntry(THREE, ("a",), weight=3)], b=[TWO])
+    second = stream.receive()
+    assert weights_in(second) == {"a": {ONE: 25, THREE: 75}}
+    assert second.version_info != first.version_info
+
+
+def test_a_change_reaches_more_streams_than_a_batch_has(center):
+    streams = [center.open() for _ in range(2 * service.BATCH_STREAMS + 1)]
+    for stream in streams:
+        stream.subscribe("a")
+    center.publish(a=[ONE, TWO])
+    assert all(next_list(each, "a") == {"a": {ONE: 50, TWO: 50}} for each in streams)
+    center.publish(a=[ONE, ServerEntry(TWO, ("a",), weight=4)])
+    assert all(next_list(each, "a") == {"a": {ONE: 20, TWO: 80}} for each in streams)
+
+
+def test_a_client_that_asks_early_gets_the_service_when_it_comes(center):
+    stream = center.open()
+    stream.send(LISTENER, ["later"])
+    stream.send(ASSIGNMENT, ["later", "a"])
+    assert next_list(stream, "later", "a") == {"a": {ONE: 100}}
+    center.publish(a=[ONE], later=[THREE])
+    assert xds_pb2.Listener.FromString(stream.receive().resources[0].value).name == "later"
+    assert next_list(stream, "later") == {"later": {THREE: 100}}
+
+
+@pytest.mark.parametrize("cluster_id", ["c", "another"])
+def test_no_map_empties_a_list(center, cluster_id):
+    stream, witness = center.open(), center.open()
+    stream.subscribe("a")
+    witness.subscribe("b")
+    center.publish(cluster_id, b=[THREE])
+    assert next_list(witness, "b") == {"b": {THREE: 100}}
+    center.publish(cluster_id, a=[TWO])
+    assert next_list(stream, "a") == {"a": {TWO: 100}}
+
+
+def test_a_server_that_leaves_is_marked_for_a_while(center, monkeypatch):
+    def localities():
+        stream.acknowledge(response := stream.receive(), "a")
+        found = xds_pb2.ClusterLoadAssignment.FromString(response.resources[0].value).endpoints
+        ports = (each.lb_endpoints[0].endpoint.address.socket_address.port_value for each in found)
+        return dict(zip((each.locality.sub_zone for each in found), ports, strict=True))
+
+    stream = center.open()
+    stream.subscribe("a")
+    center.publish(a=[TWO])
+    assert localities() == {TWO: 80, ONE: 0}
+    monkeypatch.setattr(catalog, "REMOVED_S", 0.5)
+    center.publish(a=[ONE])
+    assert localities() == {ONE: 80, TWO: 0}
+    assert localities() == {ONE: 80}
+
+
+def test_a_stale_center_closes_its_connections_and_takes_no_new_ones(start, monkeypatch, caplog):
+    center = start()
+    assert center.refuses_connections()  # it has no map
+    center.publish(a=[ONE])
+    stream = center.open()
+    stream.subscribe("a")
+    monkeypatch.setattr(service, "STALE_S", 3600.0)
+    center.change_role(State.LOOKING)
+    assert weights_in(center.open().subscribe("a")) == {"a": {ONE: 100}}  # an election is short
+    center.publish(a=[ONE, TWO])
+    assert next_list(stream, "a") == {"a": {ONE: 50, TWO: 50}}
+    monkeypatch.setattr(service, "STALE_S", 0.05)
+    center.change_role(State.LOOKING)
+    with pytest.raises(StreamEndedError, match="closed"):
+        stream.receive()
+    assert center.refuses_connections()
+    assert "xDS clients are sent to other centers" in caplog.text
+    assert "closing peer" not in caplog.text
+    center.change_role(State.LEADING)
+    assert not center.refuses_connections()
+
+
+def test_a_client_from_a_center_with_a_newer_map_does_not_go_back(center, monkeypatch):
+    monkeypatch.setattr(service, "CATCH_UP_S", WAIT_S)
+    stream = center.open()
+    stream.send(ASSIGNMENT, ["a"], version_info="c/1.2/7")
+    for version in ("another/1.2/7", "c/1.1/9", "nonsense"):
+        other = center.open()
+        other.send(ASSIGNMENT, ["a"], version_info=version)
+        assert next_list(other, "a") == {"a": {ONE: 100}}
+    center.publish(a=[TWO])
+    assert next_list(stream, "a") == {"a": {TWO: 100}}
+
+
+def test_a_map_that_never_comes_is_not_waited_for(center, monkeypatch):
+    monkeypatch.setattr(service, "CATCH_UP_S", 0.05)
+    stream = center.open()
+    stream.send(ASSIGNMENT, ["a"], version_info="c/9.9/1")
+    assert next_list(stream, "a") == {"a": {ONE: 100}}
+
+
+def test_a_rejection_is_logged_as_one_line(center, caplog):
+    stream = center.open()
+    stream.send(ASSIGNMENT, ["a"])
+    detail = {"message": "bad\n\x1b[2J" + "x" * 9999}
+    stream.send(ASSIGNMENT, ["a"], response_nonce=stream.receive().nonce, error_detail=detail)
+    wait_until(lambda: "rejects a response" in caplog.text)
+    (message,) = caplog.messages
+    assert message.isprintable()
+    assert len(message) < 700
+
+
+# -- names of hosts -------------------------------------------------------------------------
+
+
+class Resolver(dict):
+    """Addresses by name; a look-up of a name in `hanging` waits for `released`."""
+
+    def __init__(self):
+        self.hanging, self.released, self.threads = set(), threading.Event(), set()
+
+    def __call__(self, host, *arguments, **options):
+        self.threads.add(threading.current_thread().name)
+        if host in self.hanging:
+            self.released.wait(WAIT_S * 3)
+        if host not in self:
+            raise socket.gaierror(socket.EAI_NONAME, "no such name")
+        return [(socket.AF_INET, 0, 0, "", (each, 0)) for each in self[host]]
+
+
+@pytest.fixture
+def resolver(monkeypatch):
+    made, real = Resolver(), socket.getaddrinfo
+
+    def look_up(host, *more, **options):
+        return (real if host[0].isdigit() else made)(host, *more, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr(hosts, "REFRESH_S", 0.02)
+    monkeypatch.setattr(hosts, "FIRST_WAIT_S", WAIT_S)
+    yield made
+    made.released.set()
+
+
+def test_names_are_resolved_off_the_loops_and_followed(center, resolver, caplog):
+    resolver |= {"one": ["10.0.0.1", "fe80::1%eth0"], "two": ["10.0.0.3", "10.0.0.2"]}
+    center.publish(a=["one:80", "two:80", "unix:///run/a.sock", "[::2]:80"])
+    stream = center.open()
+    assert set(weights_in(stream.subscribe("a"))["a"]) == {ONE, TWO, THREE, "::2:80"}
+    assert resolver.threads == {"center-lookup-one", "center-lookup-two"}
+    del resolver["one"]
+    wait_until(lambda: "cannot resolve one" in caplog.text)
+    resolver["two"] = ["10.0.0.2"]
+    assert set(next_list(stream, "a")["a"]) == {ONE, TWO, "::2:80"}
+
+
+def test_a_name_that_hangs_delays_no_other_service_and_its_own_briefly(
+    center, resolver, monkeypatch
+):
+    monkeypatch.setattr(hosts, "FIRST_WAIT_S", 0.2)
+    resolver["slow"], resolver.hanging = ["10.0.0.3"], {"slow"}
+    center.publish(a=[ONE, "slow:80"], b=[TWO])
+    stream = center.open()
+    stream.send(ASSIGNMENT, ["a", "b"])
+    assert next_list(stream, "a", "b") == {"b": {TWO: 100}}
+    assert next_list(stream, "a", "b") == {"a": {ONE: 100}}
+    resolver.released.set()
+    assert next_list(stream, "a", "b") == {"a": {ONE: 50, THREE: 50}}
+
+
+def test_a_name_that_returns_is_looked_up_anew(center, resolver, monkeypatch):
+    monkeypatch.setattr(hosts, "REFRESH_S", 3600.0)
+    monkeypatch.setattr(catalog, "REMOVED_S", 0.0)
+    resolver["pod"] = ["10.0.0.2"]
+    center.publish(a=[ONE, "pod:80"])
+    stream = center.open()
+    stream.subscribe("a")
+    center.publish(a=[ONE])
+    assert next_list(stream, "a") == {"a": {ONE: 100}}
+    assert next_list(stream, "a") == {"a": {ONE: 100}}  # without the mark
+    resolver["pod"] = ["10.0.0.3"]
+    center.publish(a=[ONE, "pod:80"])
+    assert next_list(stream, "a") == {"a": {ONE: 50, THREE: 50}}
+
+
+# -- limits ---------------------------------------------------------------------------------
+
+
+def test_a_full_center_sends_further_clients_elsewhere(start, caplog):
+    center = start(1)
+    center.publish(a=[ONE])
+    with center.open() as first:
+        first.subscribe("a")
+        assert center.refuses_connections()
+        assert "clients_max" in caplog.text
+    wait_until(lambda: not center.discovery.streams)
+    assert weights_in(center.open().subscribe("a")) == {"a": {ONE: 100}}
+
+
+def test_a_stream_that_comes_too_late_for_its_connection_closes_that(center, monkeypatch):
+    monkeypatch.setattr(center.discovery, "accepts", lambda: False)  # the port has the real one
+    with pytest.raises(StreamEndedError, match="closed"):
+        center.open().receive()
+
+
+def test_a_client_that_acknowledges_without_reading_gets_no_more_than_a_window(center):
+    def many(first):
+        return [f"10.1.{each // 250}.{each % 250}:80" for each in range(first, first + 2000)]
+
+    stream, witness = center.open(window_bytes=0), center.open()
+    witness.subscribe("a")
+    for number in range(12):  # 90 KB each, and a stream holds 256 KiB
+        for nonce in range(number + 1):
+            stream.send(ASSIGNMENT, ["a"], response_nonce=str(nonce))
+        center.publish(a=many(number))
+        next_list(witness, "a")
+    stream.open_window(1 << 24)
+    assert any(many(11)[-1] in next_list(stream, "a")["a"] for _ in range(7))
+
+
+def test_the_names_of_all_streams_are_limited_together(start, monkeypatch):
+    monkeypatch.setattr(service, "NAMES_MIN", 1500)
+    center, names = start(10), ["a", *map(str, range(999))]
+    center.publish(a=[ONE])
+    with center.open() as first:
+        first.send(ASSIGNMENT, names)
+        first.receive()
+        (second := center.open()).send(ASSIGNMENT, names)
+        with pytest.raises(StreamEndedError, match=r"status 8: .* raise clients_max"):
+            second.receive()
+    wait_until(lambda: not center.discovery.streams)
+    (third := center.open()).send(ASSIGNMENT, names)
+    assert next_list(third) == {"a": {ONE: 100}}
+
+
+@pytest.mark.parametrize(
+    ("message", "text"),
+    [
+        (b"\xff", "status 3: request is not a DiscoveryRequest"),
+        (b"", "status 3: .*type_url"),
+        (b"\x1a\x00" * 600_000, "status 8: .*1048576"),
+    ],
+    ids=["garbage", "empty", "long"],
+)
+def test_a_wrong_request_ends_its_stream_with_the_reason(center, message, text):
+    def ask():
+        stream.send_bytes(message)
+        stream.receive()
+
+    stream = center.open()
+    with pytest.raises(StreamEndedError, match=text):
+        ask()
+
+
+def test_damaged_requests_cause_no_other_error(center, caplog):
+    rng = random.Random(1)
+    request = xds_pb2.DiscoveryRequest(
+        version_info="c/1.1/1", resource_names="ab", type_url=ASSIGNMENT, error_detail={}
+    )
+    for _ in range(100):
+        damaged = bytearray(request.SerializeToString())
+        damaged[rng.randrange(len(damaged))] = rng.randrange(256)
+        with center.open() as stream:
+            stream.send_bytes(bytes(damaged).replace(b"c/", b"d/"))
+            stream.send_bytes(b"\xff")
+            with pytest.raises(StreamEndedError, match="status 3"):
+                [stream.receive() for _ in range(2)]
+    assert "Traceback" not in caplog.text
