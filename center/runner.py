@@ -336,7 +336,8 @@ def _connections_for(settings: CenterSettings) -> dict[str, Any]:
     """Return the limit of connections, with room for all servers and for clients that back off."""
     if "LIBEVRPC_SERVER_CONNECTIONS_MAX" in os.environ:
         return {}
-    return {"connections_max": max(20_000, 2 * settings.clients_max + SERVERS_MAX)}
+    clients = (3 if settings.xds else 2) * settings.clients_max
+    return {"connections_max": max(20_000, clients + SERVERS_MAX)}
 
 
 def ask_for_list(peer: int, address: str, token_file: str, **tls: Any) -> ListAnswer:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from itertools import islice
 
 from center.lookup import is_numeric
 from center.served_snapshot import ServedSnapshot
@@ -13,10 +14,15 @@ from center.xds.hosts import Hosts
 from libevrpc.balancing.endpoints import is_canonical_ipv4, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ServiceTable
+from libevrpc.config.inifile import nearest
 
 REMOVED_S = 2.0
 """How long a list marks a server that has left it; see `resources.assignment`."""
+FIRST_WAIT_S = 1.0
+"""How long the first list of a service waits for the addresses of names. A part of the list would
+send all calls to the servers whose names were resolved first."""
 _VERSION = re.compile(r"(\w*)/([0-9]{1,19})\.([0-9]{1,19})/")
+_COMPARED_MAX = 200
 
 
 @dataclass(slots=True)
@@ -24,6 +30,7 @@ class _Service:
     """What is kept of a service that has subscribers.
 
     Attributes:
+        patient_until_s: until when its first list waits for names; 0 once it does not wait.
         assignment: None while there is no server to call.
         outdated: it must be made again.
         hosts: the names among the addresses of its servers.
@@ -31,6 +38,7 @@ class _Service:
         removed: those that have left it, each with the end of its mark.
     """
 
+    patient_until_s: float
     assignment: bytes | None = None
     outdated: bool = True
     hosts: set[str] = field(default_factory=set)
@@ -42,23 +50,21 @@ class Catalog:
     """Makes the assignment of a service when it is first asked for. On the asyncio loop.
 
     Args:
-        snapshot: the first one; it may have no map.
         on_resolved: called when `update` has something to do since a host's addresses changed.
 
     Attributes:
         version: the cluster, the stamp of its map, and a number that also counts other changes.
     """
 
-    def __init__(self, snapshot: ServedSnapshot, on_resolved: Callable[[], object]) -> None:
+    def __init__(self, on_resolved: Callable[[], object]) -> None:
         self.version = ""
-        self._snapshot = ServedSnapshot(snapshot.addresses)
+        self._snapshot = ServedSnapshot({})
         self._on_resolved = on_resolved
         self._hosts = Hosts(self._note_resolved)
         self._tables: dict[str, ServiceTable] = {}
         self._services: dict[str, _Service] = {}
         self._resolved: set[str] = set()
         self._updates = 0
-        self.update(snapshot)
 
     def update(self, snapshot: ServedSnapshot) -> dict[str, bool]:
         """Take the present snapshot; return the changed services, and which changes are urgent.
@@ -82,7 +88,7 @@ class Catalog:
         return self._outdate(changed)
 
     def expire(self) -> dict[str, bool]:
-        """Drop old marks, and the names that no service has any more. Returns as `update`."""
+        """End old marks and waits, and drop names that no service has. Returns as `update`."""
         services, now_s = self._services, monotonic_s()
         self._hosts.keep_only(set().union(*(kept.hosts for kept in services.values())))
         changed = {}
@@ -90,6 +96,8 @@ class Catalog:
             if kept.removed and min(kept.removed.values()) <= now_s:
                 kept.removed = {each: at_s for each, at_s in kept.removed.items() if at_s > now_s}
                 changed[name] = False
+            if 0.0 < kept.patient_until_s <= now_s:
+                kept.patient_until_s, changed[name] = 0.0, True
         return self._outdate(changed) if changed else {}
 
     def _outdate(self, changed: dict[str, bool]) -> dict[str, bool]:
@@ -111,13 +119,17 @@ class Catalog:
         """See `Source`."""
         return service in self._tables
 
+    def similar_to(self, service: str) -> str:
+        """Return a question that names a similar service of the map; empty without one."""
+        return nearest(service, list(islice(self._tables, _COMPARED_MAX)))
+
     def assignment(self, service: str) -> bytes | None:
         """See `Source`."""
         kept = self._services.get(service)
         if kept is None:
             if service not in self._tables:
                 return None
-            kept = self._services[service] = _Service()
+            kept = self._services[service] = _Service(monotonic_s() + FIRST_WAIT_S)
         if kept.outdated:
             kept.assignment, kept.outdated = self._make(service, kept), False
         return kept.assignment
@@ -125,6 +137,10 @@ class Catalog:
     def forget(self, service: str) -> None:
         """Drop what is kept for a service that has lost its last subscriber."""
         self._services.pop(service, None)
+
+    def drop_map(self) -> None:
+        """Free the map, which no `update` replaces while there are no subscribers."""
+        self._snapshot, self._tables = ServedSnapshot({}), {}
 
     def _note_resolved(self, host: str) -> None:
         self._resolved.add(host)
@@ -141,10 +157,7 @@ class Catalog:
         return resources.assignment(service, servers, kept.removed)
 
     def _located(self, service: str, kept: _Service) -> list[resources.Located]:
-        """Return the servers of a service; none while a name's first look-up is awaited.
-
-        A part of the list would send all calls to the servers whose names were resolved first.
-        """
+        """Return the servers of a service; none while its first list waits for a name."""
         served, table = self._snapshot.map, self._tables.get(service)
         servers, kept.hosts, waits = [], set(), False
         for entry in (served.servers[each] for each in table.members) if served and table else ():
@@ -159,4 +172,6 @@ class Catalog:
             # The zone of a link-local address names an interface of another machine.
             usable = tuple(each for each in addresses or () if "%" not in each)
             servers.append(resources.Located(entry, usable, endpoint.port))
-        return [] if waits else servers
+        if not waits:
+            kept.patient_until_s = 0.0
+        return [] if kept.patient_until_s else servers

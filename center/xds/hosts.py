@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import concurrent.futures
 from collections.abc import Callable, Collection
 from contextvars import Context
 
@@ -13,13 +13,12 @@ from libevrpc.observe.failures import Throttle, get_logger
 
 log = get_logger(__name__)
 
-FIRST_WAIT_S = 1.0
-"""How long the lists of a host's services wait for its first look-up."""
 REFRESH_S = 5.0
 REFRESHES_PER_S = 100
 """Of all names together: more than 500 are looked up less often."""
-LOOKUPS_MAX = 32
-"""At once; each has a thread."""
+LOOKUPS_MAX, SLOW_S = 32, 0.5
+"""So many look-ups run at once, each on a thread. One that has taken this long no longer counts,
+or names without an answer would hold up all others."""
 
 
 class Hosts:
@@ -39,7 +38,7 @@ class Hosts:
         self._warnings = Throttle()
 
     def addresses(self, host: str) -> tuple[str, ...] | None:
-        """Return the addresses of a name; None while its first look-up is worth waiting for."""
+        """Return the addresses of a name; None until its first look-up has ended."""
         if host not in self._tasks:
             loop = asyncio.get_running_loop()
             self._tasks[host] = loop.create_task(self._follow(host), context=Context())
@@ -52,35 +51,35 @@ class Hosts:
             self._addresses.pop(host, None)
 
     async def _follow(self, host: str) -> None:
-        overdue = asyncio.get_running_loop().call_later(FIRST_WAIT_S, self._note, host, ())
-        try:
-            while True:
-                async with self._threads:
-                    lookup = await _look_up(host)
-                if lookup.error and self._warnings.due(monotonic_s()):
-                    log.warning("cannot resolve %s for xDS clients: %s", host, lookup.error)
-                self._note(host, lookup.addresses)
-                await asyncio.sleep(max(REFRESH_S, len(self._tasks) / REFRESHES_PER_S))
-        finally:
-            overdue.cancel()
+        while True:
+            async with self._threads:
+                await asyncio.wait([pending := _look_up(host)], timeout=SLOW_S)
+            addresses, error = await pending
+            if error and self._warnings.due(monotonic_s()):
+                log.warning("cannot resolve %s for xDS clients: %s", host, error)
+            self._note(host, addresses)
+            await asyncio.sleep(max(REFRESH_S, len(self._tasks) / REFRESHES_PER_S))
 
     def _note(self, host: str, found: tuple[str, ...]) -> None:
         known = self._addresses.get(host)
         addresses = tuple(sorted(found)) or known or ()  # name servers rotate their answers
-        if addresses != known and host in self._tasks:
+        if addresses != known:
             self._addresses[host] = addresses
             self._on_change(host)
 
 
-async def _look_up(host: str) -> Lookup:
-    """Resolve a name on a daemon thread; those of asyncio's own resolver would delay the exit."""
-    loop, done = asyncio.get_running_loop(), asyncio.Event()
+def _look_up(host: str) -> asyncio.Future[tuple[tuple[str, ...], str]]:
+    """Return the addresses of a name, or the reason why it has none.
+
+    `Lookup` has a daemon thread. Those of asyncio's own resolver would delay the center's exit.
+    """
+    result: concurrent.futures.Future[tuple[tuple[str, ...], str]] = concurrent.futures.Future()
+    result.set_running_or_notify_cancel()  # a look-up cannot be cancelled
 
     def on_done() -> None:
-        with contextlib.suppress(RuntimeError):  # the center has stopped
-            loop.call_soon_threadsafe(done.set)
+        done = started.pop()  # which ends their reference cycle
+        result.set_result((done.addresses, done.error))
 
-    lookup = Lookup(host, on_done)
-    lookup.start()
-    await done.wait()
-    return lookup
+    started = [Lookup(host, on_done)]
+    started[0].start()
+    return asyncio.wrap_future(result)

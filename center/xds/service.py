@@ -41,10 +41,13 @@ TURN_S = 0.15
 """Longest time of sending until requests are read again."""
 BATCH_STREAMS = 64
 """Streams that are sent to before a newer map and the node's thread are looked at again."""
-NAMES_PER_CLIENT = 5
-"""All streams together may subscribe to this many names for each of `clients_max`."""
-NAMES_MIN = 10_000
-"""They may subscribe to this many however small that setting is."""
+OWN_NAMES, SHARED_NAMES = 10, 50_000
+"""Every stream may subscribe to so many services, and all together to so many further ones."""
+HELD_BYTES_MAX = 128 << 20
+"""Most bytes of responses that wait for clients to read. Then those that began to wait first lose
+their connections, until a quarter is free."""
+_RESPONSE_OVERHEAD_BYTES = 4096
+"""Stands for the objects of a call, which a response that waits keeps after the call's end."""
 _REJECTION_CHARS_MAX = 500
 
 
@@ -54,13 +57,11 @@ class _Stream:
 
     Attributes:
         names: under which it is listed for changes.
-        unsent: the response for which it had no room.
     """
 
     subscriber: Subscriber
     subscription: Subscription = field(default_factory=Subscription)
     names: tuple[str, ...] = ()
-    unsent: bytes | None = None
 
 
 _Streams = dict[_Stream, None]
@@ -82,17 +83,18 @@ class Discovery:
         streams_max: int,
     ) -> None:
         self._snapshot, self._give_way, self._streams_max = snapshot, give_way, streams_max
-        self._names_left = max(NAMES_MIN, NAMES_PER_CLIENT * streams_max)
-        self._catalog = Catalog(snapshot(), self._wake)
+        self._names_left = SHARED_NAMES
+        self._catalog = Catalog(self._wake)
         self._streams: _Streams = {}
         self._by_service: dict[str, _Streams] = {}
         self._urgent: OrderedDict[_Stream, None] = OrderedDict()
         self._later: OrderedDict[_Stream, None] = OrderedDict()  # only weights have changed
-        self._blocked: _Streams = {}
+        self._held: dict[Subscriber, int] = {}  # bytes sent since it was last seen to take all
+        self._held_bytes = 0
         self._stale_s = -math.inf  # from then on the map counts as stale
         self._loop: asyncio.AbstractEventLoop | None = None  # while there are streams
         self._woken = False
-        self._rejections, self._refusals = Throttle(), Throttle()
+        self._rejections, self._refusals, self._unknown = Throttle(), Throttle(), Throttle()
 
     def make_server(self, listen: str, **arguments: Any) -> SubscriptionServer:
         """Return the server with this service; the arguments are those of `RpcServer`. Once."""
@@ -132,8 +134,8 @@ class Discovery:
         Raises:
             RpcError: the stream is refused, or a request is wrong.
         """
-        if not self.accepts():  # its connection is older than that
-            subscriber.disconnect("this center takes no xDS clients at present")
+        if subscriber.is_overdue or not self.accepts():  # that may have changed since it connected
+            subscriber.disconnect("it takes no further xDS stream")
             return
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
@@ -158,7 +160,7 @@ class Discovery:
             raise
         finally:
             self._list(stream, set())
-            for group in (self._streams, self._urgent, self._later, self._blocked):
+            for group in (self._streams, self._urgent, self._later):
                 group.pop(stream, None)
 
     def _take(self, stream: _Stream, request: xds_pb2.DiscoveryRequest) -> bool:
@@ -170,8 +172,17 @@ class Discovery:
             )
         if changed := stream.subscription.take(request):
             self._list(stream, stream.subscription.names())
+            self._log_unknown(stream)
         self._send(stream)
+        self._limit_held_bytes()
         return changed
+
+    def _log_unknown(self, stream: _Stream) -> None:
+        """Log a subscribed service without servers: a client of Node reports only a time-out."""
+        name = next((each for each in stream.names if not self._catalog.offers(each)), None)
+        if name is not None and self._unknown.due(monotonic_s()):
+            peer, hint = stream.subscriber.transport.peer, self._catalog.similar_to(name)
+            log.info("xDS client waits peer=%s: %r has no server%s", peer, name, hint)
 
     def _list(self, stream: _Stream, names: set[str]) -> None:
         """List a stream under exactly these services.
@@ -179,9 +190,11 @@ class Discovery:
         Raises:
             RpcError: all streams together would have too many.
         """
-        more = len(names) - len(stream.names)
+        more = max(len(names), OWN_NAMES) - max(len(stream.names), OWN_NAMES)
         if more > self._names_left:
-            text = "the xDS clients of this center subscribe to too many names: raise clients_max"
+            text = (
+                f"over {OWN_NAMES} names, and this center's {SHARED_NAMES} further ones are taken"
+            )
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
         for name in stream.names:
             if name not in names:
@@ -196,12 +209,30 @@ class Discovery:
     # -- responses ----------------------------------------------------------------------
 
     def _send(self, stream: _Stream) -> None:
-        """Send the responses that are due; one without room waits for the next tick."""
-        while data := stream.unsent or stream.subscription.next_response(self._catalog):
-            if not stream.subscriber.offer(data):
-                stream.unsent, self._blocked[stream] = data, None
-                return
-            stream.unsent = None
+        subscriber = stream.subscriber
+        while data := stream.subscription.next_response(self._catalog):
+            subscriber.send(data)
+            self._held_bytes += (size := len(data) + _RESPONSE_OVERHEAD_BYTES)
+            self._held[subscriber] = self._held.get(subscriber, 0) + size
+
+    def _count_held_bytes(self) -> None:
+        """Keep only the clients that are backed up, also those whose streams have ended."""
+        self._held = {each: size for each, size in self._held.items() if each.is_backed_up}
+        self._held_bytes = sum(self._held.values())
+
+    def _limit_held_bytes(self) -> None:
+        if self._held_bytes <= HELD_BYTES_MAX:
+            return
+        self._count_held_bytes()
+        for subscriber in list(self._held):
+            if self._held_bytes <= HELD_BYTES_MAX * 0.75:
+                break
+            self._held_bytes -= self._held.pop(subscriber)
+            subscriber.disconnect("it does not read its responses")
+            if self._refusals.due(monotonic_s()):
+                log.warning(
+                    "xDS client closed peer=%s: it does not read", subscriber.transport.peer
+                )
 
     def _wake(self) -> None:
         """Have the loop take a turn. Thread-safe."""
@@ -239,22 +270,21 @@ class Discovery:
         with corked([each.subscriber for each in batch]):
             for stream in batch:
                 self._send(stream)
+        self._limit_held_bytes()
         return bool(self._urgent or self._later)
 
     def _tick(self) -> None:
         self._queue(self._catalog.expire())
-        if not self._streams:
+        self._count_held_bytes()
+        if not (self._streams or self._held):
             self._loop = None
+            self._catalog.drop_map()
             return
         asyncio.get_running_loop().call_later(TICK_S, self._tick, context=Context())
-        if monotonic_s() >= self._stale_s:
+        if self._streams and monotonic_s() >= self._stale_s:
             log.warning("no leader: %d xDS clients are sent to other centers", len(self._streams))
             for stream in self._streams:
                 stream.subscriber.disconnect("this center has no leader")
-        elif self._blocked:
-            self._later.update(self._blocked)
-            self._blocked.clear()
-            self._wake()
 
 
 def _parsed(data: bytes) -> xds_pb2.DiscoveryRequest:

@@ -1,7 +1,7 @@
 """The xDS protocol on one stream: what its client has asked for, and what to send next. Pure.
 
-A type of resource has at most one response that the client has not acknowledged. So a client that
-stops reading costs three responses, and a slow one skips the lists that are outdated meanwhile.
+A type of resource has at most one response that the client has not acknowledged. So a slow client
+skips the lists that are outdated meanwhile.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ class _Watch:
     """The state of one type of resource.
 
     Attributes:
-        sent: by subscribed name, the resource as it was last sent; None: it was not.
+        sent: by subscribed name, the assignment as it was last sent, or empty for a listener or a
+            cluster that was sent; None: nothing was.
         nonce: of the response that the client has not answered yet; empty: there is none.
     """
 
@@ -75,7 +76,7 @@ class Subscription:
         changed. Other types than ours get no response, like resources that do not exist.
 
         Raises:
-            RpcError: it has no type, or too many or too long names.
+            RpcError: it has no type, or too many names, or an invalid one.
         """
         kind = request.type_url
         if not kind:
@@ -124,9 +125,10 @@ class Subscription:
         is_new = False
         for name, sent in watch.sent.items():
             if sent is None and (source.offers(name) or (kind, name) in self._resumed):
-                watch.sent[name], is_new = _CONSTANT[kind](name), True
+                watch.sent[name], is_new = b"", True
                 self._resumed.discard((kind, name))
-        return [each for each in watch.sent.values() if each is not None] if is_new else []
+        names = [name for name, sent in watch.sent.items() if sent is not None] if is_new else []
+        return list(map(_CONSTANT[kind], names))
 
 
 def _changed_assignments(watch: _Watch, source: Source) -> list[bytes]:
@@ -163,7 +165,7 @@ def _checked(names: Collection[str]) -> dict[str, None]:
         text = f"a stream may subscribe to {NAMES_MAX} names, not {len(names)}"
         raise RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
     distinct = dict.fromkeys(names)
-    if (longest := max(map(len, distinct), default=0)) > NAME_CHARS_MAX:
-        text = f"a name has at most {NAME_CHARS_MAX} characters, not {longest}"
+    if max(map(len, distinct), default=0) > NAME_CHARS_MAX or not all(map(str.isascii, distinct)):
+        text = f"a name has at most {NAME_CHARS_MAX} characters, all of them ASCII"
         raise RpcError(StatusCode.INVALID_ARGUMENT, text)
     return distinct

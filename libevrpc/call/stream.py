@@ -141,6 +141,11 @@ class Stream:
             self._received_all |= type(event) is StreamEnd
             self._notify()
 
+    def push(self, data: bytes) -> None:
+        """Do `send` without waiting for room; the caller limits what piles up. Raises as `send`."""
+        with self._lock:
+            self._put(data)
+
     def end(self, error: RpcError | None, *, drop: bool = False) -> None:
         """End the stream; the reader gets `error` after the messages, unless these are dropped."""
         if sys.is_finalizing():  # the loop thread no longer runs, and may have kept any lock

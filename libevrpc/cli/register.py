@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import hashlib
 import logging
 import os
+import socket
 import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import closing
-from functools import partial
+from functools import cache, partial
 from typing import Any
 from urllib.parse import quote, urlsplit
 
@@ -28,6 +30,8 @@ from libevrpc.server.processes.signals import StopSignals
 from libevrpc.server.readiness import CheckFailedError, Readiness
 from libevrpc.server.registration import Registration, Standing, advertised_address
 
+log = logging.getLogger(__name__)
+
 _LATE_S = 0.25
 """A check that is this much beyond its time-out counts as failed, as when a resolver hangs."""
 
@@ -40,7 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         action="append",
         required=True,
-        help="full name of a service that it offers; may be given several times",
+        help="full name of a service; repeat it for each one that the server offers",
     )
     parser.add_argument(
         "--registry",
@@ -95,7 +99,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
                 registration.update(offers, Standing(settings, ready=readiness.ready))
 
     readiness = Readiness(check, announce, f"the check of {endpoint.address}")
-    with StopSignals(on_second=lambda: os._exit(ExitStatus.INTERRUPTED)) as signals:
+    with _claimed(endpoint), StopSignals(lambda: os._exit(ExitStatus.INTERRUPTED)) as signals:
         registration.start(offers, Standing(settings, ready=False))
         try:
             readiness.start(given.every, bool, given.timeout + _LATE_S)
@@ -105,7 +109,28 @@ def run(given: argparse.Namespace) -> ExitStatus:
             readiness.stop()
             with lock:
                 registration.withdraw()
+    log.info("withdrawn address=%s", endpoint.address)
     return ExitStatus.OK
+
+
+def _claimed(endpoint: Endpoint) -> socket.socket:
+    """Return an abstract socket (unix(7)) that no second command for this address can bind.
+
+    A registry has one entry for an address, which two commands would overwrite in turn.
+
+    Raises:
+        UsageError: another command on this host has it.
+    """
+    sock = socket.socket(socket.AF_UNIX)
+    try:
+        sock.bind(f"\0libevrpc-register-{hashlib.sha256(endpoint.address.encode()).hexdigest()}")
+    except OSError:
+        sock.close()
+        raise UsageError(
+            f"another libevrpc register runs for {endpoint.address}: end it, and give one command"
+            " all services and registries by repeating --service and --registry"
+        ) from None
+    return sock
 
 
 def _services(words: Sequence[str]) -> list[str]:
@@ -203,6 +228,7 @@ def _check_grpc(open_client: Callable[[], RpcClient], services: Sequence[str]) -
                 status = client.stub(health_service()).Check(request_class(service=name)).status
             except RpcError as exc:
                 if exc.code is StatusCode.NOT_FOUND:
+                    _note_unknown(name)
                     continue
                 lacks = exc.code is StatusCode.UNIMPLEMENTED
                 hint = "it has no service grpc.health.v1.Health: add that, or use --check tcp"
@@ -213,6 +239,12 @@ def _check_grpc(open_client: Callable[[], RpcClient], services: Sequence[str]) -
     if not known:
         raise CheckFailedError(f"its health service knows neither '' nor {', '.join(services)}")
     return True
+
+
+@cache  # once for each name
+def _note_unknown(service: str) -> None:
+    if service:
+        log.info("the health service does not know %s: the server's health counts for it", service)
 
 
 def _check_http(endpoint: Endpoint, path: str, timeout_s: float) -> bool:
@@ -226,6 +258,8 @@ def _check_http(endpoint: Endpoint, path: str, timeout_s: float) -> bool:
                 status = response.status
     except (OSError, http.client.HTTPException) as exc:
         reason = getattr(exc, "strerror", "") or f"{type(exc).__name__}: {exc}"
+        if type(exc) is http.client.BadStatusLine:
+            reason = "the answer is not HTTP/1; for a port of gRPC, write --check grpc"
         raise CheckFailedError(f"GET {endpoint.address}{path}: {reason}") from None
     if not 200 <= status < 400:
         raise CheckFailedError(f"GET {endpoint.address}{path} is answered with {status}")

@@ -8,18 +8,21 @@ import os
 import socket
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint, format_address, parse_endpoint
 from libevrpc.cli.arguments import add_client_arguments, client_settings
-from libevrpc.cli.centers import ask_centers, tls_to_centers
-from libevrpc.cli.output import ExitStatus, print_line
+from libevrpc.cli.centers import OTHERS_S, ask_centers, tls_to_centers
+from libevrpc.cli.output import ExitStatus, print_line, status_of_error
 from libevrpc.config.settings import ClientSettings
-from libevrpc.errors import RpcError, UsageError
+from libevrpc.errors import ConfigError, Errno, RpcError, UsageError
 from libevrpc.net.dialer import resolve
 from libevrpc.registry.targets import Target, parse_target
 
 _RESOLVE_S = 5.0
+_ONE_NAME = "give as the target one DNS name of all centers, or a proxy"
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -38,16 +41,15 @@ def run(given: argparse.Namespace) -> ExitStatus:
 
     Raises:
         UsageError: the target is not one of centers, or its names cannot be resolved.
+        RpcError: see `_centers_of`.
     """
-    target, settings = parse_target(given.target), client_settings(given)
-    credentials = _credentials(settings)
-    if target.scheme == "center":
-        uris = _uris(target.endpoints, _centers_of(target, given), credentials["type"] == "tls")
-    elif target.scheme == "direct":
-        (proxy,) = target.endpoints
-        uris = [proxy.address if proxy.path else f"dns:///{proxy.address}"]
+    credentials = _credentials(client_settings(given))
+    if given.target.strip().lower().startswith("center:"):
+        target = parse_target(given.target)
+        listed = _centers_of(target, given, "certificate_file" in credentials.get("config", ()))
+        uris = _uris(target.endpoints, listed, credentials["type"] == "tls")
     else:
-        raise UsageError(f"{target.text}: only centers answer xDS; write center://HOST:PORT")
+        uris = [_uri_of_proxy(given.target)]
     servers = [
         {"server_uri": each, "channel_creds": [credentials], "server_features": ["xds_v3"]}
         for each in uris
@@ -62,16 +64,39 @@ def _warn(text: str) -> None:
     print_line(f"libevrpc: {text}", sys.stderr)
 
 
-def _centers_of(target: Target, given: argparse.Namespace) -> list[Endpoint]:
-    """Return the centers of the list, as one of them has it; none if none answers."""
+def _uri_of_proxy(address: str) -> str:
     try:
-        answer = ask_centers(target, given)
+        proxy = parse_endpoint(address)
+    except ConfigError:
+        text = (
+            "only centers answer xDS: write center://HOST:PORT,HOST:PORT, or HOST:PORT of a proxy"
+        )
+        raise UsageError(f"{address}: {text}") from None
+    return proxy.address if proxy.path else f"dns:///{proxy.address}"
+
+
+def _centers_of(target: Target, given: argparse.Namespace, has_certificate: bool) -> list[Endpoint]:
+    """Return the centers of the list; none if they are down, or would tell only members.
+
+    Raises:
+        RpcError: what has answered would not take the file's clients either.
+    """
+    try:
+        listed = [parse_endpoint(each) for each in ask_centers(target, given).centers]
     except RpcError as exc:
-        _warn(f"the file has only the centers of the target, which do not name others: {exc.text}")
+        is_down = status_of_error(exc) is ExitStatus.UNREACHABLE or exc.errno == Errno.TIMED_OUT
+        if not (is_down or (has_certificate and exc.errno == Errno.UNAUTHENTICATED)):
+            raise
+        _warn(f"the file has only the centers of the target, since none has answered: {exc.text}")
         return []
-    if not answer.xds:
-        _warn("the center that has answered lacks xds = true in its section [center]")
-    return [parse_endpoint(each) for each in answer.centers]
+    if client_settings(given).token_file and not has_certificate:
+        _warn("centers with a token admit xDS clients by certificate, and tls_cert_file is not set")
+    hurried = argparse.Namespace(**vars(given) | {"timeout": OTHERS_S})
+    for center in listed:
+        with suppress(RpcError):
+            if not ask_centers(replace(target, endpoints=(center,)), hurried).xds:
+                _warn(f"center {center.address} lacks xds = true in its section [center]")
+    return listed
 
 
 def _uris(named: Sequence[Endpoint], listed: Sequence[Endpoint], uses_tls: bool) -> list[str]:
@@ -100,12 +125,13 @@ def _uris(named: Sequence[Endpoint], listed: Sequence[Endpoint], uses_tls: bool)
     if uses_tls:
         _warn(
             "with TLS each center is an entry of its own, and a running client gets no changes"
-            " while its center is down; as the target, give one DNS name of all centers, or a proxy"
+            f" while its center is down; {_ONE_NAME}"
         )
         return [f"dns:///{each}" for each in centers]
     for family, scheme in (socket.AF_INET, "ipv4"), (socket.AF_INET6, "ipv6"):
         if all(family in each.values() for each in centers.values()):
             addresses = [one for each in centers.values() for one in each if each[one] == family]
+            _warn(f"Go and Java cannot read {scheme}: lists; for them, {_ONE_NAME}")
             return [f"{scheme}:{','.join(addresses)}"]
     raise UsageError("gRPC has no list of IPv4 and IPv6 addresses: give all centers one DNS name")
 

@@ -126,6 +126,11 @@ class Session(SessionCore):
         self._drops: Throttle | None = None
         self._receiving = self._paused = False
 
+    @property
+    def unsent_bytes(self) -> int:
+        """What waits for the peer to read or to open a window. Thread-safe."""
+        return self.transport.unsent_bytes + self._engines.unsent_bytes
+
     def describe(self) -> tuple[object, ...]:
         """Return its row of the page /connections. Thread-safe."""
         transport, calls = self.transport, self.calls

@@ -22,30 +22,43 @@ from libevrpc.server.calls.table import CallTable
 from libevrpc.server.server import RpcServer
 from libevrpc.server.session import Session
 
+CONNECTION_AGE_S = 1800.0
+"""Then a subscriber's connection gets a GOAWAY. Its next call needs a new one, for which its
+certificate is checked again."""
+GOAWAY_GRACE_S = 120.0
+"""Time for the server to send that GOAWAY, and for calls that were on their way."""
+
 
 class Subscriber:
     """One call with a stream of encoded messages in each direction.
 
     Attributes:
+        is_overdue: its connection should have been replaced before this call.
         requests: for its handler.
         transport: of its connection.
     """
 
-    __slots__ = ("_stream", "requests", "transport")
+    __slots__ = ("_session", "_stream", "is_overdue", "requests", "transport")
 
     def __init__(self, requests: AsyncIterator[bytes], controller: ServerController) -> None:
         call = call_of(controller)
         assert call.stream is not None
-        self._stream, self.requests = call.stream, requests
-        self.transport = cast(Session, cast(CallTable, call.owner).owner).transport
+        self._session = session = cast(Session, cast(CallTable, call.owner).owner)
+        self._stream, self.requests, self.transport = call.stream, requests, session.transport
+        session.timers.old_at_s = min(session.timers.old_at_s, call.arrived_s + CONNECTION_AGE_S)
+        self.is_overdue = call.arrived_s > session.timers.old_at_s + GOAWAY_GRACE_S
 
-    def offer(self, response: bytes) -> bool:
-        """Send a response; return False if there is no room for it, or the call has ended."""
-        try:
-            self._stream.send(response, timeout_s=0.0)
-        except (TimeoutError, RpcError):
-            return False
-        return True
+    @property
+    def is_backed_up(self) -> bool:
+        """True while its connection holds bytes that the peer does not take, of any call."""
+        return not self.transport.closed and self._session.unsent_bytes > 0
+
+    def send(self, response: bytes) -> None:
+        """Send a response, unless the call has ended. It never waits: see `is_backed_up`."""
+        try:  # noqa: SIM105 - `suppress` would cost three calls for each of thousands
+            self._stream.push(response)
+        except RpcError:
+            pass
 
     def disconnect(self, reason: str) -> None:
         """Close the connection: after the end of only its call, the caller would stay here."""

@@ -38,7 +38,7 @@ class TlsCheck:
     def _refuse(self, data: bytes) -> None:
         transport = self._session.transport
         text = "plaintext, and this port requires TLS: use https, or set tls_ca_file"
-        text += " (LIBEVRPC_CLIENT_TLS_CA_FILE)"
+        text += " (LIBEVRPC_CLIENT_TLS_CA_FILE; for a server that reports, in [server])"
         self._tls.warn(transport.peer, text)
         if refusal := connection_refusal(data, text):
             transport.send(refusal)

@@ -57,10 +57,11 @@ install_xds() {
   local prefix=$services/xds  # tools/launch/xds/clients.py looks here
   [ -d "$prefix/node_modules/@grpc/grpc-js-xds" ] ||
     npm install --silent --prefix "$prefix" --ignore-scripts --no-audit --no-fund \
-      @grpc/grpc-js@1.14 @grpc/grpc-js-xds@1.14 || fail "npm cannot install @grpc/grpc-js-xds"
+      @grpc/grpc-js@1.14 @grpc/grpc-js-xds@1.14 ||
+    echo "make services: npm cannot install @grpc/grpc-js-xds; its tests will be skipped" >&2
   [ -d "$prefix/python/envoy" ] ||
     python3 -m pip install --quiet --no-deps --no-compile --target "$prefix/python" xds-protos==1.85.0 ||
-    fail "pip cannot install xds-protos"
+    echo "make services: pip cannot install xds-protos; its test will be skipped" >&2
 }
 
 missing=()

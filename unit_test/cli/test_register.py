@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import subprocess
+import sys
 import tempfile
 import threading
 import uuid
@@ -171,6 +173,28 @@ def test_http_passes_with_a_status_below_400(register, registry, caplog):
         check = f"http://{HOST}:{pages.server_port}/wohl auf?deep=1"
         register(meanwhile, closed_address(1), registry, check)
     assert pages.paths == {"/wohl%20auf?deep=1"}
+
+
+def test_an_http_check_of_a_port_of_grpc_names_the_right_check(register, registry, caplog):
+    def meanwhile():
+        with listener.accept()[0] as peer:
+            peer.sendall(b"\0\0\0\4\0\0\0\0\0\n")
+            wait_until(lambda: "write --check grpc" in caplog.text)
+
+    with socket.create_server((HOST, 0)) as listener:
+        address = f"{HOST}:{listener.getsockname()[1]}"
+        register(meanwhile, address, registry, f"http://{address}")
+
+
+def test_a_second_command_for_an_address_is_refused(register, registry):
+    def meanwhile():
+        words = "register", closed_address(1), "--service", "a.B", "--registry", registry
+        command = [sys.executable, "-m", "libevrpc.cli", *words, "--check", "tcp"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=False)
+        assert done.returncode == 2
+        assert "repeating --service" in done.stderr
+
+    register(meanwhile, closed_address(1), registry, "tcp")
 
 
 def test_an_answer_that_never_ends_fails_at_the_time_out(register, registry, caplog):

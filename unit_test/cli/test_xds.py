@@ -7,7 +7,7 @@ import socket
 
 import pytest
 import trustme
-from launch.process import closed_address
+from launch.process import closed_address, closed_port
 
 from libevrpc import RpcServer
 from libevrpc.cli.main import main
@@ -17,9 +17,9 @@ pytestmark = pytest.mark.live
 
 NAMES = {
     "all": ["127.0.0.1", "127.0.0.2"],
-    "second": ["::2", "127.0.0.2"],
+    "second": ["::1", "127.0.0.2"],
     "both": ["127.0.0.1", "::1"],
-    "six": ["::2"],
+    "six": ["::1"],
 }
 
 
@@ -61,7 +61,7 @@ def center():
     ("target", "listed", "wanted"),
     [
         ("127.0.0.1:P", "127.0.0.1:P", "dns:///127.0.0.1:P"),
-        ("127.0.0.1:P", "127.0.0.3:1 127.0.0.1:P", "ipv4:127.0.0.1:P,127.0.0.3:1"),
+        ("127.0.0.1:P", "127.0.0.3:P 127.0.0.1:P", "ipv4:127.0.0.1:P,127.0.0.3:P"),
         ("127.0.0.1:P", "localhost:P second:P", "ipv4:127.0.0.1:P,127.0.0.2:P"),
         ("all:P", "127.0.0.1:P second:P", "dns:///all:P"),
         ("all:P", "127.0.0.1:P 127.0.0.3:P", "ipv4:127.0.0.1:P,127.0.0.2:P,127.0.0.3:P"),
@@ -70,20 +70,37 @@ def center():
 def test_one_uri_has_all_centers_of_the_list(printed, center, target, listed, wanted):
     port, answer = center
     answer.centers.extend(listed.replace("P", port).split())
-    found = printed("center://" + target.replace("P", port))
-    assert found == ([wanted.replace("P", port)], {"type": "insecure"}, "")
+    uris, credentials, warning = printed("center://" + target.replace("P", port))
+    assert (uris, credentials) == ([wanted.replace("P", port)], {"type": "insecure"})
+    assert "Go and Java cannot read" in warning if wanted.startswith("ipv4") else not warning
 
 
 def test_centers_that_all_have_ipv6_get_such_a_list(printed, center):
     port, answer = center
-    answer.centers.append("six:1")
-    assert printed(f"center://both:{port}")[0] == [f"ipv6:[::1]:{port},[::2]:1"]
+    answer.centers.append(f"six:{closed_port()}")
+    assert printed(f"center://both:{port}")[0] == [f"ipv6:[::1]:{port},[::1]:{closed_port()}"]
 
 
 def test_a_center_without_xds_is_named_as_the_cause(printed, center):
     port, answer = center
     answer.xds = False
-    assert "lacks xds = true" in printed(f"center://127.0.0.1:{port}")[2]
+    answer.centers.append(f"127.0.0.1:{port}")
+    assert f"center 127.0.0.1:{port} lacks xds = true" in printed(f"center://localhost:{port}")[2]
+
+
+def test_no_file_is_printed_for_what_is_no_center_or_would_refuse_its_clients(printed, tmp_path):
+    (tmp_path / "token").touch(0o600)
+    (tmp_path / "token").write_text("a-token-of-the-cluster")
+    for settings in {}, {"token_file": tmp_path / "token"}:
+        with RpcServer("127.0.0.1:0", **settings) as server:
+            assert printed(f"center://{server.address}")[0] == 1
+
+
+def test_a_token_without_a_certificate_is_warned_of(printed, center, tmp_path, monkeypatch):
+    (tmp_path / "token").touch(0o600)
+    (tmp_path / "token").write_text("a-token-of-the-cluster")
+    monkeypatch.setenv("LIBEVRPC_CLIENT_TOKEN_FILE", str(tmp_path / "token"))
+    assert "tls_cert_file is not set" in printed(f"center://127.0.0.1:{center[0]}")[2]
 
 
 def test_without_an_answer_the_target_is_all_that_the_file_has(printed):
@@ -100,14 +117,14 @@ def test_without_an_answer_the_target_is_all_that_the_file_has(printed):
 @pytest.mark.parametrize(
     ("listed", "text"),
     [
-        ("six:1", "one DNS name"),
-        ("nowhere:1", "cannot resolve nowhere"),
+        ("six:P", "one DNS name"),
+        ("nowhere:P", "cannot resolve nowhere"),
         ("unix:///a", "HOST:PORT"),
     ],
 )
 def test_centers_that_no_uri_reaches_are_refused(printed, center, listed, text):
     port, answer = center
-    answer.centers.append(listed)
+    answer.centers.append(listed.replace("P", port))
     status, _, error = printed(f"center://127.0.0.1:{port}")
     assert status == 2
     assert text in error
@@ -116,7 +133,8 @@ def test_centers_that_no_uri_reaches_are_refused(printed, center, listed, text):
 def test_a_proxy_is_written_as_it_is_and_other_registries_are_refused(printed):
     assert printed("proxy:8900") == (["dns:///proxy:8900"], {"type": "insecure"}, "")
     assert printed("unix:///run/xds.sock")[0] == ["unix:///run/xds.sock"]
-    assert "only centers answer xDS" in printed("etcd://127.0.0.1:1")[2]
+    for target in ("etcd://127.0.0.1:1", "a:1,b:1", "dns:///proxy:8900"):
+        assert "only centers answer xDS" in printed(target)[2]
 
 
 def test_with_tls_the_file_names_the_client_s_files_and_each_center(printed, tmp_path, monkeypatch):

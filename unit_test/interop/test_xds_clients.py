@@ -66,6 +66,9 @@ class Site:
     def await_absence(self, name):
         wait_until(lambda: all(name not in each for each in self.count(50)))
 
+    def streams(self):
+        return {each: clients.streams_at(self.cluster.address(each)) for each in self.cluster.ids}
+
     def assert_no_call_failed(self):
         self.count(10)
         assert [client.failed[:3] for client in self.clients] == [[]] * len(self.clients)
@@ -89,7 +92,7 @@ def test_clients_follow_weights_shares_new_servers_drains_and_restarts(start):
     site = start(CALM)
     site.cluster.leader()
     site.start_clients()  # before their service exists
-    wait_until(lambda: clients.streams_at(site.cluster.address(1)) == len(KINDS))
+    wait_until(lambda: sum(site.streams().values()) == len(KINDS))
     addresses = dict(zip("abc", (f"{HOST}:{port}" for port in free_ports(3, HOST)), strict=True))
     weights = {"a": 1, "b": 2, "c": 5}
     servers = {name: site.serve(name, addresses[name], weight=weights[name]) for name in "abc"}
@@ -118,7 +121,7 @@ def test_clients_follow_weights_shares_new_servers_drains_and_restarts(start):
     canary.resume()
     site.await_servers("canary")
     site.assert_no_call_failed()
-    assert "xDS client" not in site.cluster.logs()  # none has rejected a response
+    assert "xDS client re" not in site.cluster.logs()  # none rejects, and none is refused
 
 
 def test_calls_go_on_while_centers_restart_and_die(start):
@@ -155,14 +158,14 @@ def test_clients_leave_a_center_that_is_cut_off(start):
     site = start(CALM)
     cluster = site.cluster
     cluster.leader()
-    other = site.folder / "other"
-    other.mkdir()
-    healthy = site.stack.enter_context(Cluster(other, 1, "xds = true\n"))
+    (other := site.folder / "other").mkdir()
+    healthy = Cluster(other, 1, "xds = true\n")
     site.serve("one")
-    site.stack.callback(named_server("two", healthy.target()).stop)
     target = f"{cluster.target(1)},{healthy.address(1)}"
     site.start_clients(bootstrap(site.folder / "bootstrap.json", target))
     site.await_servers("one")
+    site.stack.enter_context(healthy)  # only now: clients pass over a first center that is slow
+    site.stack.callback(named_server("two", healthy.target()).stop)
     cluster.kill(2)
     cluster.kill(3)
     site.await_servers("two")
@@ -188,7 +191,7 @@ def test_behind_the_proxy_of_the_manual_clients_leave_a_frozen_center_within_fiv
         return took_s
 
     def busy():
-        return [each for each in cluster.ids if clients.streams_at(cluster.address(each))]
+        return [each for each, streams in site.streams().items() if streams]
 
     site.await_servers("one")
     assert any(time_of_a_failover(f"new-{each}") < 5.0 for each in range(TRIES))
@@ -207,9 +210,10 @@ def test_secured_centers_admit_grpcio_by_its_certificate_and_node_by_a_proxy(sta
         (tmp_path / name).touch(0o600)
         (tmp_path / name).write_bytes(data)
     secure = f"tls_ca_file = {tmp_path}/ca.pem\ntls_cert_file = {tmp_path}/center.pem\n"
-    site = start(f"{CALM}{secure}token_file = {tmp_path}/token\n")
+    site = start(f"{CALM}{secure}token_file = {tmp_path}/token\ntls_client_cert = optional\n")
     config = tmp_path / "program.ini"
-    config.write_text(f"[server]\n{secure}[client]\n{secure.replace('center.pem', 'client.pem')}")
+    own = f"tls_ca_file = {tmp_path}/ca.pem\ntls = off\nregistry_tls = required\n"
+    config.write_text(f"[server]\n{own}[client]\n{secure.replace('center.pem', 'client.pem')}")
     address = f"{HOST}:{free_ports(1, HOST)[0]}"
     site.cluster.program("grpcio_process.py", address, "foreign")
     site.cluster.run_python(

@@ -77,7 +77,7 @@ def sidecar(folder: Path, port: int, centers: list[str], *, secured: bool = Fals
     page = (ROOT / "docs/languages.md").read_text()
     text, with_tls = re.findall(r"```haproxy\n(.*?)```", page, re.DOTALL)
     if secured:
-        text = re.sub(r" *default-server .*\n", with_tls, text)
+        text = re.sub(r" *default-server .*\n", lambda line: line[0] + with_tls, text)
     text = text.replace("127.0.0.1:8900", f"127.0.0.1:{port}").replace("/etc/rpc", str(folder))
     for number, center in enumerate(centers, 1):
         text = text.replace(f"10.0.0.{number}:8899", center)

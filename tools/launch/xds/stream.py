@@ -34,7 +34,7 @@ class AdsStream:
 
     Attributes:
         responses: read and not yet taken.
-        has_settings: the center has begun HTTP/2.
+        has_settings, has_goaway: the center has sent such a frame.
     """
 
     def __init__(
@@ -52,7 +52,7 @@ class AdsStream:
         if tls is not None:
             self.sock = tls.wrap_socket(self.sock, server_hostname=host)
         self.responses: deque[bytes] = deque()
-        self.has_settings = False
+        self.has_settings = self.has_goaway = False
         self._input = self._data = b""
         self._ended = ""
         self._windows = [frames.FIRST_WINDOW_BYTES] * 2  # of the connection and of the stream
@@ -138,6 +138,7 @@ class AdsStream:
         self._ended = self._ended or ("" if data else "closed")
 
     def _on_frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:
+        self.has_goaway |= kind == frames.GOAWAY
         if kind == frames.DATA:
             self._data += payload
             while len(self._data) >= (end := 5 + int.from_bytes(self._data[1:5])):

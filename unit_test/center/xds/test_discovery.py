@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 import socket
 import threading
+import weakref
+from collections import OrderedDict
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 
@@ -19,6 +21,7 @@ from center.xds.resources import ASSIGNMENT, LISTENER
 from center.xds.service import Discovery
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 from libevrpc.gen import xds_pb2
+from libevrpc.server import subscriptions
 from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
@@ -187,6 +190,27 @@ def test_a_map_that_never_comes_is_not_waited_for(center, monkeypatch):
     assert next_list(stream, "a") == {"a": {ONE: 100}}
 
 
+def test_a_center_without_streams_keeps_no_old_map_and_serves_the_next_one(center):
+    center.snapshot = replace(center.snapshot, addresses=OrderedDict())
+    center.publish(a=[ONE])
+    held = weakref.ref(center.snapshot.addresses)
+    with center.open() as stream:
+        stream.subscribe("a")
+    wait_until(lambda: not center.discovery.streams)
+    center.snapshot = replace(center.snapshot, addresses={})
+    wait_until(lambda: held() is None)
+    center.publish(a=[THREE])
+    assert weights_in(center.open().subscribe("a")) == {"a": {THREE: 100}}
+
+
+def test_a_misspelt_service_is_logged_with_the_right_name(center, caplog):
+    caplog.set_level("INFO")
+    center.publish(**{"shop.Orders": [ONE]})
+    center.open().send(LISTENER, ["shop.Ordres"])
+    wait_until(lambda: "'shop.Ordres' has no server" in caplog.text)
+    assert "shop.Orders" in caplog.text
+
+
 def test_a_rejection_is_logged_as_one_line(center, caplog):
     stream = center.open()
     stream.send(ASSIGNMENT, ["a"])
@@ -225,7 +249,7 @@ def resolver(monkeypatch):
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
     monkeypatch.setattr(hosts, "REFRESH_S", 0.02)
-    monkeypatch.setattr(hosts, "FIRST_WAIT_S", WAIT_S)
+    monkeypatch.setattr(catalog, "FIRST_WAIT_S", 3 * WAIT_S)
     yield made
     made.released.set()
 
@@ -242,18 +266,24 @@ def test_names_are_resolved_off_the_loops_and_followed(center, resolver, caplog)
     assert set(next_list(stream, "a")["a"]) == {ONE, TWO, "::2:80"}
 
 
-def test_a_name_that_hangs_delays_no_other_service_and_its_own_briefly(
-    center, resolver, monkeypatch
-):
-    monkeypatch.setattr(hosts, "FIRST_WAIT_S", 0.2)
-    resolver["slow"], resolver.hanging = ["10.0.0.3"], {"slow"}
-    center.publish(a=[ONE, "slow:80"], b=[TWO])
+def test_names_that_hang_delay_no_other_service_and_their_own_once(center, resolver, monkeypatch):
+    monkeypatch.setattr(hosts, "SLOW_S", 0.02)
+    slow = [f"slow{each}" for each in range(2 * hosts.LOOKUPS_MAX)]
+    resolver |= {"slow0": ["10.0.0.3"], "quick": ["10.0.0.2"]}
+    resolver.hanging = set(slow)
+    named = [f"{each}:80" for each in slow]
+    center.publish(a=[ONE, *named], b=["quick:80"])
     stream = center.open()
     stream.send(ASSIGNMENT, ["a", "b"])
     assert next_list(stream, "a", "b") == {"b": {TWO: 100}}
-    assert next_list(stream, "a", "b") == {"a": {ONE: 100}}
+    center.publish(a=[ONE, *named], b=["slow1:81", ONE])  # a later list waits for no name
+    assert next_list(stream, "b") == {"b": {ONE: 100}}
+    monkeypatch.setattr(catalog, "FIRST_WAIT_S", 0.05)
+    center.publish(c=[ONE, *named])
+    stream.send(ASSIGNMENT, ["c"])
+    assert next_list(stream, "c") == {"c": {ONE: 100}}
     resolver.released.set()
-    assert next_list(stream, "a", "b") == {"a": {ONE: 50, THREE: 50}}
+    assert next_list(stream, "c") == {"c": {ONE: 50, THREE: 50}}
 
 
 def test_a_name_that_returns_is_looked_up_anew(center, resolver, monkeypatch):
@@ -291,34 +321,61 @@ def test_a_stream_that_comes_too_late_for_its_connection_closes_that(center, mon
         center.open().receive()
 
 
-def test_a_client_that_acknowledges_without_reading_gets_no_more_than_a_window(center):
-    def many(first):
-        return [f"10.1.{each // 250}.{each % 250}:80" for each in range(first, first + 2000)]
+@pytest.mark.parametrize("ends_its_stream", [False, True])
+def test_clients_that_do_not_read_hold_a_limited_memory(center, monkeypatch, ends_its_stream):
+    def stall():
+        stream = center.open(window_bytes=0)
+        stream.send(LISTENER, [f"{each:0200}" for each in range(1000)], version_info="1")
+        if ends_its_stream:
+            stream.send_bytes(b"\xff")
+        return stream
 
-    stream, witness = center.open(window_bytes=0), center.open()
+    monkeypatch.setattr(service, "HELD_BYTES_MAX", 3 << 20)  # for four such responses
+    witness = center.open()
     witness.subscribe("a")
-    for number in range(12):  # 90 KB each, and a stream holds 256 KiB
-        for nonce in range(number + 1):
-            stream.send(ASSIGNMENT, ["a"], response_nonce=str(nonce))
-        center.publish(a=many(number))
-        next_list(witness, "a")
-    stream.open_window(1 << 24)
-    assert any(many(11)[-1] in next_list(stream, "a")["a"] for _ in range(7))
+    stalled = [stall() for _ in range(8)]
+    wait_until(lambda: center.server.statistics().connections <= 5)
+    center.publish(a=[TWO])
+    assert next_list(witness, "a") == {"a": {TWO: 100}}
+    served = 0
+    for stream in stalled:
+        with suppress(StreamEndedError, ConnectionError):
+            stream.open_window(1 << 24)
+            served += len(stream.receive().resources) == 1000
+    assert 1 <= served <= 7  # the last requests may have come after the wait
 
 
-def test_the_names_of_all_streams_are_limited_together(start, monkeypatch):
-    monkeypatch.setattr(service, "NAMES_MIN", 1500)
-    center, names = start(10), ["a", *map(str, range(999))]
+def test_streams_with_many_names_keep_no_ordinary_client_out(start, monkeypatch):
+    monkeypatch.setattr(service, "SHARED_NAMES", 990)
+    center, names = start(), ["a", *map(str, range(999))]
     center.publish(a=[ONE])
     with center.open() as first:
         first.send(ASSIGNMENT, names)
         first.receive()
-        (second := center.open()).send(ASSIGNMENT, names)
-        with pytest.raises(StreamEndedError, match=r"status 8: .* raise clients_max"):
-            second.receive()
+        with center.open() as second:
+            second.send(ASSIGNMENT, names[: service.OWN_NAMES])
+            assert next_list(second, *names[: service.OWN_NAMES + 1]) == {"a": {ONE: 100}}
+            with pytest.raises(StreamEndedError, match="status 8: over 10 names"):
+                second.receive()
     wait_until(lambda: not center.discovery.streams)
     (third := center.open()).send(ASSIGNMENT, names)
     assert next_list(third) == {"a": {ONE: 100}}
+
+
+def test_an_old_connection_is_replaced_so_that_its_certificate_is_checked_again(start, monkeypatch):
+    monkeypatch.setattr(subscriptions, "CONNECTION_AGE_S", 0.0)
+    monkeypatch.setenv("LIBEVRPC_SERVER_HALF_REQUEST_TIMEOUT_S", "2")  # timers are checked sooner
+    center = start()
+    center.publish(a=[ONE])
+    stream = center.open()
+    stream.subscribe("a")
+    while not stream.has_goaway:
+        stream.read()
+    center.publish(a=[TWO])
+    assert next_list(stream, "a") == {"a": {TWO: 100}}
+    monkeypatch.setattr(subscriptions, "GOAWAY_GRACE_S", -1.0)  # as if it had ignored the GOAWAY
+    with pytest.raises(StreamEndedError, match="closed"):
+        center.open().subscribe("a")
 
 
 @pytest.mark.parametrize(

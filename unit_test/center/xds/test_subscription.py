@@ -128,6 +128,7 @@ def test_long_lists_take_turns(monkeypatch):
         ("", ["a"], StatusCode.INVALID_ARGUMENT, "type_url"),
         (CLUSTER, ["a"] * (NAMES_MAX + 1), StatusCode.RESOURCE_EXHAUSTED, "1000 names"),
         (CLUSTER, ["a" * (NAME_CHARS_MAX + 1)], StatusCode.INVALID_ARGUMENT, "256 characters"),
+        (CLUSTER, ["\U0001f600"], StatusCode.INVALID_ARGUMENT, "ASCII"),
     ],
 )
 def test_a_request_past_a_limit_is_refused(kind, names, code, text):
