@@ -1,7 +1,7 @@
 """The service `AggregatedDiscoveryService`: read the clients' requests, and push changes to them.
 
-All of its state belongs to the asyncio loop of the center's server. One callback sends a change to
-many streams, which takes half the time of waking a task for each.
+All of its state belongs to the asyncio loop of the center's server. A task for each stream reads
+its requests. Changes are sent by one callback for all streams, so that no task has to be woken.
 """
 
 from __future__ import annotations

@@ -69,7 +69,7 @@ class Subscriber:
 def corked(subscribers: Iterable[Subscriber]) -> Iterator[None]:
     """Hold back what is offered to these subscribers, and send it at the end.
 
-    Python code between two system calls finds the processor's caches cold, and takes twice as long.
+    That saves a tenth of the time: code between two system calls finds the processor's caches cold.
     """
     transports = [each.transport for each in subscribers]
     for transport in transports:
