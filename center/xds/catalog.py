@@ -35,7 +35,7 @@ class _Service:
         outdated: it must be made again.
         hosts: the names among the addresses of its servers.
         listed: the servers of the last assignment.
-        removed: those that have left it, each with the end of its mark.
+        removed: the servers that have left the list, each with the time until which it is marked.
     """
 
     patient_until_s: float
@@ -69,7 +69,7 @@ class Catalog:
     def update(self, snapshot: ServedSnapshot) -> dict[str, bool]:
         """Take the present snapshot; return the changed services, and which changes are urgent.
 
-        One of weights alone is not.
+        A change of weights alone is not urgent.
         """
         old, served = self._snapshot, snapshot.map
         if served is None or (served is old.map and not self._resolved):
@@ -120,7 +120,7 @@ class Catalog:
         return service in self._tables
 
     def similar_to(self, service: str) -> str:
-        """Return a question that names a similar service of the map; empty without one."""
+        """Return a hint for the log about the services of the map that may be meant."""
         return nearest(service, list(islice(self._tables, _COMPARED_MAX)))
 
     def assignment(self, service: str) -> bytes | None:

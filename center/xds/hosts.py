@@ -15,7 +15,7 @@ log = get_logger(__name__)
 
 REFRESH_S = 5.0
 REFRESHES_PER_S = 100
-"""Of all names together: more than 500 are looked up less often."""
+"""Limit for all names together. With more than 500 names, each is looked up less often."""
 LOOKUPS_MAX, SLOW_S = 32, 0.5
 """So many look-ups run at once, each on a thread. One that has taken this long no longer counts,
 or names without an answer would hold up all others."""
@@ -77,7 +77,7 @@ def _look_up(host: str) -> asyncio.Future[tuple[tuple[str, ...], str]]:
     result.set_running_or_notify_cancel()  # a look-up cannot be cancelled
 
     def on_done() -> None:
-        done = started.pop()  # which ends their reference cycle
+        done = started.pop()  # `Lookup` refers to this function, so the list makes a cycle
         result.set_result((done.addresses, done.error))
 
     started = [Lookup(host, on_done)]

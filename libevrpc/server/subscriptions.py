@@ -23,8 +23,8 @@ from libevrpc.server.server import RpcServer
 from libevrpc.server.session import Session
 
 CONNECTION_AGE_S = 1800.0
-"""Then a subscriber's connection gets a GOAWAY. Its next call needs a new one, for which its
-certificate is checked again."""
+"""A subscriber's connection gets a GOAWAY this long after its first call. The next call needs a new
+connection, for which the client's certificate is checked again."""
 GOAWAY_GRACE_S = 120.0
 """Time for the server to send that GOAWAY, and for calls that were on their way."""
 
@@ -67,7 +67,7 @@ class Subscriber:
 
 @contextmanager
 def corked(subscribers: Iterable[Subscriber]) -> Iterator[None]:
-    """Hold back what is offered to these subscribers, and send it at the end.
+    """Hold back what is sent to these subscribers, and send it at the end.
 
     That saves a tenth of the time: code between two system calls finds the processor's caches cold.
     """
@@ -88,8 +88,8 @@ class SubscriptionServer(RpcServer):
         method: full name of the service, and name of the method.
         handler: serves one call.
         accepts: while it returns False, new connections of HTTP/2 are closed before the server's
-            SETTINGS frame. Only then does a gRPC client try its next address (grpc/grpc,
-            "connectivity-semantics-and-api"). Thread-safe.
+            SETTINGS frame. A gRPC client that has got that frame counts the connection as ready,
+            and does not try its next address. Thread-safe.
         arguments: of `RpcServer`. `inflated_bytes_max` also limits requests without compression.
     """
 

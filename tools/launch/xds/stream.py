@@ -1,4 +1,4 @@
-"""A bare ADS stream on a connection of its own: it sends and reads only when it is told to."""
+"""A minimal ADS client with one blocking connection; the caller drives each send and read."""
 
 from __future__ import annotations
 

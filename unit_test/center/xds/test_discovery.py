@@ -89,7 +89,7 @@ def next_list(stream, *names):
     return weights_in(response)
 
 
-def test_a_client_hears_only_of_its_own_service(center):
+def test_a_client_gets_only_the_changes_of_its_own_service(center):
     stream = center.open()
     first = stream.subscribe("a")
     assert weights_in(first) == {"a": {ONE: 100}}

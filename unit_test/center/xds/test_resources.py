@@ -1,4 +1,4 @@
-"""The list of servers that xDS clients get: who is in it, and with what weight."""
+"""The list of servers that xDS clients get: which servers it has, and their weights."""
 
 from __future__ import annotations
 
