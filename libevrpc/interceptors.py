@@ -133,6 +133,8 @@ class Tracing:
         except ImportError:
             raise ConfigError("Tracing needs opentelemetry: pip install 'libevrpc[otel]'") from None
         self._tracer = trace.get_tracer("libevrpc", tracer_provider=provider)
+        # A tracer does not keep its provider alive, which a child process flushes at its end.
+        self._provider = provider
         if provider is not None:
             exporters.providers.add(provider)
 

@@ -100,7 +100,7 @@ def test_under_gevent_the_error_names_it(start, use):
 
 
 SPANS = """
-import sys
+import gc, sys
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider, export
 from libevrpc import RpcClient, RpcServer
@@ -116,7 +116,7 @@ class Ping:
         return 1
 
 def provider():
-    made = TracerProvider()
+    made = TracerProvider(shutdown_on_exit=False)  # so that no exit function keeps it alive
     made.add_span_processor(export.BatchSpanProcessor(Marks(), schedule_delay_millis=600_000))
     return made
 
@@ -127,6 +127,7 @@ how = sys.argv[1]
 if how == "global":
     set_up()
 tracing = Tracing(provider() if how == "own" else None)
+gc.collect()
 hook = set_up if how == "hook" else None
 server = RpcServer("127.0.0.1:0", processes=2, interceptors=[tracing], on_start=hook)
 server.add_object(Ping())
