@@ -98,6 +98,7 @@ def run(given: argparse.Namespace) -> int:
     Raises:
         ConfigError: an argument, a file or an address is wrong.
     """
+    parent = os.getppid()
     config = load_center(
         given.id,
         given.centers_list,
@@ -117,6 +118,9 @@ def run(given: argparse.Namespace) -> int:
     print(f"center {config.id} listening on {runner.address}", flush=True)
     collections = RareCollections(runner.connections)
     while not wakeup.wait(given.parent_fd, MEMORY_CHECK_MS):
+        # Without `os.pidfd_open`, the parent's forks keep all its descriptors from being closed.
+        if given.parent_fd and os.getppid() != parent:
+            break
         collections.check()
     runner.stop()
     return int(runner.failed)

@@ -155,7 +155,8 @@ class _Child:
 
     The child ends with this process in any case: it has the read end of a pipe whose write end is
     here. Other children of this process inherit the write end and may keep it open, so the child
-    also has a descriptor of this process. The kernel's death signal
+    also has a descriptor of this process. If Python lacks `os.pidfd_open`, as conda-forge's does,
+    the child notices within five seconds that it has another parent. The kernel's death signal
     (PR_SET_PDEATHSIG) would end the child too early: with the thread that started it.
 
     Args:

@@ -245,6 +245,8 @@ PROGRAM = """
 import os, sys
 from center.embed import CenterNode
 listed, data_dir, forks = sys.argv[1:]
+if forks == "forks without pidfd":
+    vars(os).pop("pidfd_open", None)
 node = CenterNode(1, listed, data_dir=data_dir)
 node.start()
 pid = os.fork() if forks else 1
@@ -256,7 +258,7 @@ sys.stdin.read()
 """
 
 
-@pytest.mark.parametrize("forks", ["", "forks"])
+@pytest.mark.parametrize("forks", ["", "forks", "forks without pidfd"])
 def test_a_child_ends_with_its_parent(listed: Path, tmp_path: Path, forks: str) -> None:
     words = [sys.executable, "-c", PROGRAM, str(listed), str(tmp_path / "data"), forks]
     with subprocess.Popen(
@@ -270,7 +272,7 @@ def test_a_child_ends_with_its_parent(listed: Path, tmp_path: Path, forks: str) 
         assert parent.stdout.readline() == b"1\n"
         parent.kill()
         parent.wait()
-        node = CenterNode(1, listed, data_dir=str(tmp_path / "data"))
+        node = CenterNode(1, listed, data_dir=str(tmp_path / "data"), in_process=True)
 
         def freed() -> bool:
             try:
