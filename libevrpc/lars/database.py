@@ -149,8 +149,8 @@ class Database:
     def _transaction(self) -> Iterator[sa.Connection]:
         try:
             with self._connect() as connection:
-                if not self._prepared:
-                    with self._lock:
+                with self._lock:
+                    if not self._prepared:
                         _create_tables(connection)
                 yield connection
                 connection.commit()
@@ -160,7 +160,8 @@ class Database:
                 raise DatabaseError(StatusCode.INVALID_ARGUMENT, text) from None
             raise DatabaseError(StatusCode.UNAVAILABLE, text, errno=Errno.FAILED_SOCKET) from None
         # Never again: a table that is dropped for a restore must not come back empty.
-        self._prepared = True
+        with self._lock:  # waits for another thread that is still creating tables
+            self._prepared = True
 
     def _connect(self) -> sa.Connection:
         try:

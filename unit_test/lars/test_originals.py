@@ -2,6 +2,7 @@
 
 import queue
 import socket
+import threading
 from contextlib import closing
 
 import pytest
@@ -11,7 +12,7 @@ from launch.process import Process
 from libevrpc import RpcError
 from libevrpc.gen import lars_pb2
 from libevrpc.lars import TcpServer, UdpServer
-from libevrpc.lars.database import Database, DatabaseError
+from libevrpc.lars.database import Database, DatabaseError, _create_tables
 from libevrpc.protocols.lars import codec
 from unit_test.support.rpc import WAIT_S, wait_until
 from unit_test.support.services import require
@@ -95,6 +96,28 @@ def test_running_totals_have_a_limit_and_end_with_their_host(site, monkeypatch):
     site.change([1])
     wait_until(lambda: client.get_route(1, 1))
     assert counts_after(0) == (1, 0)
+
+
+def test_a_slow_thread_does_not_create_a_dropped_table_again(tmp_path, monkeypatch):
+    location, dropped = str(tmp_path / "lars.db"), threading.Event()
+
+    def create_slowly(connection):
+        if slow.ident is None:
+            slow.start()
+            slow.join(0.2)  # it waits for this thread
+        else:
+            dropped.wait(0.5)
+        _create_tables(connection)
+
+    monkeypatch.setattr("libevrpc.lars.database._create_tables", create_slowly)
+    with closing(Database(location)) as database:
+        slow = threading.Thread(target=database.stamp)
+        database.stamp()
+        run_sql(location, "DROP TABLE RouteAudit")
+        dropped.set()
+        slow.join()
+        with pytest.raises(DatabaseError, match="keeps no such history"):
+            database.audit_trail((), 1)
 
 
 def test_the_six_tables_of_lars_are_enough(each_site, caplog):
