@@ -5,11 +5,10 @@ from __future__ import annotations
 import argparse
 import importlib
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import MISSING, Field, fields, is_dataclass, replace
 from enum import Enum
-from itertools import chain
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -110,14 +109,9 @@ def outcomes(seeds: range, jobs: int) -> Iterator[Outcome]:
     if jobs == 1:
         yield from map(play_seed, seeds)
         return
-    chunks = [seeds[at : at + CHUNK] for at in range(0, len(seeds), CHUNK)]
+    # From Python 3.14 on, the workers are not forks of this process, and lack this module.
     with ProcessPoolExecutor(jobs) as pool:
-        yield from chain.from_iterable(pool.map(play_chunk, chunks))
-
-
-def play_chunk(seeds: Iterable[int]) -> list[Outcome]:
-    """Play some seeds. In a process of its own."""
-    return [play_seed(seed) for seed in seeds]
+        yield from pool.map(play_seed, seeds, chunksize=CHUNK)
 
 
 def verdict(outcome: Outcome) -> str:

@@ -37,7 +37,8 @@ def load_json(data: bytes) -> Any:
 
     Raises:
         BoundError: it has too many values, or they are nested too deeply for Python's decoder:
-            about 1000 levels in Python 3.11, some thousands in later ones.
+            about 1000 levels in Python 3.11, more in later ones, and from 3.14 on as many as the
+            thread's stack holds.
         ValueError: it is no JSON.
     """
     check_json(data)

@@ -159,9 +159,15 @@ client.close()
 """
 
 
-def test_callers_interrupted_anywhere_block_no_other(serve: Callable[..., Serving]) -> None:
+@pytest.mark.skipif(
+    sys.version_info[:2] == (3, 14),
+    reason="Python 3.14 leaves a lock held if `with` is interrupted (python/cpython#148874)",
+)
+@pytest.mark.parametrize("pure", ["", "1"])
+def test_callers_interrupted_anywhere_block_no_other(serve: Callable[..., Serving], pure) -> None:
     # in a process without coverage, whose own locks an interrupt would leave locked
     environ = {name: each for name, each in os.environ.items() if not name.startswith("COVERAGE")}
+    environ["LIBEVRPC_PURE"] = pure
     words = [sys.executable, "-c", STORM, serve().address]
     done = subprocess.run(
         words, env=environ, capture_output=True, text=True, timeout=40, check=False

@@ -193,11 +193,12 @@ def test_a_result_is_converted_to_its_annotation(hint, value, sent, kind):
 @pytest.mark.parametrize("hint", [Any, Tree, list[Any], Line])
 def test_deep_nesting_is_refused(hint):
     opening = {Tree: '{"children":[', Line: '{"unknown":'}.get(hint, "[")
-    assert "nested too deeply" in refusal(hint, opening.encode() * 200_000, JSON)
+    # From Python 3.14 on, only the size of the stack limits a decoder in C.
+    assert "nested too deeply" in refusal(hint, opening.encode() * 1_000_000, JSON)
     if hint in (Any, list[Any]):  # the limit of plain objects, whatever the Python allows
         assert "nested too deeply" in refusal(hint, b"\x91" * 1025 + b"\x90")
     packed = {Tree: b"\x81\xa8children\x91", Line: b"\x81\xa1?"}.get(hint, b"\x91")
-    assert "nested too deeply" in refusal(hint, packed * 200_000 + b"\x90")
+    assert "nested too deeply" in refusal(hint, packed * 1_000_000 + b"\x90")
 
 
 @BOTH

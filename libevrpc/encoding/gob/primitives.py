@@ -57,14 +57,18 @@ _UINT64_MAX = 0xFFFFFFFFFFFFFFFF
 _INT64_MAX = 0x7FFFFFFFFFFFFFFF
 _LONG_AT = 128
 _UINT_BYTES_MAX = 8
+_SHOWN_BITS_MAX = 2048
+"""Python may refuse to convert an integer of more than 640 digits: `sys.set_int_max_str_digits`."""
+
+
+class _ShortRepr(reprlib.Repr):
+    def repr_int(self, x: int, level: int) -> str:
+        return "a long int" if x.bit_length() > _SHOWN_BITS_MAX else super().repr_int(x, level)
 
 
 def short_repr(value: object) -> str:
     """Return a value's repr for an error text, shortened."""
-    try:
-        return f"{reprlib.repr(value):.60}"
-    except ValueError:  # Python converts no integer of thousands of digits
-        return f"a long {type(value).__name__}"
+    return f"{_ShortRepr().repr(value):.60}"
 
 
 def put_uint(out: bytearray, value: int) -> None:

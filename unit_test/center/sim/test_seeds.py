@@ -37,9 +37,14 @@ def test_every_invariant_holds() -> None:
 
 
 def test_seeds_are_played_once_and_in_order_by_several_processes() -> None:
-    played = list(program.outcomes(range(program.CHUNK + 1), 2))
-    assert [each.seed for each in played] == list(range(program.CHUNK + 1))
-    assert [program.verdict(each) for each in played if each.violation is not None] == []
+    # In a program of its own, because the fork server of `multiprocessing` never ends.
+    code = (
+        "from center.sim.__main__ import CHUNK, outcomes, verdict\n"
+        "print(*map(verdict, outcomes(range(CHUNK + 1), 2)), sep='\\n')"
+    )
+    printed = subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT)
+    wanted = [f"seed {seed}: every invariant holds" for seed in range(program.CHUNK + 1)]
+    assert printed.splitlines() == wanted
 
 
 FAILED_ONCE = {

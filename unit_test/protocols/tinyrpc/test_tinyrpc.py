@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -32,6 +33,8 @@ from libevrpc.protocols.tinyrpc.codec import (
 LIMIT = 100_000
 EACH = pytest.mark.parametrize("codec", CODECS)
 FOLDER = Path(__file__).resolve().parents[2] / "support" / "golden" / "tinyrpc"
+# From Python 3.14 on, the decoder of JSON can read as many levels as fit into a header.
+TOO_DEEP = "values are nested too deeply" if sys.version_info < (3, 14) else "]] is no Header"
 
 
 @dataclass
@@ -260,7 +263,7 @@ def test_a_server_that_answers_another_codec_is_refused() -> None:
         (JSON, b'{"Seq":18446744073709551616}', "Header.Seq: 18446744073709551616 is no Uint"),
         (JSON, b"{]}", "not JSON"),
         (JSON, b"]\n", "not JSON"),
-        (JSON, b"[" * 30_000 + b"]" * 30_000, "values are nested too deeply"),
+        pytest.param(JSON, b"[" * 30_000 + b"]" * 30_000, TOO_DEEP, id="deep"),
         (MSGPACK, b"\x07", "byte 0x07 where a msgpack bin is expected"),
         (MSGPACK, b"\xc4\x01\xc1", "not msgpack"),
         (MSGPACK, b"\xc4\x02\x07\x07", "not msgpack"),

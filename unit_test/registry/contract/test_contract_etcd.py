@@ -11,6 +11,8 @@ from unit_test.registry.contract.harness import Harness
 from unit_test.registry.contract.suite import AnnounceContract
 from unit_test.registry.etcd.plain import ask
 
+pytestmark = pytest.mark.live
+
 
 class EtcdHarness(Harness):
     """One member of etcd; it keeps its data when it is killed."""
