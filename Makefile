@@ -15,7 +15,7 @@ MYPY_PATHS = $(wildcard libevrpc center tools)
 RUFF_PATHS = $(wildcard libevrpc center samples tools unit_test)
 
 # The first usable interpreter, unless PYTHON names one; looked for once, when first needed.
-PYTHON ?= $(eval PYTHON := $$(shell for name in python3 python3.13 python3.12 python3.11; do \
+PYTHON ?= $(eval PYTHON := $$(shell for name in python3 python3.14 python3.13 python3.12 python3.11; do \
 	"$$$$name" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && \
 	echo "$$$$name" && break; done))$(PYTHON)
 
@@ -85,12 +85,12 @@ test-faults: $(STAMP)
 	@$(BIN)/python -m pytest unit_test/faults $(ARGS)
 
 test-all: $(STAMP)
-	@set -e; for python in $(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py)); do \
-	  tools/checks/test_on.sh "$$python" $(ARGS); done
+	@tools/checks/test_all.sh "$(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py))" $(ARGS)
 
 # Unlike test-all, this includes tests with sockets and processes: those use the dependencies.
 test-old: $(STAMP)
-	@RELEASES=oldest tools/checks/test_on.sh '$(or $(PYTHONS),python3.11)' -m 'not sim and not slow' \
+	@python=$$(RELEASES=oldest tools/checks/venv_for.sh '$(or $(PYTHONS),python3.11)') && \
+	  "$$python" -m pytest -q -n "$$(nproc)" --dist loadgroup --no-loadscope-reorder -m 'not sim and not slow' \
 	  $(or $(ARGS),$(addprefix unit_test/,balancing call center channel cli client cluster config \
 	    encoding lars observe protocols registry server net/test_tls.py net/test_tls_identities.py))
 

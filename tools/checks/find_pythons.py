@@ -1,4 +1,7 @@
-"""Print one interpreter for each other supported version of Python, oldest first."""
+"""Print one interpreter for each other supported version of Python, oldest first.
+
+Arguments such as 3.11 select versions.
+"""
 
 from __future__ import annotations
 
@@ -10,16 +13,19 @@ from collections.abc import Iterator
 from pathlib import Path
 
 OLDEST = (3, 11)
-NEWEST = (3, 13)
+NEWEST = (3, 14)
+INSTALLED = Path(__file__).resolve().parents[2] / ".services" / "python" / "bin"
+"""Where `make services` puts the newest version."""
 PROBE = "import ensurepip, sys, venv; print(*sys.version_info[:2])"
 
 
 def candidates() -> Iterator[str]:
-    """Yield programs that may be interpreters: from PATH, then pyenv's versions."""
+    """Yield programs that may be interpreters: from PATH, `make services` and pyenv."""
     for minor in range(OLDEST[1], NEWEST[1] + 1):
         found = shutil.which(f"python3.{minor}")
         if found:
             yield found
+    yield from map(str, INSTALLED.glob("python3"))
     pyenv = shutil.which("pyenv")
     if pyenv:
         answer = subprocess.run([pyenv, "root"], capture_output=True, text=True, check=False)
@@ -45,8 +51,9 @@ def main() -> None:
         elif OLDEST <= version <= NEWEST:
             by_version.setdefault(version, program)
     by_version.pop(sys.version_info[:2], None)
-    for version in sorted(by_version):
-        print(by_version[version])
+    for version, program in sorted(by_version.items()):
+        if not sys.argv[1:] or ".".join(map(str, version)) in sys.argv[1:]:
+            print(program)
 
 
 if __name__ == "__main__":

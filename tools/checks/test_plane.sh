@@ -1,17 +1,21 @@
 #!/usr/bin/env bash
-# Run the tests of client, server and protocols on the data plane in C; then those of its frames and
-# threads on a build with AddressSanitizer and UndefinedBehaviorSanitizer, in a copy of the tree.
+# Run the tests of client, server and protocols on the data plane in C, with the oldest supported
+# Python if this machine has it. Then run those of its frames and threads with the Python of .venv,
+# also on a build with AddressSanitizer and UndefinedBehaviorSanitizer, in a copy of the tree.
 # Usage: tools/checks/test_plane.sh [PYTHON ARGUMENTS]   (with arguments: only these, on that build)
 set -euo pipefail
 python=$PWD/.venv/bin/python
 pytest=(-m pytest -q -n 4 --dist loadgroup --no-loadscope-reorder)
 unset LIBEVRPC_PURE
-require_plane() { "$python" -m libevrpc.cli --version 2>&1 | grep -x 'data plane: C'; }
+require_plane() { "$1" -m libevrpc.cli --version 2>&1 | grep -x 'data plane: C'; }
 
 if [ $# = 0 ]; then
-  require_plane
-  "$python" "${pytest[@]}" -m live unit_test/{call,channel,client,contract,net,protocols,server} \
+  oldest=$("$python" tools/checks/find_pythons.py 3.11)
+  if [ -n "$oldest" ]; then oldest=$(tools/checks/venv_for.sh "$oldest"); else oldest=$python; fi
+  require_plane "$oldest"
+  "$oldest" "${pytest[@]}" -m live unit_test/{call,channel,client,contract,net,protocols,server} \
     --ignore unit_test/contract/test_run.py
+  require_plane "$python"
   "$python" "${pytest[@]}" unit_test/native
   set -- "${pytest[@]}" unit_test/native \
     unit_test/{client/test_stress,net/test_tls,server/test_plain_requests,server/test_workers,tools/test_fuzz_wires}.py
@@ -30,5 +34,5 @@ cc -g -O1 -Wall -Wextra -Werror -fsanitize=address,undefined -fno-sanitize-recov
 export PYTHONPATH=$copy PYTHONMALLOC=malloc ASAN_OPTIONS=detect_leaks=0
 LD_PRELOAD=$(cc -print-file-name=libasan.so)
 export LD_PRELOAD
-require_plane
+require_plane "$python"
 "$python" "$@"

@@ -42,13 +42,25 @@ disable_units_of() {
   done
 }
 
+from_conda_forge() {
+  command -v micromamba >/dev/null &&
+    timeout 180 micromamba create -q -y -p "$1" --override-channels -c conda-forge "$2"
+}
+
 # Debian has no Consul. Its tests are skipped without it, so a failure here ends nothing.
 install_consul() {
   local prefix=$services/consul  # tools/launch/consul.py looks here
   if [ -x "$prefix/bin/consul" ]; then return; fi
-  command -v micromamba >/dev/null &&
-    timeout 180 micromamba create -q -y -p "$prefix" --override-channels -c conda-forge consul=1.7 ||
+  from_conda_forge "$prefix" consul=1.7 ||
     echo "make services: Consul needs micromamba and conda-forge; its tests will be skipped" >&2
+}
+
+# Nor has it the newest Python, on which .ci/run is a third faster.
+install_python() {
+  local prefix=$services/python  # tools/checks/find_pythons.py looks here
+  if [ -x "$prefix/bin/python3" ] || python3.14 -c 'import ensurepip' 2>/dev/null; then return; fi
+  from_conda_forge "$prefix" python=3.14 ||
+    echo "make services: Python 3.14 needs micromamba and conda-forge; no test will run on it" >&2
 }
 
 # The messages of xDS are the tests' oracle. They stay out of the venv, where their folder `google`
@@ -71,6 +83,7 @@ for package in "${packages[@]}"; do
 done
 if [ "${1-}" = --missing ]; then echo "${missing[@]}"; exit; fi
 install_consul
+install_python
 if [ ${#missing[@]} = 0 ]; then install_xds; echo "installed already: ${packages[*]}"; exit; fi
 command -v apt-get >/dev/null || fail "no apt-get here: install these yourself: ${missing[*]}"
 [ "$(id -u)" = 0 ] || fail "only root can install ${missing[*]}: run sudo make services"

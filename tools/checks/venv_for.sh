@@ -1,0 +1,21 @@
+#!/usr/bin/env bash
+# Build a venv with libevrpc and what its tests need for one interpreter, and print its python.
+# RELEASES=oldest: with the oldest releases of all requirements that setup.cfg allows.
+# Usage: tools/checks/venv_for.sh PYTHON
+set -euo pipefail
+python=$1
+version=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])')
+releases=${RELEASES:-newest}
+venv=.venv-$version-$releases
+[ -x "$venv/bin/python" ] || "$python" -m venv --without-pip "$venv"
+if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.cfg libevrpc/native/*.[ch] -newer "$venv/.installed")" ]; then
+  echo "installing libevrpc and the $releases releases of what its tests need in $venv" >&2
+  : >"$venv/constraints.txt"
+  if [ "$releases" = oldest ]; then
+    .venv/bin/python tools/checks/oldest_releases.py "$version" >"$venv/constraints.txt"
+  fi
+  .venv/bin/uv pip install --quiet --python "$venv" --constraint "$venv/constraints.txt" \
+    --editable '.[dev,cli,crc,grpc,http,metrics,otel,snappy,sql,zk]' >&2
+  touch "$venv/.installed"
+fi
+echo "$PWD/$venv/bin/python"
