@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Run the tests of client, server and protocols on the data plane in C, with the oldest supported
-# Python if this machine has it. Then run those of its frames and threads with the Python of .venv,
-# also on a build with AddressSanitizer and UndefinedBehaviorSanitizer, in a copy of the tree.
+# Run the tests of the data plane in C, and those of client, server and protocols on it, with the
+# oldest supported Python if this machine has it. Then run those of its frames and threads with the
+# Python of .venv, on a build with AddressSanitizer and UndefinedBehaviorSanitizer, in a copy of the tree.
 # Usage: tools/checks/test_plane.sh [PYTHON ARGUMENTS]   (with arguments: only these, on that build)
 set -euo pipefail
 python=$PWD/.venv/bin/python
@@ -15,8 +15,7 @@ if [ $# = 0 ]; then
   require_plane "$oldest"
   "$oldest" "${pytest[@]}" -m live unit_test/{call,channel,client,contract,net,protocols,server} \
     --ignore unit_test/contract/test_run.py
-  require_plane "$python"
-  "$python" "${pytest[@]}" unit_test/native
+  "$oldest" "${pytest[@]}" unit_test/native
   set -- "${pytest[@]}" unit_test/native \
     unit_test/{client/test_stress,net/test_tls,server/test_plain_requests,server/test_workers,tools/test_fuzz_wires}.py
 fi
