@@ -36,13 +36,16 @@ def test_every_invariant_holds() -> None:
     assert done.stdout.startswith(f"{SEEDS} seeds from 0: 0 violations, ")
 
 
+def run_apart(*lines: str) -> str:
+    """Run code in another process, because the fork server of a pool would outlive the test."""
+    code = "\n".join(("from center.sim.__main__ import *", *lines))
+    return subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT)
+
+
 def test_seeds_are_played_once_and_in_order_by_several_processes() -> None:
-    # In a program of its own, because the fork server of `multiprocessing` never ends.
-    code = (
-        "from center.sim.__main__ import CHUNK, outcomes, verdict\n"
-        "print(*map(verdict, outcomes(range(CHUNK + 1), 2)), sep='\\n')"
+    printed = run_apart(
+        f"for each in outcomes(range({program.CHUNK + 1}), 2): print(verdict(each))"
     )
-    printed = subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT)
     wanted = [f"seed {seed}: every invariant holds" for seed in range(program.CHUNK + 1)]
     assert printed.splitlines() == wanted
 
@@ -98,8 +101,12 @@ def test_the_program_looks_for_planted_bugs(
     assert head.split()[:3] == ["mutation", "seed", "by"]
     assert [line[37:47].split() for line in lines] == [["0", "I13"], ["-", "-"]]
     assert verdict == "2 mutations, 1 unseen by 1 seeds from 0"
-    monkeypatch.setattr(mutations, "MUTATIONS", both[:1])
-    assert program.main(["--mutants", "--seeds", "1"]) == 0
+    printed = run_apart(
+        "from unit_test.center.sim import mutations",
+        "mutations.MUTATIONS = [mutations.mutation_of('nothing durable')]",
+        "raise SystemExit(main(['--mutants', '--seeds', '1']))",
+    )
+    assert printed.endswith("1 mutations, 0 unseen by 1 seeds from 0\n")
 
 
 def test_an_installed_simulator_has_no_planted_bugs_and_explains_it(tmp_path: Path) -> None:
