@@ -55,7 +55,7 @@ install_consul() {
     echo "make services: Consul needs micromamba and conda-forge; its tests will be skipped" >&2
 }
 
-# Nor has it the newest Python, on which .ci/run is a third faster.
+# Debian has no Python 3.14 either, on which .ci/run measures coverage.
 install_python() {
   local prefix=$services/python  # tools/checks/find_pythons.py looks here
   if [ -x "$prefix/bin/python3" ] || python3.14 -c 'import ensurepip' 2>/dev/null; then return; fi
