@@ -41,11 +41,16 @@ TURN_S = 0.15
 """Longest time of sending until requests are read again."""
 BATCH_STREAMS = 64
 """Streams that are sent to before a newer map and the node's thread are looked at again."""
-OWN_NAMES, SHARED_NAMES = 10, 50_000
-"""Every stream may subscribe to so many services, and all together to so many further ones."""
+OWN_NAMES = 10
+"""Every stream may subscribe to so many services."""
+SHARED_NAMES, SHARED_NAMES_PER_STREAM = 50_000, 2
+"""All streams together may have so many further names, or so many for each allowed stream."""
 HELD_BYTES_MAX = 128 << 20
-"""Most bytes of responses that wait for clients to read. Then those that began to wait first lose
-their connections, until a quarter is free."""
+"""While more bytes of responses wait for clients to read, only short lists are sent."""
+SHORT_BYTES = 8192
+"""The lists of a stream are short up to this size together, which is about 150 servers."""
+UNREAD_S = 5.0
+"""At that limit, clients that have been backed up for so long lose their connections."""
 _RESPONSE_OVERHEAD_BYTES = 4096
 """Stands for the objects of a call, which a response that waits keeps after the call's end."""
 _REJECTION_CHARS_MAX = 500
@@ -83,14 +88,16 @@ class Discovery:
         streams_max: int,
     ) -> None:
         self._snapshot, self._give_way, self._streams_max = snapshot, give_way, streams_max
-        self._names_left = SHARED_NAMES
+        self._names_left = max(SHARED_NAMES, SHARED_NAMES_PER_STREAM * streams_max)
         self._catalog = Catalog(self._wake)
         self._streams: _Streams = {}
         self._by_service: dict[str, _Streams] = {}
         self._urgent: OrderedDict[_Stream, None] = OrderedDict()
         self._later: OrderedDict[_Stream, None] = OrderedDict()  # only weights have changed
+        self._waiting: _Streams = {}  # until other clients have read their responses
         self._held: dict[Subscriber, int] = {}  # bytes sent since it was last seen to take all
         self._held_bytes = 0
+        self._backed_up_since_s: dict[Subscriber, float] = {}
         self._stale_s = -math.inf  # from then on the map counts as stale
         self._loop: asyncio.AbstractEventLoop | None = None  # while there are streams
         self._woken = False
@@ -160,7 +167,7 @@ class Discovery:
             raise
         finally:
             self._list(stream, set())
-            for group in (self._streams, self._urgent, self._later):
+            for group in (self._streams, self._urgent, self._later, self._waiting):
                 group.pop(stream, None)
 
     def _take(self, stream: _Stream, request: xds_pb2.DiscoveryRequest) -> bool:
@@ -174,7 +181,6 @@ class Discovery:
             self._list(stream, stream.subscription.names())
             self._log_unknown(stream)
         self._send(stream)
-        self._limit_held_bytes()
         return changed
 
     def _log_unknown(self, stream: _Stream) -> None:
@@ -192,9 +198,7 @@ class Discovery:
         """
         more = max(len(names), OWN_NAMES) - max(len(stream.names), OWN_NAMES)
         if more > self._names_left:
-            text = (
-                f"over {OWN_NAMES} names, and this center's {SHARED_NAMES} further ones are taken"
-            )
+            text = f"over {OWN_NAMES} names, and this center has no further ones left (clients_max)"
             raise RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
         for name in stream.names:
             if name not in names:
@@ -209,30 +213,40 @@ class Discovery:
     # -- responses ----------------------------------------------------------------------
 
     def _send(self, stream: _Stream) -> None:
+        if self._held_bytes > HELD_BYTES_MAX and not self._needs_little(stream):
+            self._waiting[stream] = None
+            return
         subscriber = stream.subscriber
         while data := stream.subscription.next_response(self._catalog):
             subscriber.send(data)
             self._held_bytes += (size := len(data) + _RESPONSE_OVERHEAD_BYTES)
             self._held[subscriber] = self._held.get(subscriber, 0) + size
 
-    def _count_held_bytes(self) -> None:
-        """Keep only the clients that are backed up, also those whose streams have ended."""
-        self._held = {each: size for each, size in self._held.items() if each.is_backed_up}
-        self._held_bytes = sum(self._held.values())
+    def _needs_little(self, stream: _Stream) -> bool:
+        """Return True if the stream has short lists and has taken all, so that it need not wait."""
+        if len(stream.names) > OWN_NAMES or stream.subscriber.is_backed_up:
+            return False
+        lists = filter(None, map(self._catalog.assignment, stream.names))
+        return sum(map(len, lists)) <= SHORT_BYTES
 
-    def _limit_held_bytes(self) -> None:
-        if self._held_bytes <= HELD_BYTES_MAX:
-            return
-        self._count_held_bytes()
-        for subscriber in list(self._held):
-            if self._held_bytes <= HELD_BYTES_MAX * 0.75:
-                break
-            self._held_bytes -= self._held.pop(subscriber)
-            subscriber.disconnect("it does not read its responses")
-            if self._refusals.due(monotonic_s()):
-                log.warning(
-                    "xDS client closed peer=%s: it does not read", subscriber.transport.peer
-                )
+    def _free_held_bytes(self) -> None:
+        """Count what clients have yet to read, make room if it is needed, and resume sending."""
+        now_s, since_s = monotonic_s(), self._backed_up_since_s
+        # A connection stays backed up also after its stream has ended.
+        self._held = {each: size for each, size in self._held.items() if each.is_backed_up}
+        self._backed_up_since_s = since_s = {each: since_s.get(each, now_s) for each in self._held}
+        if self._waiting or sum(self._held.values()) > HELD_BYTES_MAX:
+            for subscriber in [each for each in since_s if now_s - since_s[each] >= UNREAD_S]:
+                del self._held[subscriber]
+                subscriber.disconnect("it does not read its responses")
+                if self._refusals.due(now_s):
+                    peer = subscriber.transport.peer
+                    log.warning("xDS client closed peer=%s: it does not read", peer)
+        self._held_bytes = sum(self._held.values())
+        if self._waiting and self._held_bytes <= HELD_BYTES_MAX:
+            self._urgent.update(self._waiting)
+            self._waiting.clear()
+            self._wake()
 
     def _wake(self) -> None:
         """Have the loop take a turn. Thread-safe."""
@@ -270,12 +284,11 @@ class Discovery:
         with corked([each.subscriber for each in batch]):
             for stream in batch:
                 self._send(stream)
-        self._limit_held_bytes()
         return bool(self._urgent or self._later)
 
     def _tick(self) -> None:
         self._queue(self._catalog.expire())
-        self._count_held_bytes()
+        self._free_held_bytes()
         if not (self._streams or self._held):
             self._loop = None
             self._catalog.drop_map()

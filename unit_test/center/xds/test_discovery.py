@@ -321,16 +321,33 @@ def test_a_stream_that_comes_too_late_for_its_connection_closes_that(center, mon
         center.open().receive()
 
 
+@pytest.fixture
+def sizes(monkeypatch):
+    """Give the sizes of the responses that have been sent."""
+
+    def send(subscriber, response):
+        usual(subscriber, response)
+        made.append(len(response))
+
+    made, usual = [], subscriptions.Subscriber.send
+    monkeypatch.setattr(subscriptions.Subscriber, "send", send)
+    return made
+
+
 @pytest.mark.parametrize("ends_its_stream", [False, True])
-def test_clients_that_do_not_read_hold_a_limited_memory(center, monkeypatch, ends_its_stream):
+def test_clients_that_do_not_read_hold_a_limited_memory(
+    center, monkeypatch, sizes, ends_its_stream
+):
     def stall():
-        stream = center.open(window_bytes=0)
+        stream, before = center.open(window_bytes=0), sum(sizes)
         stream.send(LISTENER, [f"{each:0200}" for each in range(1000)], version_info="1")
+        wait_until(lambda: sum(sizes) > before + 200_000)
         if ends_its_stream:
             stream.send_bytes(b"\xff")
         return stream
 
     monkeypatch.setattr(service, "HELD_BYTES_MAX", 3 << 20)  # for four such responses
+    monkeypatch.setattr(service, "UNREAD_S", 0.05)
     witness = center.open()
     witness.subscribe("a")
     stalled = [stall() for _ in range(8)]
@@ -342,12 +359,36 @@ def test_clients_that_do_not_read_hold_a_limited_memory(center, monkeypatch, end
         with suppress(StreamEndedError, ConnectionError):
             stream.open_window(1 << 24)
             served += len(stream.receive().resources) == 1000
-    assert 1 <= served <= 7  # the last requests may have come after the wait
+    assert served <= 4
+    monkeypatch.setattr(service, "UNREAD_S", 3600.0)
+    (last := stall()).open_window(1 << 24)
+    assert len(last.receive().resources) == 1000
 
 
-def test_streams_with_many_names_keep_no_ordinary_client_out(start, monkeypatch):
-    monkeypatch.setattr(service, "SHARED_NAMES", 990)
-    center, names = start(), ["a", *map(str, range(999))]
+def test_at_the_limit_of_memory_long_lists_wait_and_no_reader_is_closed(center, monkeypatch, sizes):
+    readers, witness = [center.open(window_bytes=4096) for _ in range(8)], center.open()
+    for reader in readers:
+        reader.subscribe("a")
+    witness.subscribe("b")
+    monkeypatch.setattr(service, "HELD_BYTES_MAX", 150_000)
+    monkeypatch.setattr(service, "UNREAD_S", 3600.0)
+    many = [f"10.1.{each // 250}.{each % 250}:80" for each in range(1000)]  # 50 KB
+    center.publish(a=many, b=[TWO])
+    wait_until(lambda: sum(sizes) > 100_000)
+    center.publish(a=many, b=[THREE])
+    assert next_list(witness, "b") == {"b": {THREE: 100}}
+    assert sum(sizes) < 220_000
+    for reader in readers:
+        reader.open_window(1 << 24)
+    assert [len(next_list(each, "a")["a"]) for each in readers] == [1000] * 8
+
+
+@pytest.mark.parametrize(("shared", "streams_max"), [(990, 10), (10, 495)])
+def test_streams_with_many_names_keep_no_ordinary_client_out(
+    start, monkeypatch, shared, streams_max
+):
+    monkeypatch.setattr(service, "SHARED_NAMES", shared)
+    center, names = start(streams_max), ["a", *map(str, range(999))]
     center.publish(a=[ONE])
     with center.open() as first:
         first.send(ASSIGNMENT, names)
