@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import errno
 import hashlib
 import logging
 import os
@@ -124,12 +125,13 @@ def _claimed(endpoint: Endpoint) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX)
     try:
         sock.bind(f"\0libevrpc-register-{hashlib.sha256(endpoint.address.encode()).hexdigest()}")
-    except OSError:
-        sock.close()
-        raise UsageError(
-            f"another libevrpc register runs for {endpoint.address}: end it, and give one command"
-            " all services and registries by repeating --service and --registry"
-        ) from None
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:  # a sandbox may forbid such sockets: then go on without
+            sock.close()
+            raise UsageError(
+                f"another libevrpc register runs for {endpoint.address}: end it, and give one"
+                " command all services and registries by repeating --service and --registry"
+            ) from None
     return sock
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import socket
@@ -195,6 +196,19 @@ def test_a_second_command_for_an_address_is_refused(register, registry):
         assert "repeating --service" in done.stderr
 
     register(meanwhile, closed_address(1), registry, "tcp")
+
+
+def test_a_sandbox_without_abstract_sockets_does_not_stop_it(register, registry, monkeypatch):
+    def bind(sock, address):
+        if sock.family == socket.AF_UNIX:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        usual(sock, address)
+
+    usual = socket.socket.bind
+    monkeypatch.setattr(socket.socket, "bind", bind)
+    with socket.create_server((HOST, 0)) as listener:
+        address = f"{HOST}:{listener.getsockname()[1]}"
+        register(lambda: wait_until(lambda: listed(registry)), address, registry, "tcp")
 
 
 def test_an_answer_that_never_ends_fails_at_the_time_out(register, registry, caplog):
