@@ -22,7 +22,15 @@ from libevrpc.call.declared_errors import DeclaredErrors
 from libevrpc.call.hooks import hook_kind
 from libevrpc.call.interception import is_generator
 from libevrpc.call.service import mark_of, services_in
-from libevrpc.encoding.hints import UnreadableHintError, bare, hint_of, hint_or, shown, substituted
+from libevrpc.encoding.hints import (
+    UnreadableHintError,
+    bare,
+    hint_of,
+    hint_or,
+    shown,
+    signature_of,
+    substituted,
+)
 from libevrpc.encoding.objects import KEYWORDS_KEY
 from libevrpc.encoding.typed.codec import MSGPACK, Codec
 from libevrpc.encoding.typed.definitions import own_doc, shown_default
@@ -73,7 +81,7 @@ class MethodContract:
         types: Mapping[Any, Any],
     ) -> None:
         self.name, self.function, self.doc = name, function, inspect.getdoc(function) or ""
-        parameters = list(inspect.signature(function).parameters.values())[not is_static :]
+        parameters = list(signature_of(function).parameters.values())[not is_static :]
         self.signature = inspect.Signature([p for p in parameters if p.name != "controller"])
         self._types = types
         self.hints: dict[str, Any] = {}

@@ -11,7 +11,7 @@ from typing import Any, ClassVar, get_origin
 
 import msgspec
 
-from libevrpc.encoding.hints import UnreadableHintError, hint_of
+from libevrpc.encoding.hints import UnreadableHintError, annotations_of, hint_of, signature_of
 from libevrpc.encoding.typed.codec import JSON, Codec
 from libevrpc.encoding.typed.parts import IMPORT_IT, check_hint
 from libevrpc.errors import Errno, EvrpcError, RpcError, StatusCode, UsageError
@@ -123,14 +123,14 @@ def _parameters_of(kind: type) -> list[str]:
     """Return the named parameters of a constructor that is written in Python."""
     if not inspect.isfunction(kind.__init__):  # type: ignore[misc]
         return []
-    _, *parameters = inspect.signature(kind.__init__).parameters.values()  # type: ignore[misc]
+    _, *parameters = signature_of(kind.__init__).parameters.values()  # type: ignore[misc]
     return [
         each.name for each in parameters if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
     ]
 
 
 def _hints_of(kind: type, parameters: list[str]) -> dict[str, Any]:
-    names = [name for each in reversed(kind.__mro__) for name in inspect.get_annotations(each)]
+    names = [name for each in reversed(kind.__mro__) for name in annotations_of(each)]
     hints = {name: hint_of(kind, name) for name in names}
     for name in parameters:
         if name not in hints:

@@ -24,6 +24,7 @@ from libevrpc.cli.output import ExitStatus, print_line
 from libevrpc.config.inifile import nearest
 from libevrpc.config.loading import load_settings, parse_value
 from libevrpc.config.settings import ServerSettings, rules_of
+from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import ConfigError, EvrpcError, UsageError
 
 if TYPE_CHECKING:
@@ -157,7 +158,7 @@ def _called(factory: Callable[[], Any], target: str) -> Any:
     if inspect.isabstract(factory) or getattr(factory, "_is_protocol", False):
         raise UsageError(f"{target} only declares a service: name a class that implements it")
     try:
-        inspect.signature(factory).bind()
+        signature_of(factory).bind()
     except TypeError as exc:
         raise UsageError(f"{target}: {exc}; name a function that makes the object") from None
     except ValueError:  # a builtin that hides its signature

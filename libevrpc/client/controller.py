@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable, Mapping
 from operator import index
 from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.config.inifile import nearest
+from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.native import accelerated
 from libevrpc.protocols.engine import Features
@@ -150,7 +150,7 @@ def wrong_timeout(timeout_s: Any) -> UsageError:
 def unknown_argument(function: Callable[..., object], unknown: Iterable[str]) -> TypeError:
     """Return the error for keywords that `function` lacks; it names the one that is most alike."""
     word = next(iter(unknown))
-    parameters = inspect.signature(function).parameters.values()
+    parameters = signature_of(function).parameters.values()
     known = [each.name for each in parameters if each.kind is each.KEYWORD_ONLY]
     return TypeError(f"no argument {word!r} here{nearest(word[:64], known)}")
 

@@ -5,15 +5,36 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from types import NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
 UNIONS = (Union, UnionType)
 
+# From Python 3.14 on, reading annotations evaluates them (PEP 649). By default, one name that is
+# imported for a type checker only makes that fail for all annotations of the function or class.
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    _signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+    _annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
+else:
+    _signature, _annotations = inspect.signature, inspect.get_annotations
+
 
 class UnreadableHintError(Exception):
     """An annotation names something that the running program does not have."""
+
+
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return a function's signature, also if an annotation is unreadable."""
+    return _signature(function, follow_wrapped=follow_wrapped)
+
+
+def annotations_of(owner: Any) -> Mapping[str, Any]:
+    """Return the own annotations of a function or a class, also if one is unreadable."""
+    return _annotations(owner) if callable(owner) else {}
 
 
 def hint_of(owner: Any, name: str, missing: Any = None, variables: Iterable[Any] = ()) -> Any:
@@ -31,14 +52,12 @@ def hint_of(owner: Any, name: str, missing: Any = None, variables: Iterable[Any]
     try:
         for each in owner.__mro__ if is_class else [getattr(owner, "__func__", owner)]:
             if is_class:
-                annotations = inspect.get_annotations(each)
                 known = getattr(sys.modules.get(each.__module__), "__dict__", {})
                 known = {**vars(each), each.__name__: each, **known}
             else:
                 each = inspect.unwrap(each)
-                annotations = getattr(each, "__annotations__", {})
                 known = getattr(each, "__globals__", {})
-            if name in annotations:
+            if name in (annotations := annotations_of(each)):
                 alone = SimpleNamespace(__annotations__={name: annotations[name]})
                 own = {
                     each.__name__: each

@@ -11,6 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from libevrpc.call.hooks import hook_kind
+from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import UsageError
 from libevrpc.observe.failures import get_logger
 
@@ -184,7 +185,7 @@ def _checked(owner: HookOwner) -> HookOwner:
         try:
             if inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
                 raise TypeError("it yields; write a start hook and a stop hook")
-            inspect.signature(hook).bind()
+            signature_of(hook).bind()
         except TypeError as exc:
             text = f"the hook {_name_of(hook)} must be a function without parameters: {exc}"
             raise UsageError(text) from None

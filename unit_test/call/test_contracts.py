@@ -139,7 +139,8 @@ def test_mistakes_with_a_proxy_are_named_before_anything_is_sent():
                 mistake()
         assert libevrpc.as_blocking(stock.clear) is stock.clear
         assert dir(stock) == ["clear", "count", "version"]
-        assert list(inspect.signature(stock.count).parameters) == ["item", "key", "timeout_s"]
+        signature = inspect.signature(stock.count)  # noqa: TID251 - as a user reads it
+        assert list(signature.parameters) == ["item", "key", "timeout_s"]
         assert (stock.count.__doc__, repr(copy.copy(stock))) == (
             "Count an item.",
             "<proxy of shop.Stock>",

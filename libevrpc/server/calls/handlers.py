@@ -17,6 +17,7 @@ from google.protobuf.descriptor import MethodDescriptor
 
 from libevrpc.call.hooks import hook_kind
 from libevrpc.config.inifile import nearest
+from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import UsageError, with_article
 
 log = logging.getLogger(__name__)
@@ -146,10 +147,10 @@ def with_controller(handler: Function, method: MethodDescriptor) -> tuple[Functi
 
 def _effective_signature(handler: Function) -> inspect.Signature:
     """Return the signature of the outermost wrapper that takes the controller or cannot pass it."""
-    layer, innermost = handler, inspect.signature(handler)
+    layer, innermost = handler, signature_of(handler)
     while (inner := getattr(layer, "__wrapped__", None)) is not None:
         with contextlib.suppress(ValueError):  # a wrapper in C has no signature of its own
-            own = inspect.signature(layer, follow_wrapped=False)
+            own = signature_of(layer, follow_wrapped=False)
             if _takes_second(own) or (len(own.parameters) == 1 and not _is_open(own)):
                 return own
         layer = MethodType(inner, layer.__self__) if inspect.ismethod(layer) else inner
@@ -192,19 +193,19 @@ def signatures_behind(
     the one with the fewest parameters: the others may be callbacks of the decorator.
     """
     found: list[Function] = []
-    wrappers = [wrapper] if _is_open(inspect.signature(wrapper)) else []
+    wrappers = [wrapper] if _is_open(signature_of(wrapper)) else []
     for _ in range(_DECORATORS_MAX):
         held = {each for outer in wrappers for each in _held_functions(outer)}
-        wrappers = [each for each in held if _is_open(inspect.signature(each))]
+        wrappers = [each for each in held if _is_open(signature_of(each))]
         found += held.difference(wrappers)
     if (named := [each for each in found if each.__name__ in names]) or not or_any:
-        return list(map(inspect.signature, named))
+        return list(map(signature_of, named))
 
     def rank(signature: inspect.Signature) -> tuple[bool, int]:
         parameters = signature.parameters.values()
         return not any(map(_is_controller, parameters)), len(parameters)
 
-    return sorted(map(inspect.signature, found), key=rank)[:1]
+    return sorted(map(signature_of, found), key=rank)[:1]
 
 
 def _held_functions(wrapper: Function) -> list[Function]:
@@ -219,7 +220,7 @@ def _held_functions(wrapper: Function) -> list[Function]:
             each = MethodType(each, wrapper.__self__)
         if inspect.isfunction(each) or inspect.ismethod(each):
             with contextlib.suppress(ValueError):  # it has no `self`, so it is not the wrapped one
-                inspect.signature(each)
+                signature_of(each)
                 held.append(each)
     return held
 

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError, EncodeError
 from libevrpc.call.interception import is_async, is_generator
 from libevrpc.call.service import services_in
 from libevrpc.config.inifile import nearest
-from libevrpc.encoding.hints import UnreadableHintError, hint_of, hint_or, is_record
+from libevrpc.encoding.hints import UnreadableHintError, hint_of, hint_or, is_record, signature_of
 from libevrpc.encoding.protobufs import (
     JsonRules,
     format_text,
@@ -243,7 +243,7 @@ def _warn_of_options(function: Callable[..., Any], label: str) -> None:
     """Log the parameters that a client cannot pass by name, since it reads them as call options."""
     names = [
         each.name
-        for each in inspect.signature(function).parameters.values()
+        for each in signature_of(function).parameters.values()
         if each.kind in (each.POSITIONAL_OR_KEYWORD, each.KEYWORD_ONLY)
         and each.name != "controller"
     ]
@@ -264,7 +264,7 @@ def _object_handler(function: Callable[..., Any], label: str) -> tuple[Callable[
     takes one. Arguments that do not fit are refused with 1003.
     """
     try:
-        signature = inspect.signature(function)
+        signature = signature_of(function)
     except (TypeError, ValueError):
         raise UsageError(
             f"the parameters of {label} cannot be read: write a method that calls it"
@@ -320,9 +320,9 @@ def _option_hint(unknown: Iterable[str]) -> str:
 def shown_signature(function: Callable[..., Any]) -> str:
     """Return the signature for callers: without the controller, annotations without quotes."""
     try:
-        signature = inspect.signature(function, eval_str=True)
+        signature = inspect.signature(function, eval_str=True)  # noqa: TID251 - has a fallback
     except (NameError, AttributeError, TypeError, SyntaxError):  # imported for a type checker only
-        signature = inspect.signature(function)
+        signature = signature_of(function)
     parameters = [p for p in signature.parameters.values() if p.name != "controller"]
     return str(signature.replace(parameters=parameters))
 
@@ -337,7 +337,7 @@ def _shape_of(function: Callable[..., Any]) -> ObjectShape:
     from libevrpc.encoding.objects import ByteArguments
 
     parameters = [
-        each for each in inspect.signature(function).parameters.values()
+        each for each in signature_of(function).parameters.values()
         if each.name != "controller"
     ]  # fmt: skip
     names = tuple(

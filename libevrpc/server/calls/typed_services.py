@@ -11,7 +11,7 @@ from typing import Any
 
 from libevrpc.call.contract import Arguments, Contract, MethodContract, stream_kind
 from libevrpc.call.interception import is_async, is_generator
-from libevrpc.encoding.hints import hint_or, shown
+from libevrpc.encoding.hints import hint_or, shown, signature_of
 from libevrpc.encoding.typed.definitions import definition, definitions_in, example_of
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.protocols.engine import ObjectShape
@@ -93,7 +93,7 @@ def _entry(service: str, method: MethodContract, function: Function, inline: boo
     """Make one entry; raise TypeError if the function does not fit the method."""
     if is_generator(function) and not method.streams[1]:
         raise TypeError("it is a generator")
-    takes_controller = "controller" in inspect.signature(function).parameters
+    takes_controller = "controller" in signature_of(function).parameters
     runs_async = _runs_async(method, function)
     handler = _by_keywords(method, function, takes_controller)
     if method.stream_name:
@@ -141,7 +141,7 @@ def _by_keywords(method: MethodContract, function: Function, takes_controller: b
     Raises:
         TypeError: the function cannot take all arguments, or needs more than the required ones.
     """
-    signature, declared = inspect.signature(function), method.signature.parameters.values()
+    signature, declared = signature_of(function), method.signature.parameters.values()
     own = [each for each in signature.parameters.values() if each.name != "controller"]
     # Positional-only parameters may have other names in the function, and so their places count.
     by_place = [

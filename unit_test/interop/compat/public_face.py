@@ -233,7 +233,7 @@ def used(value: Any) -> Entry:
     if not inspect.isroutine(value) and not isinstance(value, type):
         return {}
     try:
-        parameters = list(inspect.signature(value).parameters.values())[bound:]
+        parameters = list(inspect.signature(value).parameters.values())[bound:]  # noqa: TID251
     except ValueError:  # a class that takes what its built-in base takes
         return {}
     by_position, by_name = [], []
