@@ -6,6 +6,7 @@
 set -euo pipefail
 pythons=$1
 shift
+[ -n "$pythons" ] || echo 'make test-all: no other supported Python was found, so no test runs' >&2
 
 # Prints at its end, so that the outputs do not mix.
 run() {

@@ -7,7 +7,7 @@ set -euo pipefail
 python=$PWD/.venv/bin/python
 pytest=(-m pytest -q -n 4 --dist loadgroup --no-loadscope-reorder)
 unset LIBEVRPC_PURE
-require_plane() { "$1" -m libevrpc.cli --version 2>&1 | grep -x 'data plane: C'; }
+require_plane() { "$1" --version; "$1" -m libevrpc.cli --version 2>&1 | grep -x 'data plane: C'; }
 
 if [ $# = 0 ]; then
   oldest=$("$python" tools/checks/find_pythons.py 3.11)

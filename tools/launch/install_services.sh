@@ -70,10 +70,10 @@ install_xds() {
   [ -d "$prefix/node_modules/@grpc/grpc-js-xds" ] ||
     npm install --silent --prefix "$prefix" --ignore-scripts --no-audit --no-fund \
       @grpc/grpc-js@1.14 @grpc/grpc-js-xds@1.14 ||
-    echo "make services: npm cannot install @grpc/grpc-js-xds; its tests will be skipped" >&2
+    echo "make services: npm cannot install @grpc/grpc-js-xds; its tests cannot run" >&2
   [ -d "$prefix/python/envoy" ] ||
     python3 -m pip install --quiet --no-deps --no-compile --target "$prefix/python" xds-protos==1.85.0 ||
-    echo "make services: pip cannot install xds-protos; its test will be skipped" >&2
+    echo "make services: pip cannot install xds-protos; its test cannot run" >&2
 }
 
 missing=()

@@ -77,6 +77,7 @@ async def produce(*values):
 
 
 async def entered(service):
+    await asyncio.sleep(0)  # starts new tasks: in Python 3.14, `to_thread` may not yield
     await asyncio.to_thread(service.waiting.get, timeout=WAIT_S)
 
 

@@ -9,9 +9,11 @@ import functools
 import gc
 import sys
 import threading
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
+import coverage
 import pytest
 
 YOUNG_OBJECTS_MAX = 50_000
@@ -33,6 +35,17 @@ def with_tracer(trace: Any, function: Callable[..., Any]) -> Callable[..., Any]:
     return traced
 
 
+@contextmanager
+def coverage_paused() -> Iterator[None]:
+    """Pause a coverage that uses `sys.monitoring`, so that the same tests count on every Python."""
+    running = coverage.Coverage.current()
+    with ExitStack() as stack:
+        if running is not None:
+            running.stop()
+            stack.callback(running.start)
+        yield
+
+
 def pytest_configure() -> None:
     """Collect garbage less often; `leak.py` collects by itself where a descriptor is left."""
     gc.set_threshold(YOUNG_OBJECTS_MAX)
@@ -48,8 +61,11 @@ def pytest_collection_finish() -> None:
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Run tests with the mark `sim` or `untraced` without tracing."""
     trace, of_threads = sys.gettrace(), threading.gettrace()
-    if trace is None or not any(map(item.get_closest_marker, ("sim", "untraced"))):
+    if not any(map(item.get_closest_marker, ("sim", "untraced"))):
         return (yield)
+    if trace is None:
+        with coverage_paused():
+            return (yield)
     sys.settrace(None)
     threading.settrace(None)  # type: ignore[arg-type]
     try:

@@ -126,8 +126,8 @@ def test_an_installed_simulator_has_no_planted_bugs_and_explains_it(tmp_path: Pa
 def test_the_program_plays_seeds_and_prints_the_outcome(capsys: pytest.CaptureFixture[str]) -> None:
     assert program.main(["--seeds", "2", "--jobs", "1"]) == 0
     assert "2 seeds from 0: 0 violations" in capsys.readouterr().out
-    assert program.main(["--seeds", "3", "--first", "5", "--jobs", "2"]) == 0
-    assert "3 seeds from 5: 0 violations" in capsys.readouterr().out
+    printed = run_apart("raise SystemExit(main(['--seeds', '3', '--first', '5', '--jobs', '2']))")
+    assert "3 seeds from 5: 0 violations" in printed
     assert program.main(["--seed", "3"]) == 0
     assert capsys.readouterr().out == "seed 3: every invariant holds\n"
     assert program.main(["--seed", "3", "--trace"]) == 0
