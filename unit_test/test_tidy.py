@@ -273,7 +273,7 @@ def test_logged_tracebacks_are_escaped() -> None:
 
 
 def test_foreign_libraries_are_declared() -> None:
-    allowed = {*sys.stdlib_module_names, *SHIPPED, *FOREIGN}
+    allowed = {*sys.stdlib_module_names, "annotationlib", *SHIPPED, *FOREIGN}  # new in Python 3.14
     require_none(
         [
             f"{named(path)}:{line}: {module} is no requirement of setup.cfg"
