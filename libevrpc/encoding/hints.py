@@ -7,7 +7,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from types import NoneType, SimpleNamespace, UnionType
+from types import FunctionType, NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
 UNIONS = (Union, UnionType)
@@ -34,7 +34,9 @@ def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -
 
 def annotations_of(owner: Any) -> Mapping[str, Any]:
     """Return the own annotations of a function or a class, also if one is unreadable."""
-    return _annotations(owner) if callable(owner) else {}
+    if isinstance(owner, type) or type(owner) is FunctionType:  # a mock would pass `isinstance`
+        return _annotations(owner)
+    return getattr(owner, "__annotations__", {})
 
 
 def hint_of(owner: Any, name: str, missing: Any = None, variables: Iterable[Any] = ()) -> Any:
