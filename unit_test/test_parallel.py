@@ -12,11 +12,11 @@ pytestmark = pytest.mark.live
 ROOT = Path(__file__).parents[1]
 
 
-def run_shared(folder: Path, processes: str, **environ: str) -> None:
-    """Run the tests in `folder` in processes that share them."""
+def run_shared(folder: Path, processes: str, *runner: str, **environ: str) -> None:
+    """Run the tests in `folder` in processes that share them; `runner` starts pytest."""
     arguments = ["-q", "-n", processes, "--dist", "loadgroup", "--no-loadscope-reorder"]
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", *arguments, "-p", "no:cacheprovider", str(folder)],
+        [sys.executable, *runner, "-m", "pytest", *arguments, "-p", "no:cacheprovider", folder],
         cwd=folder,
         env={"PYTHONPATH": f"{ROOT}:{ROOT}/tools", "PATH": "/usr/bin:/bin", **environ},
         capture_output=True,
@@ -86,3 +86,36 @@ def test_programs_keep_compiled_files_where_the_environment_forbids_it(tmp_path:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["unit_test.support.parallel"]\n')
     (tmp_path / "test_compiling.py").write_text(COMPILING)
     run_shared(tmp_path, "0", PYTHONDONTWRITEBYTECODE="1")
+
+
+QUICKENED = """
+import subprocess
+import sys
+
+import pytest
+from hypothesis import given, settings, strategies
+
+
+@settings(derandomize=True)
+@given(strategies.booleans())
+def test_a_property(value):
+    pass
+
+
+@pytest.mark.untraced
+def test_with_coverage_paused():
+    pass
+
+
+def test_programs():
+    words = [sys.executable, "-c", "import sys; print('coverage' in sys.modules)"]
+    assert subprocess.run(words, capture_output=True, text=True, check=True).stdout == "False\\n"
+"""
+
+
+def test_saving_time_neither_traces_programs_nor_disturbs_hypothesis(tmp_path: Path) -> None:
+    plugins = ["unit_test.support.parallel", "unit_test.support.speed"]
+    (tmp_path / "conftest.py").write_text(f"pytest_plugins = {plugins}\n")
+    (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = untraced\nfilterwarnings = error\n")
+    (tmp_path / "test_quickened.py").write_text(QUICKENED)
+    run_shared(tmp_path, "0", "-m", "coverage", "run", f"--rcfile={ROOT}/setup.cfg")

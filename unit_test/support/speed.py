@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import gc
+import os
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
@@ -15,6 +16,9 @@ from typing import Any
 
 import coverage
 import pytest
+from hypothesis import given, settings, strategies
+
+from unit_test.support.parallel import TRACED
 
 YOUNG_OBJECTS_MAX = 50_000
 """New objects between two garbage collections; Python's default is 700 or 2000."""
@@ -42,6 +46,7 @@ def coverage_paused() -> Iterator[None]:
     with ExitStack() as stack:
         if running is not None:
             running.stop()
+            stack.callback(os.environ.pop, TRACED, None)  # each start sets the variable again
             stack.callback(running.start)
         yield
 
@@ -51,8 +56,18 @@ def pytest_configure() -> None:
     gc.set_threshold(YOUNG_OBJECTS_MAX)
 
 
+@settings(derandomize=True, database=None, max_examples=1)
+@given(strategies.none())
+def start_hypothesis(_: None) -> None:
+    """Make Hypothesis register its generator of random numbers.
+
+    It warns if `gc.get_referrers` finds no owner of the generator, and that skips frozen objects.
+    """
+
+
 def pytest_collection_finish() -> None:
     """Exclude modules and test items from later garbage collections: they stay until the end."""
+    start_hypothesis()
     gc.collect()
     gc.freeze()
 
