@@ -18,8 +18,9 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from center.served_snapshot import ServedSnapshot
+from center.xds.backlog import Backlog
 from center.xds.catalog import Catalog
-from center.xds.subscription import Subscription
+from center.xds.subscription import NoRoomError, Subscription
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.gen import xds_pb2
@@ -45,14 +46,6 @@ OWN_NAMES = 10
 """Every stream may subscribe to so many services."""
 SHARED_NAMES, SHARED_NAMES_PER_STREAM = 50_000, 2
 """All streams together may have so many further names, or so many for each allowed stream."""
-HELD_BYTES_MAX = 128 << 20
-"""While more bytes of responses wait for clients to read, only short lists are sent."""
-SHORT_BYTES = 8192
-"""The lists of a stream are short up to this size together, which is about 150 servers."""
-UNREAD_S = 5.0
-"""At that limit, clients that have been backed up for so long lose their connections."""
-_RESPONSE_OVERHEAD_BYTES = 4096
-"""Stands for the objects of a call, which a response that waits keeps after the call's end."""
 _REJECTION_CHARS_MAX = 500
 
 
@@ -94,10 +87,8 @@ class Discovery:
         self._by_service: dict[str, _Streams] = {}
         self._urgent: OrderedDict[_Stream, None] = OrderedDict()
         self._later: OrderedDict[_Stream, None] = OrderedDict()  # only weights have changed
-        self._waiting: _Streams = {}  # until other clients have read their responses
-        self._held: dict[Subscriber, int] = {}  # bytes sent since it was last seen to take all
-        self._held_bytes = 0
-        self._backed_up_since_s: dict[Subscriber, float] = {}
+        self._backlog = Backlog()
+        self._waiting: dict[_Stream, int] = {}  # for room in the backlog: the size of the response
         self._stale_s = -math.inf  # from then on the map counts as stale
         self._loop: asyncio.AbstractEventLoop | None = None  # while there are streams
         self._woken = False
@@ -180,6 +171,7 @@ class Discovery:
         if changed := stream.subscription.take(request):
             self._list(stream, stream.subscription.names())
             self._log_unknown(stream)
+        self._backlog.count_recent()
         self._send(stream)
         return changed
 
@@ -213,38 +205,25 @@ class Discovery:
     # -- responses ----------------------------------------------------------------------
 
     def _send(self, stream: _Stream) -> None:
-        if self._held_bytes > HELD_BYTES_MAX and not self._needs_little(stream):
-            self._waiting[stream] = None
-            return
-        subscriber = stream.subscriber
-        while data := stream.subscription.next_response(self._catalog):
-            subscriber.send(data)
-            self._held_bytes += (size := len(data) + _RESPONSE_OVERHEAD_BYTES)
-            self._held[subscriber] = self._held.get(subscriber, 0) + size
+        subscriber, subscription, backlog = stream.subscriber, stream.subscription, self._backlog
+        try:
+            while data := subscription.next_response(self._catalog, backlog.room_for(subscriber)):
+                subscriber.send(data)
+                backlog.add(subscriber, len(data))
+        except NoRoomError as error:
+            self._waiting[stream] = error.size
 
-    def _needs_little(self, stream: _Stream) -> bool:
-        """Return True if the stream has short lists and has taken all, so that it need not wait."""
-        if len(stream.names) > OWN_NAMES or stream.subscriber.is_backed_up:
-            return False
-        lists = filter(None, map(self._catalog.assignment, stream.names))
-        return sum(map(len, lists)) <= SHORT_BYTES
-
-    def _free_held_bytes(self) -> None:
-        """Count what clients have yet to read, make room if it is needed, and resume sending."""
-        now_s, since_s = monotonic_s(), self._backed_up_since_s
-        # A connection stays backed up also after its stream has ended.
-        self._held = {each: size for each, size in self._held.items() if each.is_backed_up}
-        self._backed_up_since_s = since_s = {each: since_s.get(each, now_s) for each in self._held}
-        if self._waiting or sum(self._held.values()) > HELD_BYTES_MAX:
-            for subscriber in [each for each in since_s if now_s - since_s[each] >= UNREAD_S]:
-                del self._held[subscriber]
-                subscriber.disconnect("it does not read its responses")
-                if self._refusals.due(now_s):
-                    peer = subscriber.transport.peer
-                    log.warning("xDS client closed peer=%s: it does not read", peer)
-        self._held_bytes = sum(self._held.values())
-        if self._waiting and self._held_bytes <= HELD_BYTES_MAX:
-            self._urgent.update(self._waiting)
+    def _make_room(self) -> None:
+        """Close the clients that do not read if their memory is needed, and resume sending."""
+        stalled = self._backlog.count_all(now_s := monotonic_s())
+        for subscriber in stalled if self._waiting else ():
+            subscriber.disconnect("it does not read its responses")
+            if self._refusals.due(now_s):
+                peer = subscriber.transport.peer
+                log.warning("xDS client closed peer=%s: it does not read", peer)
+        if self._waiting and not self._backlog.is_full:
+            # The shortest first: they need not wait for all who subscribe to a far longer list.
+            self._urgent.update(dict.fromkeys(sorted(self._waiting, key=self._waiting.__getitem__)))
             self._waiting.clear()
             self._wake()
 
@@ -279,6 +258,7 @@ class Discovery:
         """Send to the next streams in the queues; return True if more are waiting."""
         self._give_way()
         self._update()
+        self._backlog.count_recent()  # not between the sends: what is corked counts as unsent
         queue = self._urgent or self._later
         batch = [queue.popitem(last=False)[0] for _ in range(min(BATCH_STREAMS, len(queue)))]
         with corked([each.subscriber for each in batch]):
@@ -288,8 +268,8 @@ class Discovery:
 
     def _tick(self) -> None:
         self._queue(self._catalog.expire())
-        self._free_held_bytes()
-        if not (self._streams or self._held):
+        self._make_room()
+        if not (self._streams or self._backlog):
             self._loop = None
             self._catalog.drop_map()
             return

@@ -23,6 +23,13 @@ RESPONSE_BYTES = 1 << 20
 _CONSTANT = {LISTENER: listener, CLUSTER: cluster}
 
 
+class NoRoomError(Exception):
+    """A response of `size` bytes is due, and may not be sent yet."""
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+
+
 class Source(Protocol):
     """Where the resources come from; see `Catalog`."""
 
@@ -99,15 +106,19 @@ class Subscription:
         self._open[kind] = watch
         return True
 
-    def next_response(self, source: Source) -> bytes | None:
-        """Return the next encoded response, which counts as sent; None if none is due."""
+    def next_response(self, source: Source, room_bytes: int | None = None) -> bytes | None:
+        """Return the next encoded response, which counts as sent; None if none is due.
+
+        Raises:
+            NoRoomError: its resources are longer than `room_bytes`. It stays due.
+        """
         for kind, watch in self._open.items():
             if watch.nonce:
                 continue
             if kind == ASSIGNMENT:
-                due = _changed_assignments(watch, source)
+                due = _changed_assignments(watch, source, room_bytes)
             else:
-                due = self._all_if_changed(kind, watch, source)
+                due = self._all_if_changed(kind, watch, source, room_bytes)
             if due:
                 if kind != ASSIGNMENT and len(due) == len(watch.sent):
                     del self._open[kind]
@@ -117,21 +128,29 @@ class Subscription:
                 return _encoded(source.version, kind, *due) + _encoded_nonce(watch.nonce)
         return None
 
-    def _all_if_changed(self, kind: str, watch: _Watch, source: Source) -> list[bytes]:
+    def _all_if_changed(
+        self, kind: str, watch: _Watch, source: Source, room_bytes: int | None
+    ) -> list[bytes]:
         """Return all listeners or clusters if one is new: a client deletes those that are missing.
 
         So a client that comes from another stream gets all that it names, servers or not.
         """
-        is_new = False
-        for name, sent in watch.sent.items():
-            if sent is None and (source.offers(name) or (kind, name) in self._resumed):
-                watch.sent[name], is_new = b"", True
-                self._resumed.discard((kind, name))
-        names = [name for name, sent in watch.sent.items() if sent is not None] if is_new else []
-        return list(map(_CONSTANT[kind], names))
+        names = [
+            name
+            for name, sent in watch.sent.items()
+            if sent is not None or source.offers(name) or (kind, name) in self._resumed
+        ]
+        if not (new := [name for name in names if watch.sent[name] is None]):
+            return []
+        due = list(map(_CONSTANT[kind], names))
+        if room_bytes is not None and (size := sum(map(len, due))) > room_bytes:
+            raise NoRoomError(size)
+        watch.sent.update(dict.fromkeys(new, b""))
+        self._resumed.difference_update((kind, name) for name in new)
+        return due
 
 
-def _changed_assignments(watch: _Watch, source: Source) -> list[bytes]:
+def _changed_assignments(watch: _Watch, source: Source, room_bytes: int | None) -> list[bytes]:
     """Return the assignments that the client lacks; it keeps those that a response leaves out."""
     changed: dict[str, bytes] = {}
     size = 0
@@ -141,6 +160,8 @@ def _changed_assignments(watch: _Watch, source: Source) -> list[bytes]:
             changed[name] = current
             if (size := size + len(current)) >= RESPONSE_BYTES:
                 break
+    if room_bytes is not None and size > room_bytes:
+        raise NoRoomError(size)
     for name in changed if size >= RESPONSE_BYTES else ():
         del watch.sent[name]  # moves it to the end, so that the others come first next time
     watch.sent.update(changed)

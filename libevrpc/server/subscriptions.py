@@ -49,12 +49,12 @@ class Subscriber:
         self.is_overdue = call.arrived_s > session.timers.old_at_s + GOAWAY_GRACE_S
 
     @property
-    def is_backed_up(self) -> bool:
-        """True while its connection holds bytes that the peer does not take, of any call."""
-        return not self.transport.closed and self._session.unsent_bytes > 0
+    def unsent_bytes(self) -> int:
+        """What its connection holds for the peer to take, of any call, also of an ended one."""
+        return 0 if self.transport.closed else self._session.unsent_bytes
 
     def send(self, response: bytes) -> None:
-        """Send a response, unless the call has ended. It never waits: see `is_backed_up`."""
+        """Send a response, unless the call has ended. It never waits: see `unsent_bytes`."""
         try:  # noqa: SIM105 - `suppress` would cost three calls for each of thousands
             self._stream.push(response)
         except RpcError:

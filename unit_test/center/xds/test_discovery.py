@@ -16,7 +16,7 @@ from launch.xds.stream import AdsStream, StreamEndedError, weights_in
 from center.core.messages import State
 from center.core.record import MapRecord
 from center.served_snapshot import ServedSnapshot
-from center.xds import catalog, hosts, service
+from center.xds import backlog, catalog, hosts, service
 from center.xds.resources import ASSIGNMENT, LISTENER
 from center.xds.service import Discovery
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
@@ -346,8 +346,8 @@ def test_clients_that_do_not_read_hold_a_limited_memory(
             stream.send_bytes(b"\xff")
         return stream
 
-    monkeypatch.setattr(service, "HELD_BYTES_MAX", 3 << 20)  # for four such responses
-    monkeypatch.setattr(service, "UNREAD_S", 0.05)
+    monkeypatch.setattr(backlog, "BYTES_MAX", 3 << 20)  # for four such responses
+    monkeypatch.setattr(backlog, "UNREAD_S", 0.05)
     witness = center.open()
     witness.subscribe("a")
     stalled = [stall() for _ in range(8)]
@@ -360,27 +360,91 @@ def test_clients_that_do_not_read_hold_a_limited_memory(
             stream.open_window(1 << 24)
             served += len(stream.receive().resources) == 1000
     assert served <= 4
-    monkeypatch.setattr(service, "UNREAD_S", 3600.0)
+    monkeypatch.setattr(backlog, "UNREAD_S", 3600.0)
     (last := stall()).open_window(1 << 24)
     assert len(last.receive().resources) == 1000
 
 
-def test_at_the_limit_of_memory_long_lists_wait_and_no_reader_is_closed(center, monkeypatch, sizes):
-    readers, witness = [center.open(window_bytes=4096) for _ in range(8)], center.open()
-    for reader in readers:
-        reader.subscribe("a")
-    witness.subscribe("b")
-    monkeypatch.setattr(service, "HELD_BYTES_MAX", 150_000)
-    monkeypatch.setattr(service, "UNREAD_S", 3600.0)
-    many = [f"10.1.{each // 250}.{each % 250}:80" for each in range(1000)]  # 50 KB
-    center.publish(a=many, b=[TWO])
-    wait_until(lambda: sum(sizes) > 100_000)
-    center.publish(a=many, b=[THREE])
-    assert next_list(witness, "b") == {"b": {THREE: 100}}
-    assert sum(sizes) < 220_000
+def many(count):
+    """Return so many addresses; a list takes 50 bytes for each."""
+    return [f"10.1.{each // 250}.{each % 250}:80" for each in range(count)]
+
+
+def subscribed(center, name, **options):
+    (stream := center.open(**options)).subscribe(name)
+    return stream
+
+
+@pytest.fixture
+def tight(monkeypatch):
+    """Leave room for three lists of a thousand servers, and close no client."""
+    monkeypatch.setattr(backlog, "BYTES_MAX", 150_000)
+    monkeypatch.setattr(backlog, "UNREAD_S", 3600.0)
+
+
+def test_at_the_limit_of_memory_long_responses_wait_and_short_ones_pass(center, tight, sizes):
+    readers = [subscribed(center, "a", window_bytes=4096) for _ in range(8)]
+    others = {f"s{each}": [ONE] for each in range(service.OWN_NAMES)} | {"long": many(200)}
+    center.publish(a=[ONE], b=[TWO], **others)
+    (witness := center.open()).send(ASSIGNMENT, ["b", *others])
+    next_list(witness, "b", *others)
+    center.publish(a=many(1000), b=[TWO], **others)
+    wait_until(lambda: sum(sizes) > 150_000)
+    center.publish(a=many(1000), b=[THREE], **others)
+    assert next_list(witness, "b", *others) == {"b": {THREE: 100}}
+    assert sum(sizes) < 230_000
     for reader in readers:
         reader.open_window(1 << 24)
     assert [len(next_list(each, "a")["a"]) for each in readers] == [1000] * 8
+
+
+def test_the_shortest_responses_are_resumed_first_and_none_of_an_ended_stream(center, tight, sizes):
+    center.publish(a=[ONE], b=[TWO], c=[TWO])
+    stalled = [subscribed(center, "a", window_bytes=4096) for _ in range(8)]
+    reader, witness = subscribed(center, "b"), subscribed(center, "c")
+    center.publish(a=many(1000), b=[TWO], c=[TWO])
+    wait_until(lambda: sum(sizes) > 140_000)
+    center.publish(a=many(1000), b=many(200), c=[THREE])
+    next_list(witness, "c")
+    stalled.pop(3).sock.close()  # the first that waits
+    wait_until(lambda: center.discovery.streams == 9)
+    stalled[0].open_window(1 << 24)
+    assert len(next_list(reader, "b")["b"]) == 200
+    for stream in stalled:
+        stream.open_window(1 << 24)
+    assert [len(next_list(each, "a")["a"]) for each in stalled] == [1000] * 7
+    center.publish(a=many(1000), b=many(200), c=[TWO])
+    next_list(witness, "c")
+    assert sum(size > 40_000 for size in sizes) == 7
+
+
+def test_a_client_that_does_not_read_is_closed_only_if_others_wait(center, tight, monkeypatch):
+    def count_all(self, now_s):
+        reports.extend(stalled := usual(self, now_s))
+        return stalled
+
+    reports, usual = [], backlog.Backlog.count_all
+    monkeypatch.setattr(backlog.Backlog, "count_all", count_all)
+    stalled = subscribed(center, "a", window_bytes=4096)
+    for _ in range(2):
+        subscribed(center, "b", window_bytes=4096)
+    monkeypatch.setattr(backlog, "UNREAD_S", 0.0)
+    center.publish(a=many(1000), b=[TWO])
+    wait_until(lambda: len(reports) > 3)
+    assert center.discovery.streams == 3
+    center.publish(a=many(1000), b=many(2500))
+    with pytest.raises(StreamEndedError, match="closed"):
+        stalled.receive()
+
+
+def test_what_the_kernel_takes_at_once_makes_no_stream_wait(start, tight, monkeypatch):
+    monkeypatch.setattr(service, "TICK_S", 3600.0)  # a stream that waits is never resumed
+    monkeypatch.setattr(service, "BATCH_STREAMS", 4)
+    center = start()
+    center.publish(a=many(200))
+    readers = [subscribed(center, "a") for _ in range(30)]
+    center.publish(a=many(201))
+    assert [len(next_list(each, "a")["a"]) for each in readers] == [201] * 30
 
 
 @pytest.mark.parametrize(("shared", "streams_max"), [(990, 10), (10, 495)])

@@ -8,7 +8,7 @@ import pytest
 
 from center.xds import subscription
 from center.xds.resources import ASSIGNMENT, CLUSTER, LISTENER, cluster, listener
-from center.xds.subscription import NAME_CHARS_MAX, NAMES_MAX, Subscription
+from center.xds.subscription import NAME_CHARS_MAX, NAMES_MAX, NoRoomError, Subscription
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.gen.xds_pb2 import DiscoveryRequest, DiscoveryResponse
 
@@ -52,6 +52,17 @@ def test_each_resource_is_sent_once_and_an_acknowledgement_gets_no_response():
         assert pair.ask(kind, ["a", "a"]) == [wanted]
         assert pair.ask(kind, ["a"], version_info="v1") is None
     assert pair.subscription.names() == {"a"}
+
+
+@pytest.mark.parametrize(("kind", "wanted"), [(LISTENER, listener("a")), (ASSIGNMENT, b"a1")])
+def test_a_response_without_room_stays_due(kind, wanted):
+    pair = Pair(a=b"a1")
+    pair.subscription.take(DiscoveryRequest(type_url=kind, resource_names=["a"]))
+    with pytest.raises(NoRoomError) as raised:
+        pair.subscription.next_response(pair, len(wanted) - 1)
+    assert raised.value.size == len(wanted)
+    response = DiscoveryResponse.FromString(pair.subscription.next_response(pair, len(wanted)))
+    assert [each.value for each in response.resources] == [wanted]
 
 
 def test_only_a_changed_assignment_of_its_own_is_sent():
