@@ -10,8 +10,8 @@ import os
 import socket
 import sys
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from functools import cache, partial
 from typing import Any
 from urllib.parse import quote, urlsplit
@@ -114,25 +114,28 @@ def run(given: argparse.Namespace) -> ExitStatus:
     return ExitStatus.OK
 
 
-def _claimed(endpoint: Endpoint) -> socket.socket:
-    """Return an abstract socket (unix(7)) that no second command for this address can bind.
+@contextmanager
+def _claimed(endpoint: Endpoint) -> Iterator[None]:
+    """Hold an abstract socket (unix(7)) that no second command for this address can bind.
 
     A registry has one entry for an address, which two commands would overwrite in turn.
 
     Raises:
         UsageError: another command on this host has it.
     """
-    sock = socket.socket(socket.AF_UNIX)
-    try:
-        sock.bind(f"\0libevrpc-register-{hashlib.sha256(endpoint.address.encode()).hexdigest()}")
-    except OSError as error:
-        if error.errno == errno.EADDRINUSE:  # a sandbox may forbid such sockets: then go on without
-            sock.close()
-            raise UsageError(
-                f"another libevrpc register runs for {endpoint.address}: end it, and give one"
-                " command all services and registries by repeating --service and --registry"
-            ) from None
-    return sock
+    name = f"\0libevrpc-register-{hashlib.sha256(endpoint.address.encode()).hexdigest()}"
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(socket.socket(socket.AF_UNIX)).bind(name)
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise UsageError(
+                    f"another libevrpc register runs for {endpoint.address}: end it, and give one"
+                    " command all services and registries by repeating --service and --registry"
+                ) from None
+            # A sandbox may forbid such sockets, as systemd's RestrictAddressFamilies= does.
+            log.warning("a second command for %s will not be noticed: %s", endpoint.address, error)
+        yield
 
 
 def _services(words: Sequence[str]) -> list[str]:

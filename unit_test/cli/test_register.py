@@ -198,17 +198,22 @@ def test_a_second_command_for_an_address_is_refused(register, registry):
     register(meanwhile, closed_address(1), registry, "tcp")
 
 
-def test_a_sandbox_without_abstract_sockets_does_not_stop_it(register, registry, monkeypatch):
-    def bind(sock, address):
-        if sock.family == socket.AF_UNIX:
+@pytest.mark.parametrize("refused", ["__init__", "bind"])
+def test_a_sandbox_without_abstract_sockets_does_not_stop_it(
+    register, registry, monkeypatch, caplog, refused
+):
+    def refusing(sock, *arguments, **keywords):
+        usual(sock, *arguments, **keywords)
+        if arguments == (socket.AF_UNIX,) or "libevrpc-register" in str(arguments):
+            sock.close()
             raise PermissionError(errno.EACCES, "Permission denied")
-        usual(sock, address)
 
-    usual = socket.socket.bind
-    monkeypatch.setattr(socket.socket, "bind", bind)
+    usual = getattr(socket.socket, refused)
+    monkeypatch.setattr(socket.socket, refused, refusing)
     with socket.create_server((HOST, 0)) as listener:
         address = f"{HOST}:{listener.getsockname()[1]}"
         register(lambda: wait_until(lambda: listed(registry)), address, registry, "tcp")
+    assert "will not be noticed" in caplog.text
 
 
 def test_an_answer_that_never_ends_fails_at_the_time_out(register, registry, caplog):
