@@ -17,10 +17,10 @@ UNIONS = (Union, UnionType)
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
-    _signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+    _quoted_signature = partial(inspect.signature, annotation_format=Format.STRING)
     _annotations = partial(inspect.get_annotations, format=Format.FORWARDREF)
 else:
-    _signature, _annotations = inspect.signature, inspect.get_annotations
+    _quoted_signature, _annotations = inspect.signature, inspect.get_annotations
 
 
 class UnreadableHintError(Exception):
@@ -28,8 +28,11 @@ class UnreadableHintError(Exception):
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    """Return a function's signature, also if an annotation is unreadable."""
-    return _signature(function, follow_wrapped=follow_wrapped)
+    """Return a function's signature; if an annotation is unreadable, all of them are strings."""
+    try:
+        return inspect.signature(function, follow_wrapped=follow_wrapped)
+    except (NameError, AttributeError, TypeError):
+        return _quoted_signature(function, follow_wrapped=follow_wrapped)
 
 
 def annotations_of(owner: Any) -> Mapping[str, Any]:

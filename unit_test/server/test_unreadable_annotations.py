@@ -5,6 +5,7 @@ import sys
 import pytest
 
 from libevrpc import RpcClient, RpcServer, UsageError, service
+from libevrpc.server.calls.services import shown_signature
 from samples.echo import echo_pb2
 
 pytestmark = pytest.mark.live
@@ -38,6 +39,11 @@ class Typed:
 def hook() -> Unknown:
     pass
 
+class Own:
+    class ServerController:
+        def Echo(self, request, extra: Unknown = 5):
+            return echo_pb2.EchoResponse(response=str(extra))
+
 class Unreadable:
     def take(self, a: list[Unknown]) -> int: ...
 """
@@ -66,3 +72,14 @@ def test_handlers_and_hooks_work(program):
 def test_a_typed_service_names_what_it_cannot_read(program):
     with pytest.raises(UsageError, match="Unknown"), RpcClient("127.0.0.1:1") as client:
         client.proxy(service(program.Unreadable))
+
+
+def test_callers_see_the_annotations_as_they_are_written(program):
+    assert shown_signature(program.Unreadable().take) == "(a: 'list[Unknown]') -> 'int'"
+
+
+def test_the_name_of_a_class_is_not_taken_for_an_annotation(program):
+    server = RpcServer("127.0.0.1:0")
+    server.add_service(program.Own.ServerController(), ECHO)
+    with server, RpcClient(server.address) as client:
+        assert client.stub(ECHO).Echo(echo_pb2.EchoRequest(request="hi")).response == "5"
