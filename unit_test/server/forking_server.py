@@ -12,6 +12,7 @@ import threading
 from pathlib import Path
 
 from libevrpc import EvrpcError, RpcServer, logqueue
+from libevrpc.server.processes.child import Parent
 
 
 class Process:
@@ -57,6 +58,14 @@ def evaluate():
         sys.stdout.flush()
 
 
+def send_and_freeze_when_ready(parent, *message, send=Parent.send):
+    send(parent, *message)
+    if message[0] == "ready":
+        signal.raise_signal(signal.SIGSTOP)
+
+
+if os.environ.get("FREEZE_WHEN_READY"):
+    Parent.send = send_and_freeze_when_ready
 logqueue.install()
 server = RpcServer(sys.argv[1], **{"processes": 2, **json.loads(sys.argv[2])})
 server.add_object(Process())

@@ -199,6 +199,12 @@ def test_connections_that_wait_at_the_common_port_outlive_all_children(start):
         assert future.result() not in pids
 
 
+def test_children_that_freeze_as_soon_as_they_listen_are_counted(start, monkeypatch):
+    monkeypatch.setenv("FREEZE_WHEN_READY", "1")
+    parent = start().ready()
+    assert parent.ask("server.statistics().connections_per_loop") == [0] * 4
+
+
 def test_centers_see_each_child_as_a_server(start, tmp_path):
     (tmp_path / "centers").mkdir()
     with CenterCluster(tmp_path / "centers", 1) as centers:

@@ -211,7 +211,9 @@ class _Child:
             send("hooks", True)
             self._server.start_hooks()
             send("hooks", False)
-            send("ready", self._server.start(self._number, self._parent))
+            address = self._server.start(self._number, self._parent)
+            self._report(0)  # The parent needs a last report of each child that listens.
+            send("ready", address)
         except BaseException as exc:
             if not isinstance(exc, ConfigError | StartInterrupted):
                 log.exception("process %d cannot start", self._number)
