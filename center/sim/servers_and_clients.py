@@ -6,6 +6,7 @@ the requests of `evrpc.Center` and read its responses as in production.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -148,7 +149,7 @@ class AccessNetwork:
             self._scheduler.after(CONNECTION_END_S, job)
 
 
-class _Process:
+class _Process(ABC):
     """A process that may end and start again, with a timer."""
 
     def __init__(self, name: str, world: World, access: AccessNetwork) -> None:
@@ -161,9 +162,9 @@ class _Process:
         self.rng = Random(f"{world.scenario.seed} {name}")
         self._tick_s = NEVER_S
 
+    @abstractmethod
     def start(self) -> None:
         """Start the process if it is down."""
-        raise NotImplementedError
 
     def begin(self) -> None:
         self.starts += 1
