@@ -149,7 +149,8 @@ class RetryDelay:
     def wait(self, seconds: float) -> bool:
         """Wait; return True if `wake` ended it. One thread."""
         woken = self._event.wait(max(0.0, seconds))
-        self._event.clear()
+        if woken:  # otherwise this would lose a wake that came just after the time ran out
+            self._event.clear()
         return woken
 
     def wake(self) -> None:

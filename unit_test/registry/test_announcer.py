@@ -294,3 +294,22 @@ def test_a_wake_before_a_wait_ends_it() -> None:
     delay.wake()
     assert delay.wait(LONG_S)
     assert not delay.wait(0.0)
+
+
+def test_a_wake_just_after_the_time_has_run_out_ends_the_next_wait(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """In a busy process the waiting thread needs a while to go on. `close` may come meanwhile."""
+
+    class SlowEvent(threading.Event):
+        def wait(self, timeout: float | None = None) -> bool:
+            woken = super().wait(timeout)
+            if not woken and late:
+                late.pop().wake()
+            return woken
+
+    with monkeypatch.context() as patch:
+        patch.setattr(threading, "Event", SlowEvent)
+        delay = RetryDelay()
+    late = [delay]
+    assert [delay.wait(0.0) for _ in range(3)] == [False, True, False]
