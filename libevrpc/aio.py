@@ -1,4 +1,4 @@
-"""The client for asyncio: `libevrpc.RpcClient` with coroutines. See docs/async.md.
+"""The client for asyncio: `libevrpc.RpcClient` with coroutines. See docs/howto/asyncio.md.
 
 A unary call is sent and read on the loop of its coroutine. The connections belong to the library's
 own loop thread, so one client serves any number of asyncio loops and threads.

@@ -341,7 +341,7 @@ def test_no_text_has(pattern: re.Pattern[str], remedy: str) -> None:
 
 
 def test_the_centers_list_that_users_copy_is_not_committed() -> None:
-    assert "cp centers_list.example centers_list" in (ROOT / "docs" / "tutorial.md").read_text()
+    assert "cp centers_list.example centers_list" in (ROOT / "docs/tutorial/cluster.md").read_text()
     assert "/centers_list" in (ROOT / ".gitignore").read_text().splitlines()
 
 

@@ -379,7 +379,7 @@ def is_allowed_change(old: Collection[int], new: Collection[int]) -> bool:
 
 
 class Operator:
-    """Changes the centers list by the steps of docs/operations.md, one change after the other.
+    """Changes the centers list by the steps of docs/howto/change-centers.md, one at a time.
 
     A change that has begun is completed, also after the faults have ended.
 

@@ -256,7 +256,7 @@ class WrongList:
 
 @dataclass(frozen=True, slots=True)
 class ListChange:
-    """The operator changes the centers list as described in docs/operations.md.
+    """The operator changes the centers list as described in docs/howto/change-centers.md.
 
     Attributes:
         at_s: when; later if an earlier change is still under way.

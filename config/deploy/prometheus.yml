@@ -1,4 +1,4 @@
-# Scrape every center and every server process of a cluster. See docs/monitoring.md.
+# Scrape every center and every server process of a cluster. See docs/howto/monitoring.md.
 # Prometheus reads relative paths from the folder of this file.
 global:
   scrape_interval: 15s

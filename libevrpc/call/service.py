@@ -31,7 +31,7 @@ def service(kind: Any = None, /, *, name: str | None = None, errors: Any = ()) -
     """Make a class a typed service: `add_object` serves it, and `RpcClient.proxy` calls it.
 
     Every parameter and result of its public methods is validated and converted by its annotation.
-    The class may be a Protocol or a base class; see docs/services.md.
+    The class may be a Protocol or a base class; see docs/howto/typed-services.md.
 
     Args:
         name: of the service; that of the class if left out.

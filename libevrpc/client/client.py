@@ -377,15 +377,15 @@ class RpcClient(ClientBase):
         target: ``host:port``, ``unix:///path``, ``list://a:1,b:2``,
             ``center://c1:8899,c2:8899[/pkg.Service]``, or another registry: ``zk://``,
             ``etcd://``, ``consul://``, ``http://``,
-            ``dns://``, ``file://`` (docs/registries.md), or
-            ``lars://agent:8888/MODID.CMDID`` (docs/lars.md).
+            ``dns://``, ``file://`` (docs/reference/registries.md), or
+            ``lars://agent:8888/MODID.CMDID`` (docs/howto/lars.md).
         wire: protocol that the servers speak: prpc, grpc, mprpc, mprpc-be, tinyrpc, tinyrpc-http,
-            geerpc, geerpc-http; ``prpc``. See docs/guide.md for what the others cannot carry.
+            geerpc, geerpc-http; ``prpc``. The others carry less: docs/howto/other-protocols.md.
         balancer: name (p2c, round_robin, random, weighted, vnode, lars) or a subclass of
             `Balancer`, of which each service gets an object; ``p2c``.
         timeout_s: deadline of calls without one of their own (5).
         config: an ini file; see config/client.ini for every key.
-        interceptors: surround each call, the first one outermost; see docs/interceptors.md.
+        interceptors: surround each call, the first one outermost; see docs/howto/interceptors.md.
         ssl_context: for TLS, instead of the settings `tls_*_file`.
         settings: further keys of `ClientSettings` by name.
 
@@ -399,7 +399,7 @@ class RpcClient(ClientBase):
 
     # The class is annotated as a callable, since mypy takes no Protocol for a `type[...]`.
     def proxy(self, service: Callable[..., Service], **options: Unpack[ProxyArguments]) -> Service:
-        """Return an object whose methods call a typed service; see docs/services.md.
+        """Return an object whose methods call a typed service; see docs/howto/typed-services.md.
 
         Args:
             service: a class that is marked by `libevrpc.service`.

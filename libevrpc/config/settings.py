@@ -2,7 +2,7 @@
 
 Settings are checked when the object is made, and never change afterwards. Units are part of the
 names: `_s` seconds, `_bytes` bytes, `_percent` percent. `loading.py` finds the values;
-tools/generate/settings.py writes config/*.ini and docs/configuration.md from this file.
+tools/generate/settings.py writes config/*.ini and docs/reference/configuration.md from this file.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lars: load balancing by module, for callers in any language. See docs/lars.md."""
+"""Lars: load balancing by module, for callers in any language. See docs/howto/lars.md."""
 
 from __future__ import annotations
 

@@ -104,12 +104,12 @@ class RpcServer:
         processes: how many serve, each with its own threads and workers, 1..256 (1). With more
             than one, `start` forks: add all services before, and start no thread before.
         config: an ini file; see config/server.ini for every key.
-        interceptors: surround each call, the first one outermost; see docs/interceptors.md.
+        interceptors: surround each call, the first one outermost; see docs/howto/interceptors.md.
         ssl_context: for TLS, instead of the settings `tls_*_file`.
         ready_check: called every second in each process, plain or async; the server is not ready
             until it returns True, and while it returns False, raises or hangs. See `set_ready`.
         on_start, on_stop: called in each process, plain or async, before it serves and after its
-            last call; around the hooks of its objects. See docs/serving.md.
+            last call; around the hooks of its objects. See docs/howto/serving.md.
         settings: further keys of `ServerSettings` by name.
 
     Arguments override ``LIBEVRPC_SERVER_*`` in the environment, which override the file.

@@ -64,7 +64,7 @@ class Text:
 
 def pages() -> Iterator[Text]:
     """Yield the hand-written pages."""
-    for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/*.md"), *ROOT.glob("samples/*/*.md")):
+    for path in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("samples/*/*.md")):
         yield Text(path, 1, path.read_text())
 
 

@@ -1,4 +1,4 @@
-"""Write config/*.ini and the tables of docs/configuration.md from the rules of the settings.
+"""Write config/*.ini and the tables of docs/reference/configuration.md from the settings.
 
 python tools/generate/settings.py           write the files
 python tools/generate/settings.py --check   exit 1 where a file differs
@@ -20,7 +20,7 @@ from libevrpc.config.settings import KINDS, rules_of
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIG = ROOT / "config"
-PAGE = ROOT / "docs" / "configuration.md"
+PAGE = ROOT / "docs/reference/configuration.md"
 TABLE = re.compile(r"(<!-- settings of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A part of the page that is generated."""
 UNITS = {"_s": "seconds", "_bytes": "bytes", "_bytes_max": "bytes", "_percent": "percent"}

@@ -1,147 +1,75 @@
-"""The pages' Python blocks run, and their commands print what the pages show."""
+"""The programs of every page run, and its commands print what the page shows."""
 
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import shutil
-import signal
-import socket
-import subprocess
-import sys
-import threading
-from pathlib import Path
 
-import psutil
 import pytest
 
-from unit_test.support.rpc import wait_until
+from unit_test.support.manual import ROOT, TUTORIAL, Reader, blocks_of
+from unit_test.support.services import require
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 
-ROOT = Path(__file__).resolve().parents[2]
-BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.DOTALL | re.MULTILINE)
-FILE_NAME = re.compile(r"(?:#|//) ([\w.]+)\n")
-"""A block that begins with the name of a file is that file."""
-NETWORK = f"127.{os.getpid() // 250 % 250 + 1}.{os.getpid() % 250 + 1}."
-"""Stands for 127.0.0. on all pages, so that no other program has the ports."""
-WAIT_S = 40.0
-END = "(end of a command)"
+PAGES = {
+    str(path.relative_to(ROOT)): path.read_text()
+    for path in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
+}
+OTHER_PROGRAMS = re.compile(r"\b(?:curl|openssl|prometheus|promtool)(?= )")
+
+
+def code_of(text, *languages):
+    return "".join(block.text for block in blocks_of(text) if block.language in languages)
+
+
+@pytest.fixture
+def reader(tmp_path):
+    with contextlib.closing(Reader(tmp_path)) as made:
+        yield made
+
+
+def follow(reader, page):
+    programs = set(OTHER_PROGRAMS.findall(code_of(PAGES[page], "console")))
+    require(", ".join(sorted(name for name in programs if not shutil.which(name))))
+    reader.follow(PAGES[page])
 
 
 @pytest.mark.parametrize(
-    "page",
+    "page", [x for x in PAGES if x not in TUTORIAL and code_of(PAGES[x], "python", "console")]
+)
+def test_a_page_works_as_it_stands(page, reader):
+    follow(reader, page)
+
+
+def test_the_tutorial_works_and_its_programs_pass_strict_mypy(reader):
+    for page in TUTORIAL:
+        follow(reader, page)
+    # mypy cannot follow the import hook of an editable install.
+    reader.run(f"MYPYPATH={ROOT} mypy --strict --follow-imports=silent .", "Success: ...")
+
+
+def test_no_program_of_a_page_escapes_these_tests():
+    for page, text in PAGES.items():
+        assert not re.search(r"^(?:[ >]+```|```(?:py|python.+|pycon|console.+)$)", text, re.M), page
+        for block in blocks_of(text):
+            if block.language == "python" and block.file_name:
+                name = block.file_name.removesuffix(".py")
+                started = re.search(rf"\b{name}(?:\.py|:\w)", code_of(text, "console"))
+                imported = re.search(rf"^(?:from|import) {name}\b", code_of(text, "python"), re.M)
+                assert started or imported, f"{page} never runs {block.file_name}"
+
+
+@pytest.mark.parametrize(
+    ("block", "complaint"),
     [
-        "async",
-        "grpc",
-        "grpcio-channel",
-        "grpcio-server",
-        "guide",
-        "interceptors",
-        "lars",
-        "migrating",
-        "services",
-        "serving",
-        "streaming",
-        "testing",
+        ("console\n$ echo one\ntwo", "instead of 'two"),
+        ("console\n$ printf 'one\\ntwo'\no...", "instead of 'o"),
+        ("console\n$ false", "status 1"),
+        ("python\n1 / 0", "ZeroDivisionError"),
     ],
 )
-def test_python_blocks_are_one_program(page: str, tmp_path: Path) -> None:
-    text = (ROOT / "docs" / f"{page}.md").read_text()
-    code = "\n".join(block for language, block in BLOCK.findall(text) if language == "python")
-    done = subprocess.run(
-        [sys.executable, "-c", code],
-        cwd=ROOT,
-        env={**os.environ, "PYTHONPATH": str(ROOT), "TMPDIR": str(tmp_path)},
-        capture_output=True,
-        text=True,
-        timeout=WAIT_S,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-
-
-class Terminal:
-    """A shell in which the commands of a page are typed."""
-
-    def __init__(self, folder: Path, log: Path) -> None:
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        own = {"PATH": path, "PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(log / "state")}
-        own["LIBEVRPC_SERVER_LISTEN"] = self.address = f"{NETWORK}1:9998"
-        for name, port in (("ROUTES", 7778), ("REPORTER", 7779)):
-            own[f"LIBEVRPC_{name}_LISTEN"] = own[f"LIBEVRPC_AGENT_{name}"] = f"{NETWORK}1:{port}"
-        own["LIBEVRPC_AGENT_LISTEN"] = f"{NETWORK}1:8888"
-        self._out = log / "out"
-        with self._out.open("w") as out, (log / "errors").open("w") as errors:
-            self._shell = subprocess.Popen(
-                ["bash", "--norc"],
-                cwd=folder,
-                env={**os.environ, **own},
-                stdin=subprocess.PIPE,
-                stdout=out,
-                stderr=errors,
-                text=True,
-            )
-        self._type("set -m")  # jobs, as in a terminal
-
-    def _type(self, line: str) -> None:
-        assert self._shell.stdin is not None
-        self._shell.stdin.write(f"{line}\n")
-        self._shell.stdin.flush()
-
-    def run(self, command: str, output: str) -> None:
-        """Type a command and wait for its output; `...` stands for anything."""
-        begin, pause, printed = len(self._out.read_text()), threading.Event(), ""
-        background = command.endswith("&")
-        self._type(command if background else f"{command}\necho '{END}'")
-        if background and not output:
-            wait_until(self._accepts, WAIT_S)
-        for _ in range(int(WAIT_S / 0.02)):
-            printed = self._out.read_text()[begin:]
-            if printed.count("\n") >= output.count("\n") if background else END in printed:
-                break
-            pause.wait(0.02)
-        printed, output = printed.partition(END)[0].rstrip(), output.rstrip()
-        wanted = re.compile(re.escape(output).replace(re.escape("..."), ".*"))
-        assert wanted.fullmatch(printed), f"{command}\nprinted {printed!r}\ninstead of {output!r}"
-
-    def _accepts(self) -> bool:
-        host, _, port = self.address.rpartition(":")
-        with contextlib.suppress(OSError):
-            socket.create_connection((host, int(port)), timeout=1.0).close()
-            return True
-        return False
-
-    def close(self) -> None:
-        """End all that was started here."""
-        started = psutil.Process(self._shell.pid).children(recursive=True)
-        for process in started:
-            with contextlib.suppress(psutil.NoSuchProcess):
-                process.send_signal(signal.SIGKILL)
-        self._shell.communicate()
-
-
-@pytest.mark.skipif(not all(map(shutil.which, ("bash", "curl"))), reason="needs bash and curl")
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "page", ["README.md", "docs/tutorial.md", "docs/guide.md", "docs/lars.md", "docs/languages.md"]
-)
-def test_commands_print_what_the_page_shows(page: str, tmp_path: Path) -> None:
-    text = (ROOT / page).read_text().replace("127.0.0.", NETWORK)
-    folder, log = tmp_path / "folder", tmp_path / "log"
-    folder.mkdir()
-    log.mkdir()
-    ran = 0
-    terminal = Terminal(ROOT if page in ("docs/guide.md", "docs/lars.md") else folder, log)
-    try:
-        for language, block in BLOCK.findall(text):
-            if name := FILE_NAME.match(block):
-                (folder / name[1]).write_text(block)
-            if language == "console":
-                for command, output in re.findall(r"^\$ (.*)\n((?:(?!\$ ).*\n)*)", block, re.M):
-                    terminal.run(command, output)
-                    ran += 1
-    finally:
-        terminal.close()
-    assert ran
+def test_a_wrong_page_fails(block, complaint, reader):
+    with pytest.raises(AssertionError, match=complaint):
+        reader.follow(f"```{block}\n```\n")

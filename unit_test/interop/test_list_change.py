@@ -1,4 +1,4 @@
-"""The centers list changes by the procedure of docs/operations.md, under the load of a client."""
+"""The centers list changes by the procedure of docs/howto/change-centers.md, under load."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Behind nginx and HAProxy, as docs/proxies.md configures them, no good call fails."""
+"""Behind nginx and HAProxy, as docs/howto/proxies.md configures them, no good call fails."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ class Site:
 
 def configuration(kind: str, folder: Path, ports: list[int]) -> str:
     """Return a block of the page, with addresses and files of this test."""
-    page = (ROOT / "docs" / "proxies.md").read_text()
+    page = (ROOT / "docs/howto/proxies.md").read_text()
     (text,) = re.findall(rf"^```{kind}\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
     own = dict(zip(PORTS_OF_THE_PAGE, ports, strict=True))
     text = re.sub(r"\d+\.\d+\.\d+\.\d+:(\d+)", lambda found: f"{HOST}:{own[int(found[1])]}", text)

@@ -9,13 +9,13 @@ from tools.generate import settings as gen_config
 
 pytestmark = pytest.mark.untraced
 
-PAGE = check_docs.ROOT / "docs" / "guide.md"
+PAGE = check_docs.ROOT / "docs/howto/calls.md"
 
 
 def faults(text: str) -> list[str]:
     page = check_docs.Text(PAGE, 7, text)
     found = [*check_docs.wrong_names(page), *check_docs.wrong_in_page(page)]
-    return [each.removeprefix("docs/guide.md:") for each in found]
+    return [each.removeprefix("docs/howto/calls.md:") for each in found]
 
 
 @pytest.mark.parametrize(

@@ -162,7 +162,7 @@ def _problem(node: info.Type) -> str:
     """Return why values of a type cannot be carried; empty: they can."""
     if isinstance(node, info.CustomType):
         if not (node.cls is object or is_model(node.cls) or is_array(node.cls)):
-            return f"{shown(node.cls)} cannot be carried; docs/services.md lists the types that can"
+            return f"{shown(node.cls)} cannot be carried; docs/reference/types.md lists what can"
     elif isinstance(node, info.RawType | info.ExtType):
         return "msgspec's Raw and Ext cannot be carried, since they differ in JSON and msgpack"
     elif isinstance(node, info.DictType):

@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 _Handler = TypeVar("_Handler", bound=Callable[..., Any])
 _USUAL_JSON = JsonRules()
 _CALL_OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type", "result", "mode")
-"""Arguments of a client's `call`, beside those of the method; see docs/guide.md."""
+"""Arguments of a client's `call`, beside those of the method; see docs/howto/calls.md."""
 
 
 # -- protobuf services -----------------------------------------------------------------------

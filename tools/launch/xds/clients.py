@@ -70,11 +70,11 @@ def streams_at(center: str) -> int:
 
 
 def sidecar(folder: Path, port: int, centers: list[str], *, secured: bool = False) -> Process:
-    """Return HAProxy as docs/languages.md configures it, not started.
+    """Return HAProxy as docs/howto/other-languages.md configures it, not started.
 
     With `secured`, it has the files client.pem and ca.pem of `folder`.
     """
-    page = (ROOT / "docs/languages.md").read_text()
+    page = (ROOT / "docs/howto/other-languages.md").read_text()
     text, with_tls = re.findall(r"```haproxy\n(.*?)```", page, re.DOTALL)
     if secured:
         text = re.sub(r" *default-server .*\n", lambda line: line[0] + with_tls, text)

@@ -52,7 +52,7 @@ Without a counterpart, and what stands there instead:
 * F28, a leader that is behind: ZooKeeper's aborts, ours adopts the newest map promised.
 * F30, several addresses of one server: a center has one, of the list.
 * F31, the oracle of two servers (QuorumOracleMaj): two centers need each other, and the
-  documentation says so. Changing the list while running (reconfig): `docs/operations.md` has
+  documentation says so. Changing the list while running: `docs/howto/change-centers.md` has
   the procedure; lists that differ do not count each other's votes (F25).
 """
 

@@ -1,0 +1,121 @@
+# `make docs` builds the manual into the folder site.
+site_name: libevrpc
+site_description: An RPC framework for Python with built-in discovery and load balancing
+strict: true
+# Links end in .html, so the site also works from a folder, without a web server.
+use_directory_urls: false
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+hooks:
+  - tools/generate/top_pages.py
+
+theme:
+  name: material
+  font: false  # the pages load nothing from other hosts
+  features: [content.code.copy, navigation.footer, navigation.sections, navigation.tabs, search.highlight]
+  palette:
+    - media: "(prefers-color-scheme: light)"
+      scheme: default
+    - media: "(prefers-color-scheme: dark)"
+      scheme: slate
+
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            show_source: false
+
+nav:
+  - Home: index.md
+  - Tutorial:
+      - tutorial/first-service.md
+      - tutorial/cluster.md
+      - tutorial/protobuf.md
+  - How-to guides:
+      - Write a server:
+          - howto/typed-services.md
+          - howto/protobuf-services.md
+          - howto/plain-objects.md
+          - howto/serving.md
+          - howto/asyncio.md
+          - howto/streaming.md
+          - howto/deferred-replies.md
+          - howto/overload.md
+          - howto/http.md
+          - howto/interceptors.md
+          - howto/logging.md
+          - howto/testing.md
+      - Write a client:
+          - howto/calls.md
+          - howto/errors.md
+          - howto/deadlines.md
+          - howto/balancing.md
+      - Secure a cluster:
+          - howto/secure-cluster.md
+          - howto/tls.md
+          - howto/tokens.md
+          - howto/center-keys.md
+      - Operate a cluster:
+          - howto/install.md
+          - howto/deploy.md
+          - howto/steering.md
+          - howto/monitoring.md
+          - howto/change-centers.md
+          - howto/troubleshoot.md
+          - howto/embed-center.md
+          - howto/registries.md
+          - howto/proxies.md
+      - Work with other systems:
+          - howto/grpcio-server.md
+          - howto/grpcio-client.md
+          - howto/grpc.md
+          - howto/other-languages.md
+          - howto/from-fastapi.md
+          - howto/other-protocols.md
+          - howto/lars.md
+  - Explanation:
+      - explanation/discovery.md
+      - explanation/threads.md
+      - explanation/balancing.md
+      - explanation/centers.md
+      - explanation/security.md
+      - ARCHITECTURE.md
+  - Reference:
+      - Python API:
+          - reference/api/server.md
+          - reference/api/client.md
+      - Programs and settings:
+          - reference/cli.md
+          - reference/configuration.md
+          - reference/types.md
+          - reference/errors.md
+          - reference/limits.md
+          - reference/metrics.md
+          - reference/registries.md
+          - reference/glossary.md
+      - Protocols:
+          - reference/prpc.md
+          - reference/grpc.md
+          - reference/grpcio.md
+          - reference/xds.md
+          - reference/http.md
+          - reference/other-protocols.md
+          - reference/lars.md
+      - Measurements:
+          - reference/benchmarks.md
+          - reference/cluster-benchmarks.md
+  - Project:
+      - CHANGELOG.md
+      - contributing.md
