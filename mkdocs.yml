@@ -10,7 +10,7 @@ validation:
   unrecognized_links: warn
   anchors: warn
 hooks:
-  - tools/generate/top_pages.py
+  - tools/generate/site_links.py
 
 theme:
   name: material
@@ -35,6 +35,23 @@ plugins:
         python:
           paths: [.]
           options:
+            # The first extension creates the constructors of dataclasses, which the second may hide.
+            extensions: [dataclasses, tools/generate/api_members.py]
+            filters: ["!^_", "^__(call|await)__$"]
+            inherited_members: true
+            merge_init_into_class: true
+            docstring_section_style: list
+            docstring_options:
+              returns_multiple_items: false
+              returns_named_value: false
+            line_length: 80
+            separate_signature: true
+            show_signature_annotations: true
+            signature_crossrefs: true
+            overloads_only: true
+            show_bases: false
+            show_root_heading: true
+            show_symbol_type_heading: true
             show_source: false
 
 nav:
@@ -94,8 +111,26 @@ nav:
       - ARCHITECTURE.md
   - Reference:
       - Python API:
+          - reference/api/index.md
           - reference/api/server.md
+          - reference/api/services.md
           - reference/api/client.md
+          - reference/api/aio.md
+          - reference/api/streams.md
+          - reference/api/errors.md
+          - reference/api/interceptors.md
+          - reference/api/balancing.md
+          - reference/api/http.md
+          - reference/api/testing.md
+          - reference/api/settings.md
+          - reference/api/logging.md
+          - reference/api/centers.md
+          - reference/api/grpc.md
+          - reference/api/grpc-aio.md
+          - reference/api/mprpc.md
+          - reference/api/tinyrpc.md
+          - reference/api/gob.md
+          - reference/api/lars.md
       - Programs and settings:
           - reference/cli.md
           - reference/configuration.md

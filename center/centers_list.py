@@ -40,17 +40,28 @@ DEFAULT_PATHS = (Path("centers_list"), Path("/tmp/centers_list"))
 
 LINE_SHAPE = "id host peer_port client_port [public_key]"
 KEY_SHAPE = re.compile(r"[0-9a-f]{64}")
-"""Not ZeroMQ's own text form of keys (Z85): that may contain `#`, which starts a comment here."""
+"""The pattern of a public key in the list: 64 hexadecimal digits.
+
+ZeroMQ's own text form (Z85) is not used because it may contain `#`, which starts a comment.
+"""
 KEYS_MAX = 2
 """Most keys of one center: the old and the new one while it changes its key."""
 
 
 @dataclass(frozen=True, slots=True)
 class CenterLine:
-    """One center: its id, host (IPv6 without brackets), two ports and public keys in hexadecimal.
+    """Describes one center of a `CentersList`.
 
-    `line` is its line number, for error texts. `str` leaves out the keys, and so does the list's
-    digest: centers with an old and a new key in their lists still elect together.
+    `str()` and the list's digest omit the keys, so centers whose lists differ only in their keys
+    can still elect a leader together.
+
+    Attributes:
+        id: the center's id.
+        host: a host name or an IP address, without brackets.
+        peer_port: the port to which other centers connect.
+        client_port: the port to which servers and clients connect.
+        line: the line number in the file.
+        keys: the center's public keys in hexadecimal.
     """
 
     id: int
@@ -62,12 +73,12 @@ class CenterLine:
 
     @property
     def peer_address(self) -> str:
-        """Return host:peer_port, an IPv6 host in brackets."""
+        """The address `host:peer_port`, with an IPv6 host in brackets."""
         return f"{_in_brackets(self.host)}:{self.peer_port}"
 
     @property
     def client_address(self) -> str:
-        """Return host:client_port, an IPv6 host in brackets."""
+        """The address `host:client_port`, with an IPv6 host in brackets."""
         return f"{_in_brackets(self.host)}:{self.client_port}"
 
     def __str__(self) -> str:
@@ -76,27 +87,32 @@ class CenterLine:
 
 @dataclass(frozen=True, slots=True)
 class CentersList:
-    """The centers in the order of their ids: 1..`CENTERS_MAX` of them, ids and addresses unique."""
+    """Holds a parsed centers list, as `read_centers_list` returns it.
+
+    Attributes:
+        path: the file from which the list was read.
+        centers: 1 to 15 centers in the order of their ids. Ids and addresses are unique.
+    """
 
     path: str
     centers: tuple[CenterLine, ...]
 
     @property
     def quorum(self) -> int:
-        """Return how many centers must agree."""
+        """The number of centers that must agree."""
         return len(self.centers) // 2 + 1
 
     @property
     def keyed(self) -> bool:
-        """Return whether the centers have keys."""
+        """Whether the centers have public keys."""
         return bool(self.centers[0].keys)
 
     def digest(self, generation: int = 1) -> str:
-        """Return 32 hex digits, equal for the same centers in the same `generation` of the list.
+        """Return 32 hexadecimal digits that identify these centers in a `generation` of the list.
 
         Comments, spacing, keys and the order of lines do not matter. Centers with different digests
-        do not elect together. The generation keeps out a center that still has a list from an
-        earlier time, if the same list is used again.
+        do not vote for each other. If an earlier list is used again, the generation excludes a
+        center that still has the list from that earlier time.
         """
         text = "".join(f"{center}\n" for center in self.centers)
         if generation > 1:
@@ -137,7 +153,7 @@ class CentersList:
         )
 
     def warnings(self) -> Iterator[str]:
-        """Yield log lines about what works but may surprise."""
+        """Yield a warning for each property of the list that is valid but may be unintended."""
         if Path(self.path) == DEFAULT_PATHS[-1]:
             yield f"{self.path}: every user of this machine may write there; use --centers-list"
         count = len(self.centers)
@@ -160,10 +176,10 @@ class CentersList:
 
 
 def default_path() -> Path:
-    """Return the first of `DEFAULT_PATHS` that exists.
+    """Return `./centers_list` if it exists, and otherwise `/tmp/centers_list`.
 
     Raises:
-        ConfigError: none of them does.
+        ConfigError: neither file exists.
     """
     for path in DEFAULT_PATHS:
         if path.exists():
@@ -176,16 +192,16 @@ def read_centers_list(path: str | Path) -> CentersList:
     """Read the list at `path`.
 
     Raises:
-        ConfigError: it cannot be read, or a line is wrong.
+        ConfigError: it cannot be read, or a line is invalid.
     """
     return parse_centers_list(read_text(path), str(path))
 
 
 def parse_centers_list(text: str, path: str) -> CentersList:
-    """Parse the text of a list; `path` is for error texts.
+    """Parse the text of a list; `path` names the file in error messages.
 
     Raises:
-        ConfigError: a line is wrong.
+        ConfigError: a line is invalid.
     """
     centers: list[CenterLine] = []
     for number, raw_line in enumerate(text.splitlines(), start=1):

@@ -41,18 +41,18 @@ CENTER = center_pb2.DESCRIPTOR.services_by_name["Center"]
 
 
 class CenterNode:
-    """One center of the cluster, kept running by this program. Not thread-safe.
+    """Runs one center of a cluster from within this program. It is not thread-safe.
 
     Args:
-        center_id: own id; None: that of the one line with an address of this machine.
-        centers_list: None: ./centers_list, then /tmp/centers_list.
-        config: an ini file; see config/center.ini.
-        new_cluster: vote although the disk is empty.
-        in_process: run on threads of this process, not as a child process.
-        settings: keys of `CenterSettings` by name.
+        center_id: the center's id. By default, the line with an address of this machine gives it.
+        centers_list: the path of the list; by default `./centers_list`, then `/tmp/centers_list`.
+        config: the path of an ini file, such as `config/center.ini`.
+        new_cluster: allow the center to vote although it has no stored state.
+        in_process: run on threads of this process instead of in a child process.
+        **settings: any center setting; see docs/reference/configuration.md.
 
     Raises:
-        ConfigError: an argument, a file or the environment is wrong.
+        ConfigError: an argument, a file or the environment is invalid.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class CenterNode:
 
     @property
     def address(self) -> str:
-        """Address of its client port, as the list has it."""
+        """The address of the center's client port, as the centers list gives it."""
         return self._config.centers.center(self.id).client_address
 
     @property
@@ -112,7 +112,7 @@ class CenterNode:
             self._child = child
 
     def stop(self) -> None:
-        """Stop the center. Any number of times."""
+        """Stop the center. Repeated calls are harmless."""
         runner, self._runner = self._runner, None
         child, self._child = self._child, None
         if runner is not None:

@@ -154,7 +154,7 @@ async def send_all(exchange: Exchange, requests: Iterable[Any] | AsyncIterable[A
 
 
 class StreamCall(StreamHandle, Generic[Request, Response]):
-    """`libevrpc.StreamCall` for `async for` and `async with`."""
+    """Works like `libevrpc.StreamCall`, with `async for` and `async with`."""
 
     def __init__(
         self, exchange: Exchange, requests: Iterable[Request] | AsyncIterable[Request] | None = None
@@ -165,7 +165,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
         self._task.add_done_callback(lambda task: task.cancelled() or task.exception())
 
     async def send(self, request: Request) -> None:
-        """See `libevrpc.StreamCall.send`."""
+        """Send a request, waiting if the server is behind; see `libevrpc.StreamCall.send`."""
         try:
             await self._exchange.stream.send_async(self._exchange.encode(request))
         except RpcError:
@@ -174,11 +174,11 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
             raise
 
     async def initial_metadata(self) -> Mapping[str, str]:
-        """See `libevrpc.StreamCall.initial_metadata`."""
+        """Wait for the handler's initial metadata; see `libevrpc.StreamCall.initial_metadata`."""
         return await self._exchange.stream.initial_metadata_async()
 
     async def done_sending(self) -> None:
-        """End the stream of requests; the responses go on."""
+        """End the stream of requests. Responses continue to arrive."""
         self._exchange.stream.half_close()
 
     def __aiter__(self) -> Self:
@@ -208,10 +208,10 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
 
 
 class StubMethod(MethodBase[Request, Response]):
-    """A method without streams; see `libevrpc.StubMethod`."""
+    """Calls a unary protobuf method, with the arguments of `libevrpc.StubMethod`."""
 
     async def __call__(self, request: Request, **options: Unpack[CallArguments]) -> Response:
-        """Call it; cancelling the task cancels the call."""
+        """Send the request and return the response. Cancelling the task cancels the call."""
         if options:
             given = self.options(**options)
         else:
@@ -234,17 +234,17 @@ class StubMethod(MethodBase[Request, Response]):
 
 
 class ServerStreamingMethod(MethodBase[Request, Response]):
-    """A method with a stream of responses."""
+    """Calls a protobuf method that takes one request and returns a stream of responses."""
 
     def __call__(
         self, request: Request, **options: Unpack[StreamArguments]
     ) -> StreamCall[Request, Response]:
-        """Start the call."""
+        """Start the call and return an async iterator of its responses."""
         return StreamCall(Exchange(self.options(**options), request))
 
 
 class ClientStreamingMethod(MethodBase[Request, Response]):
-    """A method with a stream of requests."""
+    """Calls a protobuf method that takes a stream of requests and returns one response."""
 
     async def __call__(
         self,
@@ -257,19 +257,22 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
 
 
 class BidiStreamingMethod(MethodBase[Request, Response]):
-    """A method with streams both ways."""
+    """Calls a protobuf method that streams both its requests and its responses."""
 
     def __call__(
         self,
         requests: Iterable[Request] | AsyncIterable[Request] | None = None,
         **options: Unpack[StreamArguments],
     ) -> StreamCall[Request, Response]:
-        """Start the call. A task sends `requests`; without them, use `StreamCall.send`."""
+        """Start the call and return an async iterator of its responses.
+
+        A task sends `requests`. If you omit them, use `StreamCall.send`.
+        """
         return StreamCall(Exchange(self.options(**options), None), requests)
 
 
 class Stub(stubs.Stub):
-    """The methods of one service, as coroutines."""
+    """Offers each method of a protobuf service as an attribute, for use in coroutines."""
 
     _KINDS = (StubMethod, ServerStreamingMethod, ClientStreamingMethod, BidiStreamingMethod)
 
@@ -352,10 +355,12 @@ def as_async(
     method: Callable[Parameters, Result],
 ) -> Callable[Parameters, Coroutine[Any, Any, Result]]: ...
 def as_async(method: Any) -> Any:
-    """Return a method of a proxy for asyncio that is declared without `async`, typed as what it is.
+    """Tell type checkers that a method of an asyncio proxy is asynchronous.
+
+    Use it for a method that the service declares without `async`.
 
     Raises:
-        UsageError: it is no method of such a proxy.
+        UsageError: `method` does not belong to an asyncio proxy.
     """
     if getattr(method, "waits", None) is not False:
         raise UsageError("as_async takes a method of a proxy that libevrpc.aio.RpcClient has made")
@@ -363,14 +368,23 @@ def as_async(method: Any) -> Any:
 
 
 class RpcClient(ClientBase):
-    """Has the arguments and methods of `libevrpc.RpcClient`; use it with `async with`."""
+    """Calls services from coroutines. Use it with `async with`, or await `close`.
+
+    The constructor and the methods take the same arguments as those of `libevrpc.RpcClient`.
+
+    Args:
+        target: where to find the servers, such as `host:port` or `center://host:8899`.
+    """
 
     def stub(self, service: ServiceDescriptor) -> Stub:
-        """Return the methods of a protobuf service."""
+        """Return a stub whose methods call a protobuf service."""
         return Stub(self, service)
 
     def proxy(self, service: Callable[..., Service], **options: Unpack[ProxyArguments]) -> Service:
-        """See `libevrpc.RpcClient.proxy`; all methods are awaited, or read by `async for`."""
+        """Return a proxy of a typed service; see `libevrpc.RpcClient.proxy`.
+
+        Await its methods, or iterate over streaming ones with `async for`.
+        """
         return cast(Service, _Proxy(self, service, options))
 
     @overload
@@ -398,13 +412,13 @@ class RpcClient(ClientBase):
         return found
 
     def stream(self, method: str, /, *arguments: Any, **keywords: Any) -> StreamCall[None, Any]:
-        """Call a plain object's generator."""
+        """Call a plain object's generator and return an async iterator of its values."""
         return StreamCall(Exchange(*self._prepare(method, arguments, keywords, streams=True)))
 
     async def open_stream(
         self, method: str | MethodBase[Any, Any], /, *arguments: Any, **keywords: Any
     ) -> Stream:
-        """Call a method whose handler accepts a raw stream, and return that."""
+        """Open a raw stream; see `libevrpc.RpcClient.open_stream`."""
         options, request = self._prepare(method, arguments, keywords)
         with contextlib.ExitStack() as unless_open:
             unless_open.enter_context(stream := new_stream(options))
@@ -418,7 +432,7 @@ class RpcClient(ClientBase):
         return stream
 
     async def close(self) -> None:
-        """Close the connections; calls in flight fail. Any number of times."""
+        """Close the connections; calls in flight fail. Repeated calls are harmless."""
         await to_thread(self._close)
 
     async def __aenter__(self) -> Self:

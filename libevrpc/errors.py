@@ -34,7 +34,7 @@ ERROR_TEXT_BYTES_MAX = 4096
 
 
 class StatusCode(IntEnum):
-    """The 17 gRPC status codes, by which a caller decides what to do."""
+    """Names the 17 gRPC status codes, which are the values of `RpcError.code`."""
 
     OK = 0
     CANCELLED = 1
@@ -56,7 +56,7 @@ class StatusCode(IntEnum):
 
 
 class Errno(IntEnum):
-    """Error numbers that are sent, from brpc's errno.proto."""
+    """Names the error numbers in `RpcError.errno`, which are those of brpc's `errno.proto`."""
 
     OK = 0
     CANCELLED = 125
@@ -154,37 +154,42 @@ def _status_code(code: object) -> StatusCode:
 
 
 class EvrpcError(Exception):
-    """Base of every error that libevrpc raises on purpose."""
+    """Serves as the base class of libevrpc's own exceptions."""
 
 
 class UsageError(EvrpcError):
-    """The calling code is wrong: the text names the mistake and what would be right."""
+    """Reports a mistake in the calling code. The message says how to correct it."""
 
 
 class ConfigError(UsageError):
-    """A configuration value, a line of a list or a command-line argument is wrong.
+    """Reports an invalid setting, configuration file or command-line argument.
 
-    The text is one line for the user: file, line and key where there are any, the wrong value, and
-    what would be right. Programs print it and exit with status 2.
+    The message is one line for the user. It gives the file, line and key if there are any, the
+    invalid value, and what is expected. libevrpc's programs print it and exit with status 2.
     """
 
 
 class ProtocolError(EvrpcError):
-    """The peer sent data that its protocol does not allow; its connection is closed."""
+    """Reports that a peer has violated its protocol. The connection is closed."""
 
 
 class RpcError(EvrpcError):
-    """One call failed.
+    """Reports a failed call. Clients catch it, and handlers raise it to fail with a status.
 
-    Attributes:
-        code: gRPC status; decide by this.
-        errno: the number that was sent (see `Errno`, or an application's own number).
-        text: one line for a person.
-        details: string metadata that the server sent beside the error (user_fields).
+    Each argument is also available as an attribute.
+
+    Args:
+        code: the gRPC status code. Use it to decide how to handle the error.
+        text: a one-line message for people.
+        errno: an `Errno` or an application's own number. By default it is derived from `code`.
+        details: string metadata that the server sends with the error.
     """
 
     grpc_code: StatusCode | None = None
-    """For the library's own errors: the status that gRPC prescribes, where that is not `code`."""
+    """For the library's own errors: the status that gRPC prescribes, where that is not `code`.
+
+    Not for users.
+    """
 
     def __init__(
         self,
@@ -205,7 +210,7 @@ class RpcError(EvrpcError):
     def from_errno(
         cls, errno: int, text: str, details: Mapping[str, str] | None = None
     ) -> RpcError:
-        """Return the error of a number; `grpc-status` in `details` sets another status."""
+        """Create an error from its number. `grpc-status` in `details` overrides the status."""
         code = status_of(errno)
         sent = (details or {}).get("grpc-status", "")
         if sent.isdecimal() and len(sent) <= 2 and 0 < int(sent) <= StatusCode.UNAUTHENTICATED:
@@ -213,7 +218,10 @@ class RpcError(EvrpcError):
         return cls(code, text, errno=errno, details=details)
 
     def over_grpc(self, code: StatusCode) -> Self:
-        """Set `grpc_code` by the table in gRPC's "statuscodes", and return the error."""
+        """Set `grpc_code` by the table in gRPC's "statuscodes", and return the error.
+
+        Not for users.
+        """
         self.grpc_code = code
         return self
 

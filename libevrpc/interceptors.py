@@ -35,7 +35,7 @@ _SERVER_FAULTS = (
 
 
 def status_of(error: BaseException) -> StatusCode:
-    """Return the status of what was raised at an interceptor's `yield`."""
+    """Return the status code of an exception that was raised at an interceptor's `yield`."""
     if isinstance(error, RpcError):
         return error.code
     return StatusCode.UNKNOWN if isinstance(error, Exception) else StatusCode.CANCELLED
@@ -66,10 +66,10 @@ class Metrics:
     """Counts and times every call, by side, service, method and status.
 
     Args:
-        registry: of prometheus_client; None: its default one.
+        registry: a registry of `prometheus_client`; by default the global one.
 
     Raises:
-        ConfigError: the extra `metrics` is missing.
+        ConfigError: the `metrics` extra is missing.
     """
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
@@ -102,7 +102,7 @@ class Metrics:
             self._calls, self._in_flight, self._seconds = _families[own]
 
     def __call__(self, call: Call) -> Iterator[None]:
-        """Surround one call."""
+        """Count and time one call. Not for users."""
         labels, began_s, code = (call.side, call.service, call.method), monotonic(), StatusCode.OK
         in_flight = self._in_flight.labels(*labels)
         in_flight.inc()
@@ -121,10 +121,10 @@ class Tracing:
     """Makes a span of every call, and passes the trace context on in the metadata.
 
     Args:
-        provider: of OpenTelemetry; None: its global one.
+        provider: an OpenTelemetry tracer provider; by default the global one.
 
     Raises:
-        ConfigError: the extra `otel` is missing.
+        ConfigError: the `otel` extra is missing.
     """
 
     def __init__(self, provider: TracerProvider | None = None) -> None:
@@ -139,7 +139,7 @@ class Tracing:
             exporters.providers.add(provider)
 
     def __call__(self, call: Call) -> Iterator[None]:
-        """Surround one call."""
+        """Trace one call. Not for users."""
         from opentelemetry import context, propagate, trace
 
         serves, code = call.side == "server", StatusCode.OK

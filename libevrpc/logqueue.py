@@ -35,11 +35,11 @@ CLOSE_S = 2.0
 FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
 
 LogLine = tuple[float, str]
-"""Time of the record (wall clock, seconds), and the line with its line end."""
+"""A record's wall-clock time in seconds, and its formatted line including the newline."""
 
 
 class LogSink(Protocol):
-    """An output for log lines. Used by the thread of its queue only."""
+    """Defines the protocol of an output for `LogQueue`. Only the queue's thread calls it."""
 
     def write(self, lines: Sequence[LogLine]) -> None:
         """Write `lines`, at least one, in their order.
@@ -53,14 +53,17 @@ class LogSink(Protocol):
 
 
 class StreamSink:
-    """Writes to an open file descriptor, such as that of standard error."""
+    """Writes to an open file descriptor, bypassing the lock of any stream object.
+
+    Args:
+        fd: the file descriptor; standard error by default.
+    """
 
     def __init__(self, fd: int = 2) -> None:
-        """Write to `fd` itself, without the lock of a stream object."""
         self._fd = fd
 
     def write(self, lines: Sequence[LogLine]) -> None:
-        """See `LogSink.write`. Lines of several processes are not mixed."""
+        """Write the lines so that those of several processes do not get mixed up."""
         for piece in _pieces(lines, select.PIPE_BUF):
             _write_all(self._fd, piece)
 
@@ -69,25 +72,29 @@ class StreamSink:
 
 
 class DailyFiles:
-    """Writes a file for each day: `<name>-<year>-<month>-<day>.log`, in local time."""
+    """Writes a file for each day: `<name>-<year>-<month>-<day>.log`, in local time.
+
+    Args:
+        folder: the folder for the files. It is created if it does not exist.
+        name: the first part of the file names.
+    """
 
     def __init__(self, folder: str | os.PathLike[str], name: str) -> None:
-        """Write into `folder`, which is created if it does not exist."""
         self._folder = Path(folder)
         self._name = name
         self._day: datetime.date | None = None
         self._fd: int | None = None
 
     def write(self, lines: Sequence[LogLine]) -> None:
-        """See `LogSink.write`."""
+        """Append each line to the file of its day."""
         for day, of_day in groupby(lines, lambda line: datetime.date.fromtimestamp(line[0])):
             _write_all(self._file_of(day), b"".join([_encoded(text) for _, text in of_day]))
 
     def open(self) -> None:
-        """Open the file of today, to find out early whether it can be written.
+        """Open today's file, to find out early whether it can be written.
 
         Raises:
-            OSError: it cannot.
+            OSError: the file cannot be opened.
         """
         self._file_of(datetime.date.today())
 
@@ -119,17 +126,23 @@ class _EscapingFormatter(logging.Formatter):
 
 
 class LogQueue(logging.Handler):
-    """The handler. Any thread may log. `logging` closes it when the process ends.
+    """Queues log records and writes them on a background thread.
 
-    It has the levels, formats and filters of `logging`. The standard library's `QueueHandler` and
-    `QueueListener` are slower (tools/bench/logqueue.py), print a traceback for each line that does
-    not fit into the queue, and wait without a limit for an output that is stuck.
+    It is a thread-safe `logging.Handler` with the usual levels, formatters and filters. `logging`
+    closes it when the process exits.
 
     Args:
-        sink: where the lines are written; None: standard error.
-        lines_max: lines that may wait; one more is lost and counted.
-        close_s: how long `close` waits for a stuck output; lines that still wait then are lost.
+        sink: where to write the lines; standard error by default.
+        lines_max: the capacity of the queue. Further lines are dropped and counted.
+        close_s: how long `close` waits for a blocked output before it drops the queued lines.
+
+    Attributes:
+        lost (int): the number of lines dropped so far.
     """
+
+    # The standard library's `QueueHandler` and `QueueListener` are slower
+    # (tools/bench/logqueue.py), print a traceback for each line that does not fit into the queue,
+    # and wait without a limit for an output that is stuck.
 
     def __init__(
         self, sink: LogSink | None = None, *, lines_max: int = LINES_MAX, close_s: float = CLOSE_S
@@ -153,10 +166,7 @@ class LogQueue(logging.Handler):
     # -- any thread ---------------------------------------------------------------------
 
     def handle(self, record: logging.LogRecord) -> bool:
-        """Queue a record that passes the filters. Any thread; never blocks.
-
-        The base class takes a lock here, which this handler does not need.
-        """
+        """Queue a record that passes the filters, without taking the base class's lock."""
         passed: object = self.filter(record)
         if isinstance(passed, logging.LogRecord):  # a filter may replace the record
             record = passed
@@ -165,7 +175,7 @@ class LogQueue(logging.Handler):
         return bool(passed)
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Queue a record. Any thread; never blocks."""
+        """Queue a record without blocking."""
         if self._closed or self._lines.qsize() >= self._lines_max:
             self.lost += 1  # without a lock: two threads at once may count one line
             return
@@ -177,9 +187,9 @@ class LogQueue(logging.Handler):
         self._lines.put((record.created, text + "\n"))
 
     def close(self) -> None:
-        """Write the lines that wait, for `close_s` at most, and end. Any number of times.
+        """Write the queued lines, waiting at most `close_s`, and end the thread.
 
-        A signal handler may call it too, even one that interrupts this method.
+        Repeated calls are harmless, even from a signal handler that interrupts this method.
         """
         if not self._closed:
             self._closed = True
@@ -223,7 +233,10 @@ class LogQueue(logging.Handler):
             self.lost += len(lines) - bool(unreported)
 
     def after_fork(self) -> None:
-        """Start a thread in a forked child; lines that waited are written by the parent."""
+        """Start a thread in a forked child; lines that waited are written by the parent.
+
+        Not for users.
+        """
         if not self._closed:
             self._start()
 
@@ -236,17 +249,18 @@ def install(
     lines_max: int = LINES_MAX,
     close_s: float = CLOSE_S,
 ) -> LogQueue:
-    """Write the whole log of a program through a `LogQueue`. Main thread.
+    """Add a `LogQueue` to the root logger and return it. Call this on the main thread.
 
-    The queue becomes a handler of the root logger. SIGTERM would end a Python program before the
-    last lines are written, so this sets a signal handler that writes them and then lets the signal
-    end the program. A signal handler of the program itself stays (`RpcServer.run` has one).
+    SIGTERM would end the program before the last lines are written, so this function installs a
+    signal handler that writes them first. It does not replace the program's own signal handler,
+    such as that of `RpcServer.run`.
 
     Args:
-        folder: for daily files; None: write to standard error.
-        name: first part of the file names.
-        level: of the root logger.
-        lines_max, close_s: see `LogQueue`.
+        folder: the folder for daily log files. By default, the log goes to standard error.
+        name: the first part of the file names.
+        level: the level of the root logger.
+        lines_max: the capacity of the queue.
+        close_s: how long to wait for a blocked output when closing.
 
     Raises:
         ValueError: there is no such level.

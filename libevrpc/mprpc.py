@@ -99,7 +99,11 @@ def _without_comment(line: str) -> str:
 
 
 class MprpcConfig:
-    """The file of `MprpcApplication.Init`. Immutable once read, any thread."""
+    """Holds the configuration file that `MprpcApplication.Init` has read. It is thread-safe.
+
+    Attributes:
+        path (str): the path of the file.
+    """
 
     def __init__(self) -> None:
         self._values: dict[str, str] = {}
@@ -110,7 +114,7 @@ class MprpcConfig:
         """Read a file; keys of an earlier file stay where this one does not have them.
 
         Raises:
-            ConfigError: it cannot be read, or a line is no ``key=value``.
+            ConfigError: it cannot be read, or a line is not `key=value`.
         """
         self.path = str(path)
         try:
@@ -140,7 +144,7 @@ class MprpcConfig:
         """Return a value that the file must have.
 
         Raises:
-            ConfigError: names the file, the key, and what would be right.
+            ConfigError: the key is missing. The message suggests `example` as its value.
         """
         value = self._values.get(key, "")
         if not value:
@@ -163,10 +167,10 @@ class MprpcConfig:
         return found
 
     def registry(self) -> str:
-        """Return the target of the registry; empty: there is none.
+        """Return the target of the registry, or an empty string for `registry=none`.
 
         Raises:
-            ConfigError: the file names none.
+            ConfigError: the file does not configure a registry.
         """
         target = self._unstripped.get("registry", "")
         if target:
@@ -177,7 +181,7 @@ class MprpcConfig:
 
 
 class MprpcApplication:
-    """The configuration of the program, and the client that it shares. Any thread."""
+    """Holds the program's configuration and its shared client. It is thread-safe."""
 
     _instance: ClassVar[MprpcApplication | None] = None
     _clients: ClassVar[dict[tuple[str, str], RpcClient]] = {}  # by target and settings
@@ -187,13 +191,13 @@ class MprpcApplication:
 
     @classmethod
     def Init(cls, argv: Sequence[str]) -> None:
-        """Read the file that ``-i`` names on the command line. May be called again.
+        """Read the file that `-i` names on the command line. You may call it again.
 
         Args:
-            argv: with the program's name, as `sys.argv`; other arguments are ignored.
+            argv: the command line, as in `sys.argv`. Other arguments are ignored.
 
         Raises:
-            ConfigError: no ``-i FILE``, or the file is wrong. Print it and exit with status 2.
+            ConfigError: `-i FILE` is missing, or the file is invalid.
         """
         words = list(argv[1:])
         if "-i" not in words[:-1]:
@@ -215,7 +219,7 @@ class MprpcApplication:
         return cls._instance
 
     def GetConfig(self) -> MprpcConfig:
-        """Return what `Init` read."""
+        """Return the configuration that `Init` has read."""
         return self._config
 
     def client(self) -> RpcClient:
@@ -243,7 +247,7 @@ class MprpcApplication:
 
     @classmethod
     def close(cls) -> None:
-        """Close the shared client; a later channel makes another. Done at the program's end."""
+        """Close the shared client, as happens at exit. A later channel creates a new one."""
         while cls._clients:
             cls._clients.popitem()[1].close()
 
@@ -252,17 +256,17 @@ atexit.register(MprpcApplication.close)
 
 
 class RpcProvider:
-    """A server that is announced in ZooKeeper as those of mprpc are. It has an `RpcServer`.
-
-    Attributes:
-        server: the `RpcServer`, which may be started and stopped instead of `Run`.
+    """Serves protobuf services and announces them in ZooKeeper, as an mprpc server does.
 
     Args:
-        settings: of `RpcServer` by name; they take precedence over the file.
+        **settings: settings of `RpcServer`, which override the configuration file.
+
+    Attributes:
+        server (RpcServer): the underlying server. You can start and stop it instead of using `Run`.
 
     Raises:
         UsageError: `MprpcApplication.Init` was not called.
-        ConfigError: the file lacks an address, or a setting is wrong.
+        ConfigError: the file lacks an address, or a setting is invalid.
     """
 
     def __init__(self, **settings: Any) -> None:
@@ -280,15 +284,15 @@ class RpcProvider:
         self._names: set[str] = set()
 
     def NotifyService(self, service: Any) -> None:
-        """Serve a service; any number of them, also while running.
+        """Add a service. The provider may already be running.
 
         Args:
-            service: an object of a class made from `service_base`, with a method for each of
-                the .proto, ``(request)`` or ``(request, controller)``, that returns the response.
+            service: an instance of a subclass of `libevrpc.service_base`. Its methods take
+                `(request)` or `(request, controller)` and return the response.
 
         Raises:
-            UsageError: it is no service, or one of another package has the same short name, which
-                is all that callers of mprpc send.
+            UsageError: the object is not a service, or a service of another package has the same
+                short name. mprpc's callers send only the short name.
         """
         descriptor = getattr(service, "DESCRIPTOR", None)
         if not isinstance(descriptor, ServiceDescriptor):
@@ -304,7 +308,7 @@ class RpcProvider:
         self._names.add(descriptor.name)
 
     def Run(self, *, started: Callable[[], object] | None = None) -> None:
-        """Serve until SIGTERM or SIGINT. Main thread only.
+        """Serve until SIGTERM or SIGINT. Call it on the main thread.
 
         Args:
             started: called once the server serves and the signals are handled.
@@ -316,7 +320,11 @@ class RpcProvider:
 
 
 class MprpcController:
-    """The state of one call at a time. The caller's thread; `StartCancel`: any thread."""
+    """Holds the state of one call at a time. Only `StartCancel` is thread-safe.
+
+    Attributes:
+        error (RpcError | None): the exception behind `ErrorText`, if there is one.
+    """
 
     def __init__(self) -> None:
         self.Reset()
@@ -336,7 +344,7 @@ class MprpcController:
         return self._failed
 
     def ErrorText(self) -> str:
-        """Return the failed step and its cause: ``connect error! ...``; empty after a success."""
+        """Return the failed step and its cause: `connect error! ...`; empty after a success."""
         return self._text
 
     def SetFailed(self, reason: str) -> None:
@@ -345,7 +353,7 @@ class MprpcController:
         self._text = reason
 
     def StartCancel(self) -> None:
-        """Cancel the call that runs with this controller, if there is one. Any thread."""
+        """Cancel the call that runs with this controller, if there is one. It is thread-safe."""
         self._canceled = True
         if self._future is not None:
             self._future.cancel()
@@ -365,23 +373,23 @@ class MprpcController:
             self.StartCancel()
 
     def set_call(self, future: CallFuture) -> None:
-        """Set the call that `StartCancel` cancels. Called by the channel."""
+        """Set the call that `StartCancel` cancels. Called by the channel. Not for users."""
         self._future = future
         if self._canceled:
             future.cancel()
 
 
 class MprpcChannel:
-    """Carries calls; any number of stubs may share one. Any thread.
+    """Carries the calls of any number of stubs. It is thread-safe.
 
     Args:
-        target: of an `RpcClient`, instead of the configured registry. Such a channel has a client
-            of its own: `Close` it.
-        settings: of `RpcClient` by name, for such a channel.
+        target: a target of `RpcClient` to use instead of the configured registry. The channel then
+            has its own client, so you must call `Close`.
+        **settings: the settings of that client.
 
     Raises:
-        UsageError: no target, and `MprpcApplication.Init` was not called.
-        ConfigError: target or configuration is wrong.
+        UsageError: there is no target, and `MprpcApplication.Init` has not been called.
+        ConfigError: the target or the configuration is invalid.
     """
 
     def __init__(self, target: str | None = None, **settings: Any) -> None:
@@ -404,21 +412,22 @@ class MprpcChannel:
         response_class: type[Any],
         done: Callable[[Any], object] | None = None,
     ) -> Any:
-        """Call a method and return its response. Blocks, unless there is a `done`.
+        """Call a method and wait for its response, unless `done` is given.
 
         Args:
-            method_descriptor: of the method.
-            rpc_controller: stores a failure; None: errors are raised.
+            method_descriptor: the method's protobuf descriptor.
+            rpc_controller: records a failure. If it is None, errors are raised instead.
             request: a message of the method's request class.
             response_class: the method's response class.
-            done: called with the response, or None after a failure. This method then returns None
-                at once. It runs on the thread of all clients and must not block.
+            done: called with the response, or with None after a failure. It runs on the clients'
+                loop thread and must not block.
 
         Returns:
-            The response; None after a failure, and with `done`.
+            The response, or None if the call failed or `done` was given.
 
         Raises:
-            RpcError, UsageError: the call failed, and there is no controller.
+            RpcError: the call failed, and there is no controller.
+            UsageError: the call is invalid, and there is no controller.
         """
         controller = MprpcController() if rpc_controller is None else rpc_controller
         try:
@@ -442,14 +451,14 @@ class MprpcChannel:
 
 
 class MprpcStub:
-    """The methods of a service, called as mprpc's generated stubs are.
+    """Offers the methods of a service in the style of mprpc's generated stubs.
 
-    ``stub.Login(controller, request)`` returns the response; see `MprpcChannel.CallMethod` for a
+    `stub.Login(controller, request)` returns the response; see `MprpcChannel.CallMethod` for a
     controller of None and for a third argument, `done`.
 
     Args:
-        descriptor: such as ``user_pb2.DESCRIPTOR.services_by_name["UserServiceRpc"]``.
-        channel: what carries the calls.
+        descriptor: a service, such as `user_pb2.DESCRIPTOR.services_by_name["UserServiceRpc"]`.
+        channel: the channel that carries the calls.
     """
 
     def __init__(self, descriptor: ServiceDescriptor, channel: MprpcChannel) -> None:

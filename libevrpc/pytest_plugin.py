@@ -16,7 +16,10 @@ __all__ = ["rpc_serve"]
 
 @pytest.fixture
 def rpc_serve() -> Iterator[Callable[..., Served]]:
-    """Give `libevrpc.testing.serve`; its servers run at once, and end with the test."""
+    """Provide a pytest fixture that starts servers and stops them at the end of the test.
+
+    Call it with the arguments of `libevrpc.testing.serve`. The server is running when it returns.
+    """
     from libevrpc.testing import serve
 
     with ExitStack() as stack:

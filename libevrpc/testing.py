@@ -32,12 +32,13 @@ __all__ = ["Controller", "Faults", "Served", "serve"]
 def serve(*services: object, interceptors: Iterable[Interceptor] = (), **settings: Any) -> Served:
     """Return a server on a free loopback port and its clients, for `with` or `async with`.
 
-    Environment variables of libevrpc do not apply, so a test never registers anywhere by them.
+    libevrpc's environment variables are ignored, so they cannot make a test join a real registry.
 
     Args:
-        services: typed services, plain objects, objects of service bases, or pairs of an object
-            and a service descriptor or a typed service's class.
-        interceptors, settings: of the server.
+        *services: typed services, plain objects or instances of a `libevrpc.service_base`. You can
+            also pass a pair of an object and its descriptor or its typed service's class.
+        interceptors: the server's interceptors.
+        **settings: the server's settings.
     """
     defaults = asdict(ServerSettings(listen=("127.0.0.1:0",), drain_s=0.0, switch_interval_s=0.0))
     server = _Server(interceptors, defaults | settings)
@@ -54,7 +55,17 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
 
 
 class Served:
-    """A server under test. `address`, `client` and `async_client` are set when it has started."""
+    """Holds a server under test and its clients, as `serve` returns them.
+
+    The address and the clients are available once the `with` block has been entered.
+
+    Attributes:
+        server (RpcServer): the server.
+        faults (Faults): injects delays and failures into the server.
+        address (str): the server's address.
+        client (RpcClient): a blocking client of the server.
+        async_client (aio.RpcClient): an asyncio client of the server.
+    """
 
     def __init__(self, server: RpcServer, faults: Faults) -> None:
         self.server = server
@@ -97,9 +108,10 @@ class _Fault:
 
 
 class Faults:
-    """What goes wrong at a server under test. Thread-safe.
+    """Injects faults into a server under test. It is thread-safe.
 
-    `method` is ``Service.Method``, a service, or ``*``. `times` counts requests, retries too.
+    The `method` argument selects the calls: `Service.Method`, a service name, or `*` for all.
+    `times` is the number of requests to affect, including retries.
     """
 
     def __init__(
@@ -110,7 +122,7 @@ class Faults:
         self._faults: list[_Fault] = []
 
     def delay(self, seconds: float, method: str = "*", *, times: float = inf) -> None:
-        """Wait before the handler."""
+        """Delay requests by `seconds` before their handler runs."""
         self._add("delay", method, times, seconds)
 
     def refuse(
@@ -120,7 +132,7 @@ class Faults:
         *,
         times: float = inf,
     ) -> None:
-        """Answer with an error instead of the handler. Clients retry after the default one."""
+        """Fail requests with `code` without running the handler. Clients retry the default code."""
         if code is StatusCode.OK:
             raise UsageError("refuse with OK: pass the code of an error")
         self._add("refuse", method, times, code)
@@ -141,7 +153,10 @@ class Faults:
         self._faults.append(_Fault(kind, method, times, value))
 
     def take(self, kind: str, service: str, method: str) -> Any:
-        """Use up a fault of this kind for a request; return its value, or None if it has none."""
+        """Use up a fault of this kind for a request; return its value, or None if it has none.
+
+        Not for users.
+        """
         with self._lock:
             for each in self._faults:
                 if (
@@ -205,7 +220,19 @@ class _Delay:
 
 
 class Controller(ServerController):
-    """A controller for a handler that a test calls directly. The arguments are what it shows."""
+    """Stands in for the `ServerController` when a test calls a handler directly.
+
+    It has all members of `ServerController`, and adds ways to simulate events.
+
+    Args:
+        metadata: the metadata of the request.
+        attachment: the attachment of the request.
+        timeout_s: the seconds from now until the deadline.
+        identity: the caller's authenticated name.
+        peer: the caller's address.
+        service: the name of the service called.
+        method: the name of the method called.
+    """
 
     def __init__(
         self,

@@ -59,7 +59,9 @@ __all__ = [
 ]
 
 RandomSelect: Final = 0
+"""The mode in which `XClient` picks a random server for each call."""
 RoundRobinSelect: Final = 1
+"""The mode in which `XClient` calls its servers in turn."""
 _BALANCERS = {RandomSelect: "random", RoundRobinSelect: "round_robin"}
 
 _SHUT_DOWN = "connection is shut down"
@@ -70,13 +72,14 @@ _CODECS = {f"application/{name}": name for name in ("gob", "json", "msgpack")}
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """How connections begin. Immutable.
+    """Holds the options with which a client connects. It is immutable.
 
-    Attributes:
-        CodecType: ``application/gob``, ``application/json`` or ``application/msgpack``.
-        ConnectTimeout: for the connection, and again for the handshake; 0: none. Seconds.
-        HandleTimeout: how long a server may work on a call; 0: any time. Seconds.
-        Dialect: ``tinyrpc``, whose servers answer the option, or ``geerpc``.
+    Args:
+        CodecType: `application/gob`, `application/json` or `application/msgpack`.
+        ConnectTimeout: the seconds allowed for connecting, and again for the handshake. 0 means no
+            limit.
+        HandleTimeout: the seconds that a server may spend on a call. 0 means no limit.
+        Dialect: `tinyrpc`, whose servers answer the handshake, or `geerpc`, whose servers do not.
     """
 
     CodecType: str = "application/gob"
@@ -104,11 +107,11 @@ class Option:
 
 
 def Dial(network: str, addr: str, option: Option | None = None) -> Client:
-    """Connect to one server: ``tcp`` and host:port, or ``unix`` and a path.
+    """Connect to one server: `tcp` and host:port, or `unix` and a path.
 
     Raises:
-        RpcError: the server cannot be reached, or does not answer the option.
-        ConfigError: network, address or option is wrong.
+        RpcError: the server cannot be reached, or does not answer the handshake.
+        ConfigError: network, address or option is invalid.
     """
     if network not in ("tcp", "unix"):
         raise ConfigError(f"network {network!r}: tcp or unix")
@@ -116,16 +119,16 @@ def Dial(network: str, addr: str, option: Option | None = None) -> Client:
 
 
 def DialHTTP(network: str, addr: str, option: Option | None = None) -> Client:
-    """Connect to one server by HTTP CONNECT. Arguments and errors as of `Dial`."""
+    """Connect to one server by HTTP CONNECT. The arguments and errors are those of `Dial`."""
     if network != "tcp":
         raise ConfigError(f"network {network!r}: tcp")
     return _connected_client(f"http@{addr}", option)
 
 
 def XDial(address: str, option: Option | None = None) -> Client:
-    """Connect to ``protocol@address``: ``tcp@host:port``, ``http@host:port``, ``unix@/path``.
+    """Connect to `protocol@address`: `tcp@host:port`, `http@host:port`, `unix@/path`.
 
-    Errors as of `Dial`.
+    It raises the same errors as `Dial`.
     """
     if address.count("@") != 1:
         raise ConfigError(f"address {address!r}: write protocol@address, such as tcp@host:port")
@@ -150,7 +153,7 @@ class _BaseClient:
         self._closed = False
 
     def Close(self) -> None:
-        """Close the connections; calls in flight fail. Any number of times."""
+        """Close the connections; calls in flight fail. Repeated calls are harmless."""
         self._closed = True
         self._client.close()
 
@@ -167,7 +170,7 @@ class _BaseClient:
 
 
 class Client(_BaseClient):
-    """Calls one server. Any thread. Made by `Dial`, `DialHTTP` or `XDial`."""
+    """Calls one server. `Dial`, `DialHTTP` and `XDial` return it, and it is thread-safe."""
 
     def __init__(self, address: str, option: Option | None = None) -> None:
         super().__init__(RpcClient(address, **(option or Option()).settings()))
@@ -175,23 +178,23 @@ class Client(_BaseClient):
     def Call(
         self, method: str, args: Any, reply: Any = None, *, timeout_s: float | None = None
     ) -> Any:
-        """Call ``Service.Method`` and return its result.
+        """Call a method and return its result.
 
         Args:
-            method: what to call.
-            args: its one argument: a dataclass, number, text, bytes, list or dict.
-            reply: type of the result, such as ``int`` or a dataclass; None: any.
-            timeout_s: deadline from now; 5 seconds if None.
+            method: the name, as `Service.Method`.
+            args: the single argument: a dataclass, number, string, bytes, list or dict.
+            reply: a type to convert the result to, such as `int` or a dataclass.
+            timeout_s: the timeout; 5 seconds by default.
 
         Raises:
-            RpcError: the call failed; UNKNOWN: with an error of the server.
+            RpcError: the call failed. An error that the server returned has the code `UNKNOWN`.
         """
         return self._open().call(method, args, result=reply, timeout_s=timeout_s)
 
     def Go(
         self, method: str, args: Any, reply: Any = None, *, timeout_s: float | None = None
     ) -> CallFuture:
-        """Start a call and return its future. Arguments as of `Call`."""
+        """Start a call and return its future. The arguments are those of `Call`."""
         return self._open().future(method, args, result=reply, timeout_s=timeout_s)
 
     def IsAvailable(self) -> bool:
@@ -220,10 +223,10 @@ class Client(_BaseClient):
 
 
 class Discovery:
-    """Names the registry of an `XClient`: any target, such as ``dns://`` or ``center://``.
+    """Tells an `XClient` where to find its servers.
 
     Args:
-        target: as `RpcClient` takes it.
+        target: any target of `RpcClient`, such as a `dns://` or `center://` address.
     """
 
     def __init__(self, target: str) -> None:
@@ -231,13 +234,13 @@ class Discovery:
 
 
 class MultiServersDiscovery(Discovery):
-    """A list of servers that the program itself updates. Any thread.
+    """Holds a list of servers that the program itself updates. It is thread-safe.
 
     Args:
-        servers: addresses, such as ``tcp@host:port`` or ``http@host:port``.
+        servers: addresses, such as `tcp@host:port` or `http@host:port`.
 
     Raises:
-        ConfigError: an address is wrong.
+        ConfigError: an address is invalid.
     """
 
     def __init__(self, servers: Iterable[str]) -> None:
@@ -256,7 +259,7 @@ class MultiServersDiscovery(Discovery):
         """Replace the list; calls in flight to removed servers run to their end.
 
         Raises:
-            ConfigError: an address is wrong; the list stays as it was.
+            ConfigError: an address is invalid; the list stays as it was.
         """
         listed = list(dict.fromkeys(servers))
         endpoints = tuple(map(parse_endpoint, listed))
@@ -269,7 +272,7 @@ class MultiServersDiscovery(Discovery):
         """Return one server's address.
 
         Raises:
-            RpcError: there is none.
+            RpcError: the list is empty.
             UsageError: there is no such mode.
         """
         servers = self._servers
@@ -287,25 +290,25 @@ class MultiServersDiscovery(Discovery):
         return list(self._servers)
 
     def add_client(self, client: XClient) -> None:
-        """Pass the list to `client`, now and after each update."""
+        """Pass the list to `client`, now and after each update. Not for users."""
         with self._lock:
             self._clients.append(client)
             client.set_servers(tuple(map(parse_endpoint, self._servers)))
 
     def remove_client(self, client: XClient) -> None:
-        """Pass no more updates to `client`."""
+        """Pass no more updates to `client`. Not for users."""
         with self._lock:
             if client in self._clients:
                 self._clients.remove(client)
 
 
 class TinyRegistryDiscovery(Discovery):
-    """An HTTP registry of TinyRPC or libevrpc.
+    """Finds servers in an HTTP registry of TinyRPC or libevrpc.
 
     Args:
-        url: such as ``http://127.0.0.1:9999/_tinyrpc_/registry``.
-        timeout: how often a registry of TinyRPC is polled, seconds; one of libevrpc sends changes
-            at once.
+        url: the registry's URL, such as `http://127.0.0.1:9999/_tinyrpc_/registry`.
+        timeout: the seconds between polls of a TinyRPC registry. A libevrpc registry sends changes
+            immediately.
     """
 
     dialect = "tinyrpc"
@@ -315,17 +318,17 @@ class TinyRegistryDiscovery(Discovery):
 
 
 class GeeRegistryDiscovery(TinyRegistryDiscovery):
-    """An HTTP registry of gee-rpc. Arguments as of `TinyRegistryDiscovery`."""
+    """Finds servers in an HTTP registry of gee-rpc; see `TinyRegistryDiscovery`."""
 
     dialect = "geerpc"
 
 
 class EtcdRegistryDiscovery(Discovery):
-    """TinyRPC's keys in etcd.
+    """Finds servers under TinyRPC's keys in etcd.
 
     Args:
-        addr: such as ``127.0.0.1:2379``; several with commas between.
-        timeout: ignored: etcd sends changes at once.
+        addr: one or more comma-separated addresses of etcd, such as `127.0.0.1:2379`.
+        timeout: ignored, because etcd pushes changes immediately.
     """
 
     def __init__(self, addr: str, timeout: float = 10.0) -> None:
@@ -334,12 +337,12 @@ class EtcdRegistryDiscovery(Discovery):
 
 
 class XClient(_BaseClient):
-    """Calls one of many servers, or all of them. Any thread.
+    """Calls one of many servers, or all of them. It is thread-safe.
 
     Args:
         discovery: lists the servers.
         mode: `RandomSelect` or `RoundRobinSelect`.
-        option: how connections begin.
+        option: the codec and the timeouts.
     """
 
     def __init__(
@@ -357,7 +360,7 @@ class XClient(_BaseClient):
     def Call(
         self, method: str, args: Any, reply: Any = None, *, timeout_s: float | None = None
     ) -> Any:
-        """Call one server. Arguments and errors as of `Client.Call`."""
+        """Call one server. The arguments and errors are those of `Client.Call`."""
         client = self._open()
         self._require_servers()
         return client.call(method, args, result=reply, timeout_s=timeout_s)
@@ -365,7 +368,7 @@ class XClient(_BaseClient):
     def Go(
         self, method: str, args: Any, reply: Any = None, *, timeout_s: float | None = None
     ) -> CallFuture:
-        """Start a call of one server. Arguments as of `Client.Call`."""
+        """Start a call of one server. The arguments are those of `Client.Call`."""
         client = self._open()
         self._require_servers()
         return client.future(method, args, result=reply, timeout_s=timeout_s)
@@ -386,13 +389,13 @@ class XClient(_BaseClient):
         return [_go_address(each) for each in self._open().endpoints()]
 
     def Close(self) -> None:
-        """Close the connections; calls in flight fail. Any number of times."""
+        """Close the connections; calls in flight fail. Repeated calls are harmless."""
         super().Close()
         if self._listed is not None:
             self._listed.remove_client(self)
 
     def set_servers(self, endpoints: tuple[Endpoint, ...]) -> None:
-        """Replace the servers to call. Called by the discovery."""
+        """Replace the servers to call. Called by the discovery. Not for users."""
         try:
             router, _ = self._client.route("")
         except UsageError:
@@ -431,12 +434,12 @@ class Server:
     def Register(
         self, receiver: object, name: str = "", *, methods: Iterable[str] | None = None
     ) -> None:
-        """Serve the public methods of `receiver` as ``Type.Method``, or under another `name`.
+        """Serve the public methods of `receiver` as `Type.Method`, or under another `name`.
 
         `methods` names other callables to serve as well; see `RpcServer.add_object`.
 
         Raises:
-            UsageError: there is such a service.
+            UsageError: a service of this name is already registered.
         """
         name = name or type(receiver).__name__
         if name in self._objects:
@@ -446,12 +449,12 @@ class Server:
         self._objects[name] = receiver, methods
 
     def Listen(self, network: str, addr: str, **settings: Any) -> str:
-        """Serve in the background; returns the address, as `XDial` takes it.
+        """Serve in the background, and return the address in the form that `XDial` takes.
 
         Args:
-            network: ``tcp`` (HTTP included) or ``unix``.
+            network: `tcp` (HTTP included) or `unix`.
             addr: host:port, where port 0 is any free one; or a path.
-            settings: of `RpcServer`, such as ``registry="http://.../_tinyrpc_/registry"``.
+            **settings: server settings, such as `registry="http://.../_tinyrpc_/registry"`.
 
         Raises:
             ConfigError: the server cannot listen there.
@@ -465,7 +468,7 @@ class Server:
         return _go_address(parse_endpoint(server.address))
 
     def Accept(self, network: str, addr: str, **settings: Any) -> None:
-        """Serve until SIGTERM or SIGINT. Main thread. Arguments as of `Listen`."""
+        """Serve like `Listen`, but block until SIGTERM or SIGINT. Call it on the main thread."""
         self._make(network, addr, settings).run()
 
     def Close(self) -> None:

@@ -52,22 +52,26 @@ LOAD_DISCOUNT = 0.5
 
 
 class EndpointState:
-    """The counters, latency and breaker of one endpoint. Under the client's lock.
+    """Holds what a client has measured about one endpoint.
+
+    Read it in the methods of a `Balancer`, where the client's lock protects it.
 
     Attributes:
-        endpoint: as the registry listed it last.
-        address: of the endpoint.
-        weight: its share of the calls: the endpoint's weight, as the balancer has adjusted it; 0:
-            called only where no other endpoint is left.
-        limit: most calls in flight there; 0: any number.
-        tier: a bit for each preferred tag that it lacks, see `Balancer.prefer_tags`; lower is
-            better.
-        share: 0..1 of the calls without a key, as its reserved tag has it; 0: it has none.
-        in_flight: this client's calls that have started and not finished.
-        peak_s: the latency when it was last measured; see `latency_s`.
-        calls, failures: since the endpoint was first seen.
-        breaker: closed while calls may go there.
+        endpoint (Endpoint): the endpoint as the registry last listed it.
+        address (str): the endpoint's address.
+        weight (float): the endpoint's weight after the balancer's adjustments. An endpoint of
+            weight 0 is called only if no other is left.
+        limit (int): the most calls that may be in flight, or 0 for no limit.
+        share (float): the fixed fraction of the calls without a key that the server has asked for,
+            or 0 if it has not asked for one.
+        in_flight (int): the number of this client's unfinished calls.
+        peak_s (float): the value of `latency_s` at the last measurement.
+        calls (int): the number of calls since the endpoint was first seen.
+        failures (int): how many of those calls failed.
     """
+
+    # `tier` has a bit for each of `Balancer.prefer_tags` that the endpoint lacks; lower is better.
+    # `breaker` is closed while calls may go to the endpoint.
 
     __slots__ = (
         "_measured_s",
@@ -101,7 +105,7 @@ class EndpointState:
         self._measured_s = -NEVER_S
 
     def update(self, endpoint: Endpoint, weight: float) -> None:
-        """Set endpoint and weight; the counters stay."""
+        """Set endpoint and weight; the counters stay. Not for users."""
         self.endpoint = endpoint
         self.weight = weight
         self.limit = endpoint.limit
@@ -109,7 +113,7 @@ class EndpointState:
 
     @property
     def full(self) -> bool:
-        """True while it has as many calls in flight as it allows."""
+        """Whether the calls in flight have reached `limit`."""
         return 0 < self.limit <= self.in_flight
 
     def latency_s(self, now_s: float, mean_s: float) -> float:
@@ -121,7 +125,10 @@ class EndpointState:
         return mean_s + (self.peak_s - mean_s) * exp((self._measured_s - now_s) / LATENCY_TAU_S)
 
     def add_latency(self, latency_s: float, now_s: float) -> None:
-        """Add the latency of a reply: a higher one counts at once, a lower one gradually."""
+        """Add the latency of a reply: a higher one counts at once, a lower one gradually.
+
+        Not for users.
+        """
         if latency_s >= self.peak_s:
             self.peak_s = latency_s
         else:
@@ -130,34 +137,42 @@ class EndpointState:
         self._measured_s = now_s
 
     def forget_latency(self) -> None:
-        """Count as average again."""
+        """Count as average again. Not for users."""
         self.peak_s, self._measured_s = 0.0, -NEVER_S
 
     def add_wait(self, latency_s: float, now_s: float, mean_s: float) -> None:
-        """Add the time that a call waited in vain: the latency is at least as high."""
+        """Add the time that a call waited in vain: the latency is at least as high.
+
+        Not for users.
+        """
         if latency_s > self.latency_s(now_s, mean_s):
             self.peak_s = latency_s
             self._measured_s = now_s
 
 
 class Balancer:
-    """Base of all balancers, with counters, breakers, probes and keys. Under the client's lock.
+    """Chooses a server for each call. Subclass it to write your own balancing policy.
 
-    Subclasses override `choose`, and `refreshed` if they prepare something for each list.
+    Override `choose`, and also `refreshed` if the policy prepares data for each list of servers.
+    Pass the subclass to `RpcClient` as `balancer`. The client calls both methods while it holds its
+    lock. The base class takes care of counters, circuit breakers, probes and routing keys.
+
+    Args:
+        rng: the source of random numbers.
+        policy: the thresholds of the circuit breakers.
+        probe_by_calls: probe a failed endpoint with a real call instead of a ping.
 
     Attributes:
-        prefer_tags: endpoints with these tags are chosen while one of them is usable. The first tag
-            decides, between endpoints that are equal in it the second, and so on. Set it before
-            the first `update`.
-        mean_s: smoothed latency over all endpoints, seconds; 0 before the first answer.
-        probe_by_calls: True: when a probe is due, the next call is sent to the endpoint that was
-            set aside; False: the client sends pings, see `claim_probe`.
-        on_error: called with an exception that a subclass raises in `refreshed`; None: it is
-            raised to the caller of `update`.
-        counts_every_call: False: the client skips the balancer while there is only one endpoint.
-        faults: statuses that count against the server; the others are about the call.
-        aside_share_max: see ASIDE_SHARE_MAX.
+        rng (random.Random): the source of random numbers for `choose`.
+        mean_s (float): the smoothed latency of all endpoints in seconds, or 0 before any reply.
     """
+
+    # The library configures a balancer through these attributes:
+    # prefer_tags: endpoints with these tags are chosen while one of them is usable. The first tag
+    #     decides, then the second, and so on. Set it before the first `update`.
+    # on_error: receives an exception from `refreshed`. If None, `update` raises the exception.
+    # counts_every_call: if False, the client skips the balancer while there is only one endpoint.
+    # faults: the statuses that count against the server; the others are about the call.
 
     aside_share_max = ASIDE_SHARE_MAX
     counts_every_call = False
@@ -176,7 +191,6 @@ class Balancer:
         policy: BreakerPolicy | None = None,
         probe_by_calls: bool = True,
     ) -> None:
-        """Start with no endpoint; `rng` is any `random.Random`."""
         self.rng = rng
         self.mean_s = 0.0
         self.probe_by_calls = probe_by_calls
@@ -197,23 +211,30 @@ class Balancer:
     # -- for subclasses ---------------------------------------------------------------
 
     def choose(self, ready: Sequence[EndpointState], now_s: float) -> EndpointState:
-        """Return one of `ready` (never empty; weights above 0, unless none has one).
+        """Return the element of `ready` that receives the next call.
 
-        `ready` is the list given to `refreshed`; on a retry those of it that were not tried, or,
-        where all were, endpoints that lack preferred tags.
+        Args:
+            ready: the candidates; never empty. Their weights are above 0 unless all are 0. This is
+                normally the list that `refreshed` received. On a retry it holds the endpoints not
+                yet tried or, if all were tried, endpoints that lack the preferred tags.
+            now_s: the current time of the monotonic clock, in seconds.
         """
         return ready[int(self.rng.random() * len(ready))]
 
     def refreshed(self, ready: Sequence[EndpointState], endpoints: EndpointSet) -> None:
         """Prepare for a new list of endpoints to choose from.
 
-        The client logs an exception of this method and uses the list all the same.
+        If this method raises an exception, the client logs it and still uses the list.
+
+        Args:
+            ready: the endpoints that can receive calls.
+            endpoints: everything that the registry lists for the service.
         """
 
     # -- for the client ---------------------------------------------------------------
 
     def update(self, endpoints: EndpointSet) -> None:
-        """Replace the endpoints; the counters of addresses that stay are kept.
+        """Replace the endpoints; the counters of addresses that stay are kept. Not for users.
 
         Raises:
             UsageError: the slot table has an endpoint that the set lacks.
@@ -240,7 +261,7 @@ class Balancer:
     def pick(
         self, now_s: float, key: bytes | None = None, excluded: Collection[Endpoint] = ()
     ) -> Endpoint | None:
-        """Return the endpoint for the next call.
+        """Return the endpoint for the next call. Not for users.
 
         In this order: an endpoint whose probe is due; the owner of the key's slot, then its
         backups; an endpoint drawn by its share; the result of `choose`; endpoints of weight 0; of
@@ -280,7 +301,7 @@ class Balancer:
         return self._last_resort(now_s, excluded)
 
     def eject_outliers(self) -> None:
-        """Compare the endpoints from now on; see `Outliers`."""
+        """Compare the endpoints from now on; see `Outliers`. Not for users."""
         self._outliers = Outliers()
 
     def _check_outliers(self, outliers: Outliers, now_s: float) -> Endpoint | None:
@@ -294,14 +315,17 @@ class Balancer:
         return self.pick(now_s)
 
     def compare(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
-        """Count a call's latency, or FAILED, for the search for outliers."""
+        """Count a call's latency, or FAILED, for the search for outliers. Not for users."""
         state = self._states.get(endpoint.address)
         if state and self._outliers and self._outliers.add(state.results, latency_s, now_s):
             state.forget_latency()
             self._refresh()
 
     def limit_reached(self) -> str:
-        """Return an error text if every endpoint is at its limit, otherwise an empty one."""
+        """Return an error text if every endpoint is at its limit, otherwise an empty one.
+
+        Not for users.
+        """
         states = self._states.values()
         if not states or not all(state.full for state in states):
             return ""
@@ -312,14 +336,14 @@ class Balancer:
         )
 
     def started(self, endpoint: Endpoint, now_s: float) -> None:
-        """Count a call as in flight on `endpoint`."""
+        """Count a call as in flight on `endpoint`. Not for users."""
         state = self._states.get(endpoint.address)
         if state is not None:
             state.in_flight += 1
             state.calls += 1
 
     def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None) -> None:
-        """Count a started call as ended.
+        """Count a started call as ended. Not for users.
 
         Args:
             endpoint: where it ran; one that has left the set is ignored.
@@ -353,6 +377,8 @@ class Balancer:
     def set_aside(self, endpoint: Endpoint, now_s: float) -> None:
         """Stop using `endpoint` at once: its connection failed, or it is stopping (2003).
 
+        Not for users.
+
         Called before `finished`, by each call of the broken connection.
         """
         state = self._states.get(endpoint.address)
@@ -364,14 +390,17 @@ class Balancer:
             self._plan_probe()
 
     def claim_probe(self, now_s: float) -> Endpoint | None:
-        """Return an endpoint that is due to be probed, or None. Its result goes to `probed`."""
+        """Return an endpoint that is due to be probed, or None. Its result goes to `probed`.
+
+        Not for users.
+        """
         if now_s < self._probe_due_s:
             return None
         probe = self._due_probe(now_s, ())
         return None if probe is None else probe.endpoint
 
     def probed(self, endpoint: Endpoint, now_s: float, ok: bool) -> None:
-        """Count the end of a ping; after a good one the endpoint is used again.
+        """Count the end of a ping; after a good one the endpoint is used again. Not for users.
 
         Where calls had failed, it is used on trial: see `Breaker`.
         """
@@ -383,16 +412,16 @@ class Balancer:
         self._refresh()
 
     def all_fail(self) -> bool:
-        """Return whether the last call to every endpoint failed."""
+        """Return whether the last call to every endpoint failed. Not for users."""
         return all(state.breaker.failing for state in self._states.values())
 
     @property
     def next_probe_s(self) -> float:
-        """When the next probe is due; infinity if nothing is set aside."""
+        """When the next probe is due; infinity if nothing is set aside. Not for users."""
         return self._probe_due_s
 
     def states(self) -> list[EndpointState]:
-        """Return the states of the endpoints, in the registry's order."""
+        """Return the states of the endpoints, in the registry's order. Not for users."""
         return list(self._states.values())
 
     # -- inside -----------------------------------------------------------------------

@@ -69,24 +69,26 @@ def is_host_name(text: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """One address of a server, with the weight and tags of its registry. Immutable, any thread.
+    """Describes one address of a server, as its registry lists it. It is immutable.
+
+    Args:
+        host: a host name or an IP address without brackets. It is empty for a Unix socket.
+        port: the TCP port. It is 0 for a Unix socket, or to listen on any free port.
+        path: the absolute path of a Unix socket, if any.
+        weight: the relative share of calls, from 0 to 1,000,000. An endpoint of weight 0 is called
+            only if no other is left.
+        tags: labels by which clients may prefer the endpoint.
+        transport: for TinyRPC and gee-rpc only. With `http`, a connection begins with an HTTP
+            CONNECT; with `tcp` or `unix` it does not. If empty, the client's protocol decides.
+        limit: the most calls that one client may have in flight, up to 1,000,000. 0 is no limit.
+        load: the utilisation that the server last reported, from 0 to 1. It is 0 if the registry
+            carries no loads. Comparisons ignore it.
+        dns_name: the name in a `dns://` target, which replaces `host` in TLS and in gRPC's
+            authority. It is neither compared nor stored.
 
     Attributes:
-        host: name, IPv4 or IPv6 address without brackets; empty for a unix socket.
-        port: 1..65535; 0 with a path, and where a server listens on any free port.
-        path: absolute path of a unix socket, else empty.
-        weight: 0..WEIGHT_MAX, its share of the calls; 0: called only where no other is left.
-        tags: words by which clients may prefer it.
-        transport: how a connection begins, one of TRANSPORTS: ``http`` with an HTTP CONNECT,
-            ``tcp`` and ``unix`` at once; empty: as the client's protocol has it. Used by TinyRPC
-            and gee-rpc only.
-        limit: most calls that one client may have in flight there, 0..LIMIT_MAX; 0: any number.
-        load: utilisation 0..1 that the server reported last; 0: idle, or the registry has no
-            loads. It does not count when endpoints are compared.
-        dns_name: the name in a ``dns://`` target, which replaces `host` in TLS and in gRPC's
-            authority; else empty. It is neither compared nor stored.
-        address: canonical form of host and port, or of the path. Counters are kept by it, so that
-            they outlive a change of weight or tags.
+        address: the canonical form of the host and port, or of the path. Counters are kept by
+            address, so they survive a change of weight or tags.
 
     Raises:
         ConfigError: weight or limit is out of its range.
@@ -122,14 +124,15 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class EndpointSet:
-    """The endpoints of a service, as a registry lists them. Immutable, any thread.
+    """Holds the endpoints of a service, as a registry lists them. It is immutable.
 
     Attributes:
-        endpoints: in the registry's order.
-        slots: the service's slot table, if a center assigned one.
-        version: (epoch, version) of the cluster map that this comes from; (0, 0): there is none.
-        vnodes: slots of this client, best first; empty: no preference.
-        remembered: read from the cache of an earlier process; the registry has not answered yet.
+        endpoints: the endpoints in the registry's order.
+        slots: the service's slot table, if a center has assigned one.
+        version: the epoch and version of the cluster map, or `(0, 0)` without a map.
+        vnodes: the slots that this client prefers, best first. It may be empty.
+        remembered: whether the set comes from an earlier process's cache, because the registry has
+            not answered yet.
     """
 
     endpoints: tuple[Endpoint, ...]

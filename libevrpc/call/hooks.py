@@ -13,12 +13,18 @@ _MARK = "__evrpc_hook__"
 
 
 def on_start(method: _Method) -> _Method:
-    """Run this method, plain or async, in each process before that serves. It is not served."""
+    """Mark a service's method to run in each server process before it starts serving.
+
+    The method may be plain or async. Clients cannot call it.
+    """
     return _marked(method, "start")
 
 
 def on_stop(method: _Method) -> _Method:
-    """Run this method, plain or async, in each process after its last call. It is not served."""
+    """Mark a service's method to run in each server process after its last call.
+
+    The method may be plain or async. Clients cannot call it.
+    """
     return _marked(method, "stop")
 
 

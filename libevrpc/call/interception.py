@@ -32,17 +32,24 @@ _GENERATORS = GeneratorType, AsyncGeneratorType
 
 
 class Call:
-    """One call as its interceptors see it.
+    """Describes one call to its interceptors.
+
+    An interceptor may change `metadata` and `request` before its `yield`. On a client it may also
+    change `deadline_s`.
 
     Attributes:
-        side: ``client`` or ``server``.
-        service, method: full name of the service, and name of the method.
-        streams_requests, streams_responses: which sides send a stream.
-        metadata: may be changed before the `yield`.
-        request: likewise. Of a plain object ``(arguments, keywords)``; None for a stream.
-        deadline_s: in `time.monotonic` seconds; on a client it may be changed before the `yield`.
-        answered: `response` is set.
-        on_request, on_response: functions to call with each message of a stream; append yours.
+        side (str): `"client"` or `"server"`.
+        service (str): the full name of the service.
+        method (str): the name of the method.
+        streams_requests (bool): whether the client sends a stream.
+        streams_responses (bool): whether the server sends a stream.
+        metadata (dict[str, str]): the metadata of the request.
+        request (Any): the request message, `(arguments, keywords)` for a plain object, or None for
+            a stream.
+        deadline_s (float): the deadline on the clock of `time.monotonic`.
+        answered (bool): whether `response` has been set.
+        on_request: append a function to this list to see each request of a stream.
+        on_response: append a function to this list to see each response of a stream.
     """
 
     __slots__ = (
@@ -100,7 +107,7 @@ class Call:
 
     @property
     def response(self) -> Any:
-        """The result; None for a stream. Set before the `yield`, it replaces the whole call."""
+        """The result, or None for a stream. Setting it before the `yield` skips the call."""
         return self._response
 
     @response.setter

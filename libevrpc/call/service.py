@@ -28,15 +28,16 @@ def service(
     *, name: str | None = None, errors: Iterable[type[Exception]] | Mapping[_Error, StatusCode] = ()
 ) -> Callable[[_Class], _Class]: ...
 def service(kind: Any = None, /, *, name: str | None = None, errors: Any = ()) -> Any:
-    """Make a class a typed service: `add_object` serves it, and `RpcClient.proxy` calls it.
+    """Declare a class as a typed service, for `RpcServer.add_object` and `RpcClient.proxy`.
 
-    Every parameter and result of its public methods is validated and converted by its annotation.
-    The class may be a Protocol or a base class; see docs/howto/typed-services.md.
+    The parameters and results of its public methods are validated and converted according to their
+    annotations. The class may be a protocol or a base class; see docs/howto/typed-services.md.
 
     Args:
-        name: of the service; that of the class if left out.
-        errors: the classes of exceptions that callers get as they were raised. Their status is
-            FAILED_PRECONDITION, unless a mapping gives another one.
+        kind: the decorated class.
+        name: the service name; by default the name of the class.
+        errors: exception classes that are raised again in the caller. Their status is
+            `FAILED_PRECONDITION`, unless you pass a mapping from class to status.
     """
     if not isinstance(errors, Iterable) or isinstance(errors, str | type):
         raise UsageError(f"errors = {errors!r}: write a list, such as errors=[OutOfStock]")

@@ -27,16 +27,19 @@ _T = TypeVar("_T")
 
 
 class Stream:
-    """One end of a stream of byte strings. Thread-safe; iterate it with `for` or `async for`.
+    """Sends and receives byte strings at one end of a raw stream.
 
-    Its lock may be held while that of its binding is taken, never the other way round.
+    `RpcClient.open_stream` and `ServerController.accept_stream` return it. It is thread-safe.
+    Iterate over it with `for` or `async for` to receive messages.
 
     Attributes:
-        response: on a client, the reply to the call that has opened it.
-        streams: those of the method whose messages it carries; `UNARY` for a raw stream.
-        compress_type: of the messages that are sent from now on; only gRPC compresses them.
-        on_end: called once, without a lock, when the stream has ended.
+        response: on a client, the reply to the call that opened the stream.
+        compress_type (int): the compression of messages sent from now on. Only gRPC applies it.
     """
+
+    # The stream's lock may be held while that of its binding is taken, never the other way round.
+    # `streams` is that of the method whose messages it carries, or `UNARY` for a raw stream.
+    # `on_end` is called once, without a lock, when the stream has ended.
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
         self.response: Any = None
@@ -77,21 +80,27 @@ class Stream:
             self._put(data)
 
     def receive(self, timeout_s: float | None = None) -> bytes | None:
-        """Wait for the next message; return None after the last one. Raises as `send`."""
+        """Wait for the next message and return it, or return None after the last one.
+
+        Raises:
+            RpcError: the stream has failed.
+            TimeoutError: no message arrived within `timeout_s`.
+            UsageError: it would have to wait on a loop thread.
+        """
         with self._lock:
             self._wait(self._readable, timeout_s)
             return self._take()
 
     async def send_async(self, data: bytes) -> None:
-        """See `send`."""
+        """Send a message like `send`, without blocking the asyncio loop."""
         await self._when(self._writable, lambda: self._put(data))
 
     async def receive_async(self) -> bytes | None:
-        """See `receive`."""
+        """Receive a message like `receive`, without blocking the asyncio loop."""
         return await self._when(self._readable, self._take)
 
     def close(self) -> None:
-        """End both directions; the peer still gets what was sent. Any number of times.
+        """End both directions; the peer still gets what was sent. Repeated calls are harmless.
 
         It does not wait; closing the client does. A `with` block that is left by an exception
         resets the stream instead, so that the peer's reader gets an error after the messages.
@@ -129,7 +138,7 @@ class Stream:
     # -- for bindings and calls ------------------------------------------------------------
 
     def on_event(self, event: StreamEvent) -> None:
-        """Take an event of the engine."""
+        """Take an event of the engine. Not for users."""
         if type(event) is StreamClosed:
             if not self._ended:
                 self._ended_by_peer, self._unconfirmed = event.by_peer, event.unconfirmed
@@ -142,12 +151,18 @@ class Stream:
             self._notify()
 
     def push(self, data: bytes) -> None:
-        """Do `send` without waiting for room; the caller limits what piles up. Raises as `send`."""
+        """Do `send` without waiting for room; the caller limits what piles up. Raises as `send`.
+
+        Not for users.
+        """
         with self._lock:
             self._put(data)
 
     def end(self, error: RpcError | None, *, drop: bool = False) -> None:
-        """End the stream; the reader gets `error` after the messages, unless these are dropped."""
+        """End the stream; the reader gets `error` after the messages, unless these are dropped.
+
+        Not for users.
+        """
         if sys.is_finalizing():  # the loop thread no longer runs, and may have kept any lock
             return
         with self._lock:
@@ -162,7 +177,7 @@ class Stream:
             self.on_end.pop()(error)
 
     def after_fork(self) -> None:
-        """End the copy in a forked child, without a frame to the peer."""
+        """End the copy in a forked child, without a frame to the peer. Not for users."""
         self._lock, self._changed = threading.RLock(), None  # a thread of the parent may hold it
         self._waiters, self._inbox = set(), deque()
         self._ended = self._sent_all = self._error_known = True

@@ -115,7 +115,7 @@ class ClientBase:
         )
         self._rng = Random()
         self.timeout_s = self.settings.timeout_s
-        """Deadline of calls without one of their own, seconds."""
+        """The timeout in seconds of calls that set none."""
         self._object_specs: dict[tuple[str, int, Any], MethodSpec] = {}
         self._closed = False
         self.after_fork()
@@ -131,7 +131,7 @@ class ClientBase:
         return ClientTls(self.settings, self._ssl_context, self.settings.tls_server_name)
 
     def after_fork(self) -> None:
-        """Start without connections; those of a parent process are its own."""
+        """Start without connections; those of a parent process are its own. Not for users."""
         self._lock = threading.Lock()
         self._resources: _Resources | None = None
         self._routes: dict[str, tuple[Router, CallSettings]] = {}
@@ -158,13 +158,13 @@ class ClientBase:
     # -- calls --------------------------------------------------------------------------
 
     def stub(self, service: ServiceDescriptor) -> Stub:
-        """Return the methods of a protobuf service.
+        """Return a stub whose methods call a protobuf service.
 
         Args:
-            service: such as ``echo_pb2.DESCRIPTOR.services_by_name["EchoService"]``.
+            service: a descriptor, such as `echo_pb2.DESCRIPTOR.services_by_name["EchoService"]`.
 
         Raises:
-            UsageError: it is no service descriptor.
+            UsageError: `service` is not a service descriptor.
         """
         return Stub(self, service)
 
@@ -204,7 +204,7 @@ class ClientBase:
         return spec
 
     def typed_spec(self, name: str, method: MethodContract, content_type: int | None) -> MethodSpec:
-        """Return the spec of a method of the typed service `name`."""
+        """Return the spec of a method of the typed service `name`. Not for users."""
         key = name, ContentType.MSGPACK if content_type is None else content_type, method
         if (spec := self._object_specs.get(key)) is None:
             self._keep_spec(key, spec := typed_method(self.client_protocol, name, method, key[1]))
@@ -251,7 +251,7 @@ class ClientBase:
         metadata: Mapping[str, str] | None = None,
         oneway: bool = False,
     ) -> CallOptions:
-        """Return the options of a call.
+        """Return the options of a call. Not for users.
 
         Raises:
             UsageError: an option is wrong, the client is closed, or the call `waits` on a loop.
@@ -279,7 +279,7 @@ class ClientBase:
         return defaults
 
     def route(self, service: str, *, waits: bool = False) -> tuple[Router, CallSettings]:
-        """Return the router of `service`, and the settings of its calls.
+        """Return the router of `service`, and the settings of its calls. Not for users.
 
         Raises:
             UsageError: the client is closed, or the call would block a loop thread.
@@ -367,34 +367,35 @@ class ClientBase:
 
 
 class RpcClient(ClientBase):
-    """Calls the services behind a target. Thread-safe, fork-safe, cheap to create.
+    """Calls the services of one server or of a cluster.
 
-    The client connects at the first call, and again where a connection breaks. It may be
-    subclassed. Close it, or use it as a context manager: a client that is dropped open closes
-    itself after its last call, with a ResourceWarning.
+    A client is thread-safe, fork-safe and cheap to create, and may be subclassed. It connects at
+    the first call and reconnects when a connection breaks. Close it, or use it in a `with` block. A
+    client that is dropped while open closes after its last call, with a `ResourceWarning`.
+
+    Arguments override the `LIBEVRPC_CLIENT_*` environment variables, which override the ini file.
 
     Args:
-        target: ``host:port``, ``unix:///path``, ``list://a:1,b:2``,
-            ``center://c1:8899,c2:8899[/pkg.Service]``, or another registry: ``zk://``,
-            ``etcd://``, ``consul://``, ``http://``,
-            ``dns://``, ``file://`` (docs/reference/registries.md), or
-            ``lars://agent:8888/MODID.CMDID`` (docs/howto/lars.md).
-        wire: protocol that the servers speak: prpc, grpc, mprpc, mprpc-be, tinyrpc, tinyrpc-http,
-            geerpc, geerpc-http; ``prpc``. The others carry less: docs/howto/other-protocols.md.
-        balancer: name (p2c, round_robin, random, weighted, vnode, lars) or a subclass of
-            `Balancer`, of which each service gets an object; ``p2c``.
-        timeout_s: deadline of calls without one of their own (5).
-        config: an ini file; see config/client.ini for every key.
-        interceptors: surround each call, the first one outermost; see docs/howto/interceptors.md.
-        ssl_context: for TLS, instead of the settings `tls_*_file`.
-        settings: further keys of `ClientSettings` by name.
+        target: where to find the servers: `host:port`, `unix:///path`, `list://a:1,b:2`,
+            `center://c1:8899,c2:8899[/pkg.Service]`, or another registry (`zk://`, `etcd://`,
+            `consul://`, `http://`, `dns://`, `file://`, `lars://`). See
+            docs/reference/registries.md.
+        wire: the protocol: `prpc` (the default), `grpc`, `mprpc`, `mprpc-be`, `tinyrpc`,
+            `tinyrpc-http`, `geerpc` or `geerpc-http`. Not all of them support every feature; see
+            docs/howto/other-protocols.md.
+        balancer: `p2c` (the default), `round_robin`, `random`, `weighted`, `vnode`, `lars`, or a
+            subclass of `Balancer`, which is instantiated for each service.
+        timeout_s: the timeout of calls that set none; 5 seconds by default.
+        config: the path of an ini file, such as `config/client.ini`.
+        interceptors: these wrap each call, the first outermost; see docs/howto/interceptors.md.
+        ssl_context: a TLS context to use instead of the `tls_*_file` settings.
+        **settings: any other client setting; see docs/reference/configuration.md.
 
-    Arguments take precedence over ``LIBEVRPC_CLIENT_*`` in the environment, and those over the
-    file.
+    Attributes:
+        settings (ClientSettings): the settings in effect.
 
     Raises:
-        ConfigError: target or setting is wrong, or a library is missing; the text says what
-            would be right.
+        ConfigError: the target or a setting is invalid, or a required library is missing.
     """
 
     # The class is annotated as a callable, since mypy takes no Protocol for a `type[...]`.
@@ -402,12 +403,13 @@ class RpcClient(ClientBase):
         """Return an object whose methods call a typed service; see docs/howto/typed-services.md.
 
         Args:
-            service: a class that is marked by `libevrpc.service`.
-            options: of all its calls: `timeout_s`, `metadata`, `controller`, `key`, `idempotent`
-                and `content_type`, as in `call`; `name`, if the service is served under another.
+            service: a class decorated with `libevrpc.service`.
+            **options: `timeout_s`, `metadata`, `controller`, `key`, `idempotent` and `content_type`
+                apply to every call of the proxy; see `call`. Pass `name` if the server offers the
+                service under another name.
 
         Raises:
-            UsageError: the class is not marked, or has an annotation that cannot be carried.
+            UsageError: the class is not a typed service, or has an unsupported annotation.
         """
         return cast(Service, Proxy(self, service, options))
 
@@ -433,20 +435,20 @@ class RpcClient(ClientBase):
         """Call a plain object's method and wait for its result.
 
         Args:
-            method: ``Service.Method`` or ``pkg.Service/Method``.
-            arguments, keywords: what msgpack can carry (None, bool, int, float, str, bytes,
-                list, tuple, dict).
-            timeout_s: deadline from now, retries included; the client's default if None.
-            controller: carries what is sent beside the request, and what comes back.
-            key: calls with equal keys go to the same server while the set of servers stays.
-            idempotent: executing the call twice does no harm.
-            content_type: 1001 msgpack, 1 JSON; ignored by other protocols than PRPC.
-            result: type of the result, such as ``int``, ``list[str]`` or a dataclass; None: the
-                value as it was received.
+            method: `Service.Method` or `pkg.Service/Method`.
+            *arguments: the method's arguments: None, bool, int, float, str, bytes, list, tuple or
+                dict.
+            timeout_s: the timeout including retries; by default the client's.
+            controller: carries metadata and attachments, and records the outcome.
+            key: calls with equal keys go to the same server while the set of servers is unchanged.
+            idempotent: whether it is safe to execute the call twice.
+            content_type: 1001 for msgpack or 1 for JSON. Protocols other than PRPC ignore it.
+            result: a type to convert the result to, such as `list[str]` or a dataclass.
+            **keywords: the method's keyword arguments.
 
         Raises:
             RpcError: the call failed.
-            UsageError: a bad method name, or called on a loop thread.
+            UsageError: the method name is invalid, or the caller is a loop thread.
         """
         spec = self._object_spec(method, content_type, result)
         options = self.call_options(
@@ -473,7 +475,7 @@ class RpcClient(ClientBase):
         result: Any = None,
         **keywords: Any,
     ) -> CallFuture:
-        """Start a call of a plain object's method. Arguments as in `call`."""
+        """Start a call and return its future. The arguments are those of `call`."""
         spec = self._object_spec(method, content_type, result)
         options = self.call_options(spec, timeout_s, controller, key, idempotent or None)
         return outgoing.start(options, (arguments, keywords))
@@ -491,9 +493,9 @@ class RpcClient(ClientBase):
         result: Any = None,
         **keywords: Any,
     ) -> None:
-        """Send a call of a plain object's method and wait for nothing.
+        """Send a call to a plain object's method without waiting for a reply.
 
-        Arguments as in `call`; `idempotent` and `result` have no effect, since there is no reply.
+        The arguments are those of `call`, but `idempotent` and `result` have no effect.
         """
         spec = self._object_spec(method, content_type, None)
         options = self.call_options(spec, timeout_s, controller, key, None, waits=True, oneway=True)
@@ -512,23 +514,25 @@ class RpcClient(ClientBase):
         result: Any = None,
         **keywords: Any,
     ) -> dict[str, Any]:
-        """Call a plain object's method on all servers at once and wait for them.
+        """Call a plain object's method on all servers concurrently and wait for the results.
+
+        Arguments that are not described here are those of `call`.
 
         Args:
-            method, arguments, keywords, content_type, result: as in `call`.
-            timeout_s: deadline from now for all servers together; the client's default if None.
+            timeout_s: the timeout of the whole broadcast; by default the client's.
             controller: only its metadata is used.
-            mode: ``first_error``: the first failure cancels the other calls and is raised.
-                ``all``: each call runs to its end.
-            idempotent: executing the call twice on one server does no harm.
+            mode: with `first_error`, the first failure cancels the other calls and is raised. With
+                `all`, every call runs to its end.
+            idempotent: whether it is safe to execute the call twice on one server.
 
         Returns:
-            Address of each server -> its result, or with ``all`` its RpcError. Empty where the
-            registry lists no server.
+            The results by server address. In mode `all`, a result may be an `RpcError`. The
+            dictionary is empty if the registry lists no server.
 
         Raises:
-            RpcError: the first failure; or no registry has answered which servers there are.
-            UsageError: a bad method name or mode, a `key`, or called on a loop thread.
+            RpcError: a call failed in mode `first_error`, or no registry has answered.
+            UsageError: the name or mode is invalid, a `key` was given, or the caller is a loop
+                thread.
         """
         refuse_key(keywords)
         spec = self._object_spec(method, content_type, result)
@@ -541,14 +545,14 @@ class RpcClient(ClientBase):
         return found
 
     def stream(self, method: str, /, *arguments: Any, **keywords: Any) -> StreamCall[None, Any]:
-        """Call a plain object's generator, and return an iterator. Arguments as in `call`."""
+        """Call a plain object's generator with the arguments of `call`; return an iterator."""
         return StreamCall(Exchange(*self._prepare(method, arguments, keywords, streams=True)))
 
     def open_stream(self, method: str | MethodBase, /, *arguments: Any, **keywords: Any) -> Stream:
-        """Call a method whose handler accepts a raw stream, as those of brpc do, and return that.
+        """Open a raw stream, as in brpc, by calling a method whose handler accepts one.
 
-        Pass a stub's method and its request, or the arguments of `call`. The deadline is that of
-        the call; the stream has none.
+        Pass a stub's method and its request, or the arguments of `call`. The deadline applies only
+        to the opening call, not to the stream.
 
         Raises:
             RpcError: the call failed, or the stream was not accepted.
@@ -564,12 +568,13 @@ class RpcClient(ClientBase):
         return stream
 
     def close(self) -> None:
-        """Close the connections; calls in flight fail. Any number of times.
+        """Close the connections, which fails any calls in flight. Repeated calls are harmless.
 
-        First it waits for one-way requests and raw streams, as long as their bytes make progress.
+        One-way requests and raw streams are flushed first, for as long as they make progress.
 
         Raises:
-            RpcError: DATA_LOSS, the end of a raw stream may not have arrived. The client is closed.
+            RpcError: with `DATA_LOSS` if the end of a raw stream may not have arrived. The client
+                is closed nevertheless.
         """
         self._close()
 

@@ -20,12 +20,21 @@ LOG_ID_MAX = (1 << 63) - 1
 
 
 class ClientController:
-    """Carries what is sent beside a request, and what comes back beside the response.
+    """Carries the metadata and attachments of a call, and records its outcome.
 
-    Pass one as ``controller=``, for one call at a time. The caller's thread only.
+    Set `metadata`, `attachment`, `log_id` or `compress_type`, and pass the object to a call as
+    `controller`. Read the other members after the call. A failed call still raises its error. Use a
+    controller for one call at a time, from one thread.
 
-    Set before the call: `metadata`, `attachment`, `log_id`, `compress_type`. Read after the call:
-    the rest. A failed call raises its error whether it has a controller or not.
+    Args:
+        metadata: the metadata to send with the request.
+
+    Attributes:
+        response_metadata (Mapping[str, str]): the metadata of the response or the error.
+        response_attachment (bytes): the raw bytes that arrived with the response.
+        peer (str): the address of the server that was tried last.
+        retries (int): how often the call was retried.
+        latency_s (float): the duration of the call in seconds, including retries.
     """
 
     __slots__ = (
@@ -45,11 +54,11 @@ class ClientController:
         self.metadata: Mapping[str, str] = {} if metadata is None else metadata
         """String metadata to send."""
         self.attachment = b""
-        """Raw bytes to send beside the request."""
+        """Raw bytes to send with the request."""
         self.log_id = 0
         """A number for the server's logs."""
         self.compress_type = 0
-        """How to compress the request: 0 none, 2 gzip, 3 zlib."""
+        """How to compress the request: 0 none, 1 snappy, 2 gzip, 3 zlib."""
         self.reset()
 
     def reset(self) -> None:
@@ -84,7 +93,7 @@ class ClientController:
     def note_end(
         self, outcome: Reply | RpcError, server: Endpoint | None, retries: int, latency_s: float
     ) -> None:
-        """Store how the call has ended. Called by the client."""
+        """Store how the call has ended. Called by the client. Not for users."""
         self.peer = "" if server is None else server.address
         self.retries, self.latency_s = retries, latency_s
         if isinstance(outcome, Reply):

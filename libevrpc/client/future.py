@@ -32,20 +32,19 @@ _BY_CALLER = "cancelled_by_caller"
 
 
 class CallFuture(Future[Response]):
-    """A started call and its result. All public methods: any thread.
+    """Holds the eventual result of a call that has started. It is thread-safe.
 
-    It is a `concurrent.futures.Future`, for `concurrent.futures.wait` and `as_completed`, and can
-    be awaited by asyncio. Unlike other futures it raises `RpcError` after a cancel.
+    It is a `concurrent.futures.Future`, so it works with `concurrent.futures.wait` and
+    `as_completed`. Coroutines can await it. Unlike other futures, it raises `RpcError` after it has
+    been cancelled.
 
-    Callbacks run on the background loop thread, or at once on the caller's thread where the call
-    is done already; they must not block. They may start further calls.
-
-    The attributes of `Future` are made only where `concurrent.futures` reads them: its lock and
-    condition for each call would take six times the time and ten times the memory.
-
-    Attributes:
-        on_cancel: cancels the call, and returns the result of `cancel`; set by the client.
+    Callbacks run on the client's loop thread, or immediately on the caller's thread if the call is
+    already done. They must not block, but they may start further calls.
     """
+
+    # The attributes of `Future` are made only where `concurrent.futures` reads them: its lock and
+    # condition for each call would take six times the time and ten times the memory.
+    # The client sets `on_cancel`, which cancels the call and returns the result of `cancel`.
 
     _done = False
     _error: EvrpcError | None = None
@@ -73,8 +72,8 @@ class CallFuture(Future[Response]):
 
         Raises:
             RpcError: the call failed.
-            TimeoutError: it was not done within `timeout_s`; it goes on.
-            UsageError: called on a loop thread, which the reply would need.
+            TimeoutError: the wait timed out. The call continues.
+            UsageError: the caller is a loop thread.
         """
         if not self._done:
             self._wait_done(timeout if timeout_s is None else timeout_s)
@@ -85,7 +84,7 @@ class CallFuture(Future[Response]):
     def exception(
         self, timeout: float | None = None, *, timeout_s: float | None = None
     ) -> EvrpcError | None:
-        """Wait for the end and return the error, None after a success. Raises as `result`."""
+        """Wait like `result`, and return the call's error, or None if it succeeded."""
         self._wait_done(timeout if timeout_s is None else timeout_s)
         return self._error
 
@@ -99,7 +98,7 @@ class CallFuture(Future[Response]):
             self._end()
 
     def remove_done_callback(self, fn: Callable[[CallFuture], object]) -> int:
-        """Remove a callback that has not run; return how often it was there."""
+        """Remove a callback that has not run, and return the number of entries removed."""
         found = [each for each in self._callbacks if each == fn]
         for each in found:
             with contextlib.suppress(ValueError):  # another thread has just taken it to run it
@@ -107,11 +106,10 @@ class CallFuture(Future[Response]):
         return len(found)
 
     def cancel(self) -> bool:
-        """Cancel the call, on a server of libevrpc too.
+        """Cancel the call. A libevrpc server is notified of the cancellation.
 
         Returns:
-            True: it ends as cancelled. False: it is done, or is just ending, and may end either
-            way.
+            True if the call ends as cancelled. False if it has ended or is just ending.
         """
         on_cancel = self.on_cancel
         return on_cancel is not None and not (self._done or is_orphaned(self)) and bool(on_cancel())
@@ -133,11 +131,11 @@ class CallFuture(Future[Response]):
         return f"<{type(self).__name__} {state}>"
 
     def set_result(self, result: Any) -> NoReturn:
-        """Raise: only the call itself sets its result."""
+        """Raise: only the call itself sets its result. Not for users."""
         raise InvalidStateError("only the call itself ends its future")
 
     def set_exception(self, exception: BaseException | None) -> NoReturn:
-        """Raise: only the call itself sets its error."""
+        """Raise: only the call itself sets its error. Not for users."""
         raise InvalidStateError("only the call itself ends its future")
 
     def _end(self) -> None:

@@ -168,10 +168,12 @@ def as_blocking(
     method: Callable[Parameters, Awaitable[Result]],
 ) -> Callable[Parameters, Result]: ...
 def as_blocking(method: Any) -> Any:
-    """Return a method of a blocking proxy that is declared `async`, typed as what it is.
+    """Tell type checkers that a method of a blocking proxy returns its result directly.
+
+    Use it for a method that the service declares with `async def`.
 
     Raises:
-        UsageError: it is no method of a blocking proxy.
+        UsageError: `method` does not belong to a blocking proxy.
     """
     if getattr(method, "waits", None) is not True:
         raise UsageError("as_blocking takes a method of a proxy that libevrpc.RpcClient has made")

@@ -182,7 +182,10 @@ class StreamHandle:
         self._exchange, exchange.stream.takes_turns = exchange, requests is None
 
     def cancel(self) -> bool:
-        """Cancel the call, at the server too; False: it has ended otherwise. Any thread."""
+        """Cancel the call on both sides; return False if it has ended otherwise.
+
+        It is thread-safe.
+        """
         return self._exchange.cancel()
 
     def __del__(self) -> None:
@@ -195,9 +198,10 @@ class StreamHandle:
 
 
 class StreamCall(StreamHandle, Generic[Request, Response]):
-    """An iterator of a call's responses; it raises the call's `RpcError` after them.
+    """Iterates over the responses of a streaming call, and sends its requests.
 
-    Leaving its `with` block cancels the call if that has not ended.
+    If the call fails, the iterator raises `RpcError` after the responses that have arrived. Leaving
+    its `with` block cancels the call unless it has ended.
     """
 
     def __init__(self, exchange: Exchange, requests: Iterable[Request] | None = None) -> None:
@@ -226,12 +230,12 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
         It is empty if the first response or the end of the call comes without any.
 
         Raises:
-            TimeoutError: none of these has come within `timeout_s`; the call goes on.
+            TimeoutError: nothing has arrived within `timeout_s`; the call continues.
         """
         return self._exchange.stream.initial_metadata(timeout_s)
 
     def done_sending(self) -> None:
-        """End the stream of requests; the responses go on."""
+        """End the stream of requests. Responses continue to arrive."""
         self._exchange.stream.half_close()
 
     def __iter__(self) -> Self:

@@ -82,7 +82,7 @@ class MethodBase(Generic[Request, Response]):
         oneway: bool = False,
         **unknown: Never,
     ) -> CallOptions:
-        """Return the options of a call with these keyword arguments."""
+        """Return the options of a call with these keyword arguments. Not for users."""
         if unknown:
             raise unknown_argument(self.options, unknown)
         return self.client.call_options(
@@ -100,14 +100,9 @@ class MethodBase(Generic[Request, Response]):
 
 
 class StubMethod(MethodBase[Request, Response]):
-    """One method of a stub: call it, or use `future`, `oneway` or `broadcast`. Any thread.
+    """Calls a unary protobuf method. It is thread-safe.
 
-    Keyword arguments of the first three:
-        timeout_s: deadline from now, retries included; the client's default if None.
-        metadata: texts to send beside the request.
-        controller: carries what is sent beside the request, and what comes back.
-        key: calls with equal keys go to the same server while the set of servers stays.
-        idempotent: executing the call twice does no harm; as the .proto says if None.
+    Call the object itself, or use `future`, `oneway` or `broadcast`.
     """
 
     __slots__ = ()
@@ -124,11 +119,20 @@ class StubMethod(MethodBase[Request, Response]):
         idempotent: bool | None = None,
         **unknown: Never,
     ) -> Response:
-        """Call and wait for the response.
+        """Send the request and wait for the response.
+
+        Args:
+            request: a message of the method's request type.
+            timeout_s: the timeout including retries; by default the client's.
+            metadata: string metadata to send with the request.
+            controller: carries metadata and attachments, and records the outcome.
+            key: calls with equal keys go to the same server while the set of servers is unchanged.
+            idempotent: whether it is safe to execute the call twice; by default as the `.proto`
+                file declares.
 
         Raises:
             RpcError: the call failed.
-            UsageError: not a request of this method, or called on a loop thread.
+            UsageError: the request has the wrong type, or the caller is a loop thread.
         """
         if unknown:
             raise unknown_argument(self.__call__, unknown)
@@ -148,10 +152,10 @@ class StubMethod(MethodBase[Request, Response]):
         idempotent: bool | None = None,
         **unknown: Never,
     ) -> CallFuture[Response]:
-        """Start the call; its errors are raised by the future.
+        """Start the call and return its future. The arguments are those of a direct call.
 
         Raises:
-            UsageError: not a request of this method.
+            UsageError: the request has the wrong type.
         """
         if unknown:
             raise unknown_argument(self.future, unknown)
@@ -175,7 +179,7 @@ class StubMethod(MethodBase[Request, Response]):
 
         Raises:
             RpcError: the request could not even be queued.
-            UsageError: not a request of this method, or called on a loop thread.
+            UsageError: the request has the wrong type, or the caller is a loop thread.
         """
         if unknown:
             raise unknown_argument(self.oneway, unknown)
@@ -196,11 +200,11 @@ class StubMethod(MethodBase[Request, Response]):
         key: bytes | str | None = None,
         **unknown: Never,
     ) -> dict[str, Any]:
-        """Call all servers at once and wait for them; see `RpcClient.broadcast`.
+        """Call all servers concurrently and wait for the results; see `RpcClient.broadcast`.
 
         Raises:
-            RpcError: the first failure; or no registry has answered which servers there are.
-            UsageError: not a request of this method, a bad mode, or called on a loop thread.
+            RpcError: a call failed in mode `first_error`, or no registry has answered.
+            UsageError: the request or the mode is invalid, or the caller is a loop thread.
         """
         if unknown:
             raise unknown_argument(self.broadcast, unknown)
@@ -212,7 +216,7 @@ class StubMethod(MethodBase[Request, Response]):
 
 
 class ServerStreamingMethod(MethodBase[Request, Response]):
-    """A method with a stream of responses."""
+    """Calls a protobuf method that takes one request and returns a stream of responses."""
 
     def __call__(
         self, request: Request, **options: Unpack[StreamArguments]
@@ -222,16 +226,17 @@ class ServerStreamingMethod(MethodBase[Request, Response]):
 
 
 class ClientStreamingMethod(MethodBase[Request, Response]):
-    """A method with a stream of requests."""
+    """Calls a protobuf method that takes a stream of requests and returns one response."""
 
     def __call__(self, requests: Iterable[Request], **options: Unpack[StreamArguments]) -> Response:
-        """Send the requests, and return the response.
+        """Send the requests and return the response.
 
-        Unless they are a list or a tuple, another thread reads them, so that the call ends at its
-        deadline even while their source blocks.
+        Unless `requests` is a list or a tuple, another thread iterates over it, so the call ends at
+        its deadline even if the iterator blocks. An exception from the iterator cancels the call
+        and is raised here.
 
         Raises:
-            RpcError: the call failed. What the iterator raises cancels it, and is passed on.
+            RpcError: the call failed.
         """
         return waited(self._start(requests, type(requests) in (list, tuple), options))  # type: ignore[no-any-return]
 
@@ -248,17 +253,24 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
 
 
 class BidiStreamingMethod(MethodBase[Request, Response]):
-    """A method with streams both ways."""
+    """Calls a protobuf method that streams both its requests and its responses."""
 
     def __call__(
         self, requests: Iterable[Request] | None = None, **options: Unpack[StreamArguments]
     ) -> StreamCall[Request, Response]:
-        """Start the call. A thread sends `requests`; without them, use `StreamCall.send`."""
+        """Start the call and return an iterator of its responses.
+
+        Another thread sends `requests`. If you omit them, use `StreamCall.send`.
+        """
         return StreamCall(Exchange(self.options(**options), None), requests)
 
 
 class Stub:
-    """The methods of one service, named as in the .proto. Made by `RpcClient.stub`."""
+    """Offers each method of a protobuf service as an attribute, named as in the `.proto` file.
+
+    `RpcClient.stub` returns it. Each attribute is a `StubMethod`, `ServerStreamingMethod`,
+    `ClientStreamingMethod` or `BidiStreamingMethod`.
+    """
 
     _KINDS: ClassVar[tuple[type[MethodBase], ...]] = (
         StubMethod,

@@ -42,19 +42,19 @@ def load_settings(
     arguments: Mapping[str, object] | None = None,
     environ: Mapping[str, str] | None = None,
 ) -> AnySettings:
-    """Return settings: each from its argument, environment variable, ini file or default.
+    """Load settings from arguments, the environment and an ini file, in that order of priority.
 
-    Thread-safe.
+    This function is thread-safe.
 
     Args:
-        kind: one of KINDS, such as `ServerSettings`.
-        config: an ini file. Its sections of other kinds are checked but not used.
-        arguments: values by name; None means "not given". A list may be one string with commas.
+        kind: the class of the settings, such as `ServerSettings`.
+        config: the path of an ini file. Its other sections are checked but not used.
+        arguments: values by name. None means "not given". A list may be a comma-separated string.
         environ: environment variables; by default those of this process. Variables that name no
             setting are logged once, as warnings, and otherwise ignored.
 
     Raises:
-        ConfigError: one line with the place, the value and what would be right.
+        ConfigError: a value is invalid. The message says where it was set and what is expected.
     """
     in_file, places = _from_ini(kind, config) if config is not None else ({}, {})
     environ = os.environ if environ is None else environ
@@ -167,10 +167,10 @@ def _from_ini(kind: type[Settings], path: str | Path) -> tuple[dict[str, object]
 
 
 def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySettings:
-    """Return a copy of the settings with other values for some; None keeps a value. Thread-safe.
+    """Return a copy of `settings` with the values in `arguments`, ignoring any that are None.
 
     Raises:
-        ConfigError: a value is wrong; the text has what would be right.
+        ConfigError: a value is invalid.
     """
     given = _from_arguments(type(settings), arguments)
     places = {name: place for name, place in settings.places().items() if name not in given}

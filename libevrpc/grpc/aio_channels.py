@@ -41,8 +41,8 @@ def channel(
     The arguments are those of `libevrpc.grpc.channel`, but `interceptors` are those of `grpc.aio`.
 
     Raises:
-        ConfigError: an argument is wrong; the text says what would be right.
-        ValueError: an interceptor is of none of the four kinds.
+        ConfigError: an argument is invalid.
+        ValueError: an interceptor is not one of the four client interceptors of `grpc.aio`.
     """
     chains = _chains(interceptors or ())
     return Channel(ChannelClient(target, credentials, options, compression, dict(settings)), chains)
@@ -55,7 +55,7 @@ def insecure_channel(
     interceptors: Sequence[aio.ClientInterceptor] | None = None,
     **settings: Unpack[ChannelArguments],
 ) -> aio.Channel:
-    """Return `channel` without credentials, by the name and the arguments that grpcio has."""
+    """Return a `channel` without credentials, like grpcio's function of the same name."""
     return channel(
         target, options=options, compression=compression, interceptors=interceptors, **settings
     )
@@ -69,7 +69,7 @@ def secure_channel(
     interceptors: Sequence[aio.ClientInterceptor] | None = None,
     **settings: Unpack[ChannelArguments],
 ) -> aio.Channel:
-    """Return `channel` with credentials, by the name and the arguments that grpcio has."""
+    """Return a `channel` with credentials, like grpcio's function of the same name."""
     given = require_ours(credentials, ChannelCredentials)  # None would mean plaintext
     return channel(
         target,

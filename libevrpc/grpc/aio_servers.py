@@ -16,7 +16,7 @@ from libevrpc.net.asyncio_bridge import running_loop
 
 
 class Server(ServerBase, grpc.aio.Server):
-    """A `grpc.aio.Server` that an `RpcServer` serves. For the loop on which it is started."""
+    """Implements `grpc.aio.Server` on top of an `RpcServer`. Use it on the loop that starts it."""
 
     def __init__(self, host: Host) -> None:
         super().__init__(host)
@@ -45,7 +45,7 @@ class Server(ServerBase, grpc.aio.Server):
         self._host.on_stopped = partial(running_loop().post, self._stopped.set)
 
     async def wait_for_termination(self, timeout: float | None = None) -> bool:
-        """Wait until the server has stopped; return True if `timeout` is over before."""
+        """Wait until the server has stopped; return True if `timeout` expires first."""
         try:
             async with asyncio.timeout(timeout):
                 await self._stopped.wait()
@@ -63,10 +63,10 @@ def server(
     compression: grpc.Compression | None = None,
     **settings: Any,
 ) -> Server:
-    """Return a server with the interface of that of `grpc.aio`; see `libevrpc.grpc.server`.
+    """Return a server with the interface of `grpc.aio.Server`; see `libevrpc.grpc.server`.
 
-    `migration_thread_pool` is for plain handlers, and grpcio's interceptors are of the class
-    `grpc.aio.ServerInterceptor`.
+    `migration_thread_pool` applies to handlers that are not async. grpcio interceptors must be
+    instances of `grpc.aio.ServerInterceptor`.
     """
     pool, limit = migration_thread_pool, maximum_concurrent_rpcs
     host = Host(pool, interceptors, options, limit, compression, settings, on_loop=True)

@@ -27,12 +27,9 @@ _Kind = TypeVar("_Kind")
 
 
 class CallCredentials(grpc.CallCredentials):
-    """Adds metadata to each call. Immutable.
+    """Adds metadata to each call. The `*_call_credentials` functions return it."""
 
-    Attributes:
-        pairs: the metadata that is known in advance.
-        plugins: are asked for further metadata before each call.
-    """
+    # Immutable. `pairs` is the metadata known in advance; `plugins` add more before each call.
 
     def __init__(
         self, pairs: tuple[tuple[str, str], ...] = (), plugins: tuple[Plugin, ...] = ()
@@ -42,12 +39,10 @@ class CallCredentials(grpc.CallCredentials):
 
 @dataclass(frozen=True)
 class ChannelCredentials(grpc.ChannelCredentials):
-    """How a channel protects its connections; see `ssl_channel_credentials`.
+    """Describes how a channel protects its connections; see `ssl_channel_credentials`."""
 
-    Attributes:
-        local: there is no TLS, and the servers must be on this machine.
-        call: for every call of the channel.
-    """
+    # With `local` there is no TLS, and the servers must be on this machine. `call` applies to every
+    # call of the channel.
 
     root_certificates: bytes | None = field(default=None, repr=False)
     private_key: bytes | None = field(default=None, repr=False)
@@ -56,7 +51,7 @@ class ChannelCredentials(grpc.ChannelCredentials):
     call: CallCredentials | None = None
 
     def ssl_context(self, wire: str) -> ssl.SSLContext:
-        """Return a new context with these certificates.
+        """Return a new context with these certificates. Not for users.
 
         Raises:
             ConfigError: one of them is invalid.
@@ -77,10 +72,10 @@ def ssl_channel_credentials(
     private_key: bytes | None = None,
     certificate_chain: bytes | None = None,
 ) -> ChannelCredentials:
-    """Return credentials for TLS. All three are PEM; without roots, those of the system count.
+    """Return TLS credentials from PEM data. By default, the system's root certificates are used.
 
     Raises:
-        TypeError: one is not bytes.
+        TypeError: an argument is not bytes.
     """
     for each in (root_certificates, private_key, certificate_chain):
         if not isinstance(each, bytes | None):
@@ -94,7 +89,7 @@ def local_channel_credentials(local_connect_type: object = None) -> ChannelCrede
 
 
 def access_token_call_credentials(access_token: str) -> CallCredentials:
-    """Return credentials that send ``authorization: Bearer TOKEN``."""
+    """Return credentials that send `authorization: Bearer TOKEN`."""
     return CallCredentials(pairs=(("authorization", f"Bearer {access_token}"),))
 
 
@@ -108,7 +103,7 @@ def metadata_call_credentials(metadata_plugin: Plugin, name: str | None = None) 
 
 
 def composite_call_credentials(*call_credentials: CallCredentials) -> CallCredentials:
-    """Return credentials that send the metadata of all of these."""
+    """Combine several call credentials into one that sends the metadata of all of them."""
     parts = [require_ours(each, CallCredentials) for each in call_credentials]
     pairs = tuple(pair for each in parts for pair in each.pairs)
     return CallCredentials(pairs, tuple(plugin for each in parts for plugin in each.plugins))
@@ -117,7 +112,7 @@ def composite_call_credentials(*call_credentials: CallCredentials) -> CallCreden
 def composite_channel_credentials(
     channel_credentials: ChannelCredentials, *call_credentials: CallCredentials
 ) -> ChannelCredentials:
-    """Return a channel's credentials with those of all its calls."""
+    """Combine channel credentials with call credentials that apply to every call."""
     given = require_ours(channel_credentials, ChannelCredentials)
     earlier = () if given.call is None else (given.call,)
     return replace(given, call=composite_call_credentials(*earlier, *call_credentials))

@@ -37,19 +37,21 @@ def channel(
     interceptors: Sequence[Any] | None = None,
     **settings: Unpack[ChannelArguments],
 ) -> grpc.Channel:
-    """Return a channel for grpcio's generated stubs. Thread-safe, fork-safe; close it.
+    """Return a channel for grpcio's generated stubs.
+
+    The channel is thread-safe and fork-safe. Close it when you no longer need it.
 
     Args:
-        target: as grpcio writes it, or any target of `RpcClient`.
-        credentials: from `ssl_channel_credentials` or its kin in this package. None: no TLS, unless
-            the settings ask for it.
-        options: grpcio's; those without an effect are named in a warning.
-        compression: of the requests of calls that choose none.
-        interceptors: grpcio's, as for `grpc.intercept_channel`.
-        settings: as for `RpcClient`; they take precedence over `options`. `wire` is grpc or prpc.
+        target: a target in grpcio's syntax, or any target of `RpcClient`.
+        credentials: channel credentials from this package, such as `ssl_channel_credentials`.
+            Without them, TLS is used only if the settings ask for it.
+        options: grpcio's channel arguments. A warning names those that have no effect.
+        compression: the default compression of requests.
+        interceptors: grpcio client interceptors, as for `grpc.intercept_channel`.
+        **settings: settings of `RpcClient`, which override `options`. `wire` is `grpc` or `prpc`.
 
     Raises:
-        ConfigError: an argument is wrong; the text says what would be right.
+        ConfigError: an argument is invalid.
     """
     made = Channel(ChannelClient(target, credentials, options, compression, dict(settings)))
     return grpc.intercept_channel(made, *interceptors or ())
@@ -61,7 +63,7 @@ def insecure_channel(
     compression: grpc.Compression | None = None,
     **settings: Unpack[ChannelArguments],
 ) -> grpc.Channel:
-    """Return `channel` without credentials, by the name and the arguments that grpcio has."""
+    """Return a `channel` without credentials, like grpcio's function of the same name."""
     return channel(target, options=options, compression=compression, **settings)
 
 
@@ -72,7 +74,7 @@ def secure_channel(
     compression: grpc.Compression | None = None,
     **settings: Unpack[ChannelArguments],
 ) -> grpc.Channel:
-    """Return `channel` with credentials, by the name and the arguments that grpcio has."""
+    """Return a `channel` with credentials, like grpcio's function of the same name."""
     given = require_ours(credentials, ChannelCredentials)  # None would mean plaintext
     return channel(target, given, options=options, compression=compression, **settings)
 

@@ -64,7 +64,7 @@ class _Context:
         self.controller.set_details(_text(details))
 
     def peer(self) -> str:
-        """Return the caller's address as a URI of gRPC's "Name Resolution"."""
+        """Return the caller's address in gRPC's form, such as `ipv4:127.0.0.1:50000`."""
         peer = self.controller.peer
         if peer.startswith("["):
             return "ipv6:" + quote(peer, ":")
@@ -72,7 +72,7 @@ class _Context:
         return f"unix:{path}" if is_unix else f"ipv4:{peer}"
 
     def time_remaining(self) -> float | None:
-        """Return the seconds until the deadline; None without one, as under `grpc.aio`."""
+        """Return the seconds until the deadline, or None without one, as under `grpc.aio`."""
         remaining_s = self.controller.time_remaining()
         return remaining_s if remaining_s < NO_DEADLINE_S / 2 else None
 
@@ -113,7 +113,7 @@ class MigrationContext(_Context):
     """The context of a plain handler in an async server."""
 
     def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
-        """Fail the call, and raise a bare `Exception`: interceptors know an abort by that type."""
+        """Fail the call and raise a bare `Exception`, by which interceptors recognise an abort."""
         self._abort(code, details, trailing_metadata)
         raise Exception
 
@@ -126,11 +126,11 @@ class MigrationContext(_Context):
         self._send_initial(initial_metadata, ValueError)
 
     def trailing_metadata(self) -> Pairs | None:
-        """Return what `set_trailing_metadata` was given; None before."""
+        """Return what `set_trailing_metadata` was given, or None."""
         return self._trailing
 
     def details(self) -> bytes | None:
-        """Return the text of the status in UTF-8; None without one."""
+        """Return the text of the status in UTF-8, or None without one."""
         return self.controller.details().encode() or None
 
     def is_active(self) -> bool:
@@ -139,20 +139,24 @@ class MigrationContext(_Context):
 
 
 class ServicerContext(MigrationContext):
-    """The context of a handler in a plain server; see `grpc.ServicerContext`."""
+    """Implements `grpc.ServicerContext` for the handlers of a blocking server.
+
+    Other members are forwarded to the call's `ServerController`, which is `context.controller`.
+    """
 
     def time_remaining(self) -> float:
-        """Return the seconds until the deadline; without one, those of many years."""
+        """Return the seconds until the deadline, or a very large number if there is none."""
         return self.controller.time_remaining()
 
 
 @grpc.aio.ServicerContext.register
 class AioServicerContext(_Context):
-    """The context of an async handler; see `grpc.aio.ServicerContext`.
+    """Implements `grpc.aio.ServicerContext` for async handlers.
 
-    Attributes:
-        load, dump: convert the messages of a handler that was looked up for this call.
+    Other members are forwarded to the call's `ServerController`, which is `context.controller`.
     """
+
+    # `load` and `dump` convert the messages of a handler that was looked up for this call.
 
     load: Convert = staticmethod(unchanged)
     dump: Convert = staticmethod(unchanged)
@@ -170,7 +174,7 @@ class AioServicerContext(_Context):
         await self.controller.write(self.dump(message))
 
     async def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
-        """Fail the call, and raise `grpc.aio.AbortError`; the second time `UsageError`."""
+        """Fail the call and raise `grpc.aio.AbortError`, or `grpc.aio.UsageError` if repeated."""
         if self.controller.aborted:
             raise grpc.aio.UsageError("the call is aborted already")
         self._abort(code, details or self.controller.details(), trailing_metadata)

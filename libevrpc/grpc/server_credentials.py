@@ -19,13 +19,11 @@ KeyPairs = Iterable[tuple[bytes, bytes]]
 
 @dataclass(frozen=True, slots=True)
 class ServerCredentials:
-    """What `add_secure_port` takes; the functions of this module make it.
+    """Configures a port for `add_secure_port`. The `*_server_credentials` functions return it."""
 
-    Attributes:
-        tls: of the port at its start; None: plaintext.
-        renewed: returns the TLS for a new connection, if that can change.
-        local: the only kind of address that the port may have.
-    """
+    # tls: the TLS of the port at its start, or None for plaintext.
+    # renewed: returns the TLS for a new connection, if that can change.
+    # local: the only kind of address that the port may have.
 
     tls: ServerTls | None = None
     renewed: Callable[[], ServerTls] | None = None
@@ -33,7 +31,7 @@ class ServerCredentials:
 
 
 class ServerCertificateConfiguration:
-    """A key, its certificate chain, and the issuers of the clients' certificates, all as PEM."""
+    """Holds a private key, its certificate chain and the CAs for client certificates, as PEM."""
 
     def __init__(self, pairs: KeyPairs, root_certificates: bytes | None) -> None:
         given = list(pairs)
@@ -46,7 +44,10 @@ class ServerCertificateConfiguration:
         self._loaded: dict[bool, ServerTls] = {}
 
     def load(self, checks_clients: bool) -> ServerTls:
-        """Return the TLS of a port; raise ValueError if a part is missing or invalid."""
+        """Return the TLS of a port; raise ValueError if a part is missing or invalid.
+
+        Not for users.
+        """
         if checks_clients and not self._roots:
             raise ValueError(
                 "the certificates of clients cannot be checked without root_certificates"
@@ -83,7 +84,10 @@ def ssl_server_credentials(
 def ssl_server_certificate_configuration(
     private_key_certificate_chain_pairs: KeyPairs, root_certificates: bytes | None = None
 ) -> ServerCertificateConfiguration:
-    """Return what `dynamic_ssl_server_credentials` takes; see `ssl_server_credentials`."""
+    """Return a configuration for `dynamic_ssl_server_credentials`.
+
+    The arguments are those of `ssl_server_credentials`.
+    """
     return ServerCertificateConfiguration(private_key_certificate_chain_pairs, root_certificates)
 
 
@@ -101,7 +105,7 @@ def dynamic_ssl_server_credentials(
         require_client_authentication: each client needs a certificate.
 
     Raises:
-        TypeError: the configuration is not ours, or the fetcher is not callable.
+        TypeError: the configuration is not from this package, or the fetcher is not callable.
         ValueError: a part of the configuration is missing or invalid.
     """
 

@@ -190,7 +190,7 @@ class ServerBase:
 
     @property
     def rpc_server(self) -> RpcServer:
-        """The server behind this one, for `statistics`, `drain`, `add_object`, `run` and more."""
+        """The underlying server, which offers `statistics`, `drain`, `add_object` and more."""
         return self._host
 
     def add_generic_rpc_handlers(
@@ -210,7 +210,12 @@ class ServerBase:
         return self._host.add_port(address, ServerCredentials())
 
     def add_secure_port(self, address: str, server_credentials: object) -> int:
-        """See `add_insecure_port`; raise TypeError unless the credentials are of this package."""
+        """Listen on an address with credentials, and return the port.
+
+        Raises:
+            RuntimeError: the server cannot listen on the address.
+            TypeError: the credentials do not come from `libevrpc.grpc`.
+        """
         return self._host.add_port(address, server_credentials)
 
 

@@ -15,7 +15,7 @@ from libevrpc.grpc.server_host import Host, ServerBase
 
 
 class Server(ServerBase, grpc.Server):
-    """A `grpc.Server` that an `RpcServer` serves. Thread-safe once it has started."""
+    """Implements `grpc.Server` on top of an `RpcServer`. It is thread-safe once it has started."""
 
     def start(self) -> None:
         """Start serving; raise ValueError the second time."""
@@ -36,7 +36,7 @@ class Server(ServerBase, grpc.Server):
         return stopped
 
     def wait_for_termination(self, timeout: float | None = None) -> bool:
-        """Block until the server has stopped; return True if `timeout` is over before."""
+        """Block until the server has stopped; return True if `timeout` expires first."""
         return not self._host.wait(timeout)
 
 
@@ -50,22 +50,24 @@ def server(
     xds: bool = False,
     **settings: Any,
 ) -> Server:
-    """Return a server with the interface of grpcio's.
+    """Return a server with the interface of `grpc.Server`.
 
     Args:
-        thread_pool: a plain `ThreadPoolExecutor` only sets `workers`. One with an initializer, a
-            subclass and any other executor run the handlers, which costs two thread switches.
-        handlers: generic handlers.
-        interceptors: each a `grpc.ServerInterceptor` or one of libevrpc, which run outside those.
-        options: gRPC's channel arguments; those without an effect are named in a warning.
-        maximum_concurrent_rpcs: further calls fail with RESOURCE_EXHAUSTED.
-        compression: of the responses.
+        thread_pool: a plain `ThreadPoolExecutor` only supplies the `workers` setting. Any other
+            executor, including a subclass or one with an initializer, runs the handlers itself,
+            which costs two thread switches.
+        handlers: generic RPC handlers.
+        interceptors: `grpc.ServerInterceptor` objects or libevrpc interceptors. libevrpc's run
+            outside grpcio's.
+        options: grpcio's channel arguments. A warning names those that have no effect.
+        maximum_concurrent_rpcs: calls beyond this number fail with `RESOURCE_EXHAUSTED`.
+        compression: the compression of responses.
         xds: must be False.
-        settings: the arguments of `RpcServer`, such as `registry`, except for `listen`.
+        **settings: any argument of `RpcServer` except `listen`, such as `registry`.
 
     Raises:
-        UsageError: `xds` is set, or `compression` is wrong.
-        ConfigError: an option or a setting is wrong.
+        UsageError: `xds` is set, or `compression` is invalid.
+        ConfigError: an option or a setting is invalid.
         ValueError: an interceptor is of neither kind.
     """
     if xds:

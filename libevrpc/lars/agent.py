@@ -69,15 +69,15 @@ class _ModuleState:
 
 
 class Agent(Service):
-    """Answers `LarsClient`, `lars://` and the clients of Lars. See `Service`.
+    """Chooses hosts for `LarsClient`, for `lars://` targets and for Lars's own clients.
 
     Args:
-        listen: the first of three UDP ports; ``127.0.0.1:8888``.
-        config: an ini file; see config/agent.ini for every key.
-        settings: further keys of `AgentSettings` by name.
+        listen: the address of the first of three UDP ports; `127.0.0.1:8888` by default.
+        config: the path of an ini file. `config/agent.ini` lists every setting.
+        **settings: any other setting of that file.
 
     Raises:
-        ConfigError: a setting is wrong.
+        ConfigError: a setting is invalid.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class Agent(Service):
         self._routes.add_handler(codec.ROUTE, self._on_route)
 
     def statistics(self) -> Counter[str]:
-        """See `Service.statistics`."""
+        """Return the counters by name. A missing counter reads as 0. It is thread-safe."""
         states = [state for modules in self._modules for state in modules.copy().values()]
         return self._server.statistics() + Counter(
             connections=sum(

@@ -50,18 +50,21 @@ STABLE_S = 5.0
 
 
 class Peer(Protocol):
-    """The sender of a message."""
+    """Represents the sender of a message, to which a handler can reply."""
 
     @property
     def address(self) -> str:
-        """Its ``host:port``."""
+        """The sender's address, as `host:port`."""
 
     @property
     def loop(self) -> int:
         """The number of the loop that has received the message, from 0."""
 
     def send(self, message_id: int, body: bytes) -> bool:
-        """Send a message; return False if it is lost for certain. Any thread; never blocks."""
+        """Send a message without blocking; return False if it is certainly lost.
+
+        It is thread-safe.
+        """
 
 
 AnyPeer = TypeVar("AnyPeer", bound=Peer)
@@ -80,7 +83,7 @@ class _Reactor(Service, Generic[AnyPeer]):
         self._handlers: dict[int, Callable[[AnyPeer, bytes], object]] = {}
 
     def add_handler(self, message_id: int, handler: Callable[[AnyPeer, bytes], object]) -> None:
-        """Call ``handler(peer, body)`` for each message with this id.
+        """Call `handler(peer, body)` for each message with this id.
 
         Raises:
             UsageError: the id has a handler already.
@@ -90,18 +93,24 @@ class _Reactor(Service, Generic[AnyPeer]):
         self._handlers[message_id] = handler
 
     def post(self, task: Callable[[int], object], loop: int | None = None) -> bool:
-        """Run ``task(number)`` on one loop or on each; return False if none runs. Any thread."""
+        """Run `task(loop_number)` on one event loop, or on all of them if `loop` is None.
+
+        Return False if no loop is running. This method is thread-safe.
+        """
         if loop is not None and not 0 <= loop < len(self._messages):
             raise UsageError(f"loop {loop}: must be 0 to {len(self._messages) - 1}")
         chosen = [each for each in enumerate(self.loops) if loop in (None, each[0])]
         return sum(each.post(partial(Context().run, task, number)) for number, each in chosen) > 0
 
     def statistics(self) -> Counter[str]:
-        """See `Service.statistics`."""
+        """Return the counters by name. A missing counter reads as 0. It is thread-safe."""
         return super().statistics() + Counter(messages=sum(self._messages))
 
     def dispatch(self, peer: AnyPeer, message_id: int, body: bytes) -> None:
-        """Run the handler of a message; for the connections and ports of this object."""
+        """Run the handler of a message; for the connections and ports of this object.
+
+        Not for users.
+        """
         self._messages[peer.loop] += 1
         handler = self._handlers.get(message_id)
         if handler is None:
@@ -123,12 +132,14 @@ class _Reactor(Service, Generic[AnyPeer]):
 
 
 class Connection:
-    """One TCP connection; a `Peer`.
+    """Represents one TCP connection, and implements `Peer`.
 
     Attributes:
-        data: for the program's own use; None at first.
+        address (str): the address of the other end.
+        loop (int): the number of the event loop that serves the connection.
+        data: any value that your program wants to store; initially None.
         local_ip: the address of this end.
-        close_reason: why it was closed; empty until then.
+        close_reason (str): why the connection was closed. It is empty while it is open.
     """
 
     def __init__(
@@ -153,11 +164,17 @@ class Connection:
 
     @property
     def unsent_bytes(self) -> int:
-        """What waits because the peer does not read. Any thread."""
+        """The number of bytes that are queued because the peer is not reading.
+
+        It is thread-safe.
+        """
         return 0 if self._transport.stalled_since_s is None else self._transport.unsent_bytes
 
     def send(self, message_id: int, body: bytes) -> bool:
-        """See `Peer.send`."""
+        """Send a message without blocking; return False if it is certainly lost.
+
+        It is thread-safe.
+        """
         if (size := len(body)) > BODY_BYTES_MAX:
             raise codec.too_long(body)
         if self._transport.send(pack_header(message_id, size) + body):
@@ -168,11 +185,11 @@ class Connection:
         return False
 
     def close(self, reason: str = "closed by this end") -> None:
-        """Close the connection, and drop `unsent_bytes`. Any thread."""
+        """Close the connection, and drop `unsent_bytes`. It is thread-safe."""
         self._transport.close(reason)
 
     def on_bytes(self, data: bytes) -> None:
-        """See `TransportOwner`."""
+        """See `TransportOwner`. Not for users."""
         reactor, transport = self._reactor, self._transport
         transport.corked = True
         self._corked.append(transport)
@@ -192,11 +209,11 @@ class Connection:
             self.close(str(exc))
 
     def on_eof(self) -> None:
-        """See `TransportOwner`."""
+        """See `TransportOwner`. Not for users."""
         self.close("closed by the peer")
 
     def on_shut(self, reason: str) -> None:
-        """See `TransportOwner`."""
+        """See `TransportOwner`. Not for users."""
         self.close_reason = reason
         self._transport.release()
         self._owner.remove(self)
@@ -246,15 +263,16 @@ class _TcpLoop:
 
 
 class TcpServer(_Reactor[Connection]):
-    """Serves messages over TCP: a dispatch thread accepts, and a pool of loops reads.
+    """Serves messages over TCP with a pool of event loops.
 
     Args:
-        listen: ``host:port``; port 0 takes a free one.
-        threads: loops of the pool.
-        on_open, on_close: called with each connection, on its loop.
-        connections_max: further connections are closed at once.
-        security: ``none`` allows addresses that other machines can reach.
-        counters: of a service that this server is part of.
+        listen: the address, as `host:port`. Port 0 picks a free port.
+        threads: the number of event loops.
+        on_open: called with each new connection, on its event loop.
+        on_close: called with each closed connection, on its event loop.
+        connections_max: connections beyond this number are closed immediately.
+        security: pass `none` to allow addresses that other machines can reach.
+        counters: the counters of a larger service that this server is part of.
     """
 
     def __init__(
@@ -277,11 +295,11 @@ class TcpServer(_Reactor[Connection]):
         self._pool = [_TcpLoop(self, number, on_open, on_close) for number in range(threads)]
 
     def connections(self, loop: int) -> list[Connection]:
-        """Return the open connections of a loop. For a task or a handler on that loop."""
+        """Return the open connections of a loop. Call it from a task or handler on that loop."""
         return list(self._pool[loop].connections)
 
     def statistics(self) -> Counter[str]:
-        """See `Service.statistics`."""
+        """Return the counters by name. A missing counter reads as 0. It is thread-safe."""
         count = sum(len(each.connections) for each in self._pool)
         return super().statistics() + Counter(connections=count)
 
@@ -299,15 +317,17 @@ class TcpServer(_Reactor[Connection]):
 
 
 class TcpClient(_Reactor[Connection]):
-    """Keeps a connection to one of several servers; when it ends, connects to the next one.
+    """Stays connected to one of several servers, moving to the next when the connection ends.
 
     Args:
-        servers: ``host:port`` of one or more, in the order in which they are tried.
-        on_open, on_close, counters: see `TcpServer`.
-        role: what the log calls the servers.
+        servers: one or more `host:port` addresses, in the order in which to try them.
+        on_open: called with each new connection, on its event loop.
+        on_close: called with each closed connection, on its event loop.
+        role: the word for the servers in log messages.
+        counters: the counters of a larger service that this client is part of.
 
     Attributes:
-        connection: the open one, or None.
+        connection: the open connection, or None.
     """
 
     def __init__(
@@ -332,7 +352,7 @@ class TcpClient(_Reactor[Connection]):
         self._dialer: LoopDialer | None = None
 
     def send(self, message_id: int, body: bytes) -> bool:
-        """Send a message; return False if there is no connection. Any thread."""
+        """Send a message; return False if there is no connection. It is thread-safe."""
         connection = self.connection
         return connection is not None and connection.send(message_id, body)
 
@@ -385,9 +405,10 @@ class UdpServer(_Reactor[Peer]):
     """Serves messages over UDP, one in each datagram.
 
     Args:
-        listen: ``host:port`` of the first port, IPv4; 0 takes free ones.
-        ports: consecutive ports, each with a loop of its own.
-        security, counters: see `TcpServer`.
+        listen: the IPv4 address of the first port, as `host:port`. Port 0 picks free ports.
+        ports: the number of consecutive ports. Each has its own event loop.
+        security: pass `none` to allow addresses that other machines can reach.
+        counters: the counters of a larger service that this server is part of.
     """
 
     def __init__(

@@ -80,15 +80,15 @@ class _Queue:
 
 
 class Reporter(Service):
-    """Stores what agents report, and logs modules that are above a threshold. See `Service`.
+    """Stores the reports of agents, and logs modules that exceed a threshold.
 
     Args:
-        listen: ``host:port``; ``127.0.0.1:7779``.
-        config: an ini file; see config/reporter.ini for every key.
-        settings: further keys of `ReporterSettings` by name.
+        listen: the listen address; `127.0.0.1:7779` by default.
+        config: the path of an ini file. `config/reporter.ini` lists every setting.
+        **settings: any other setting of that file.
 
     Raises:
-        ConfigError: a setting is wrong, or a library is missing.
+        ConfigError: a setting is invalid, or a library is missing.
     """
 
     def __init__(
@@ -106,7 +106,7 @@ class Reporter(Service):
         self._received_all = threading.Event()
 
     def statistics(self) -> Counter[str]:
-        """See `Service.statistics`."""
+        """Return the counters by name. A missing counter reads as 0. It is thread-safe."""
         return self._server.statistics() + Counter(queued_rows=sum(map(len, self._queues)))
 
     def _open(self, resources: ExitStack) -> None:

@@ -46,15 +46,15 @@ DEPARTED_MAX = 10_000
 
 
 class RouteService(Service):
-    """Serves the routes of a database and of registries to agents. See `Service`.
+    """Serves routes from a database and from registries to agents.
 
     Args:
-        listen: ``host:port``; ``127.0.0.1:7778``.
-        config: an ini file; see config/routes.ini for every key.
-        settings: further keys of `RoutesSettings` by name.
+        listen: the listen address; `127.0.0.1:7778` by default.
+        config: the path of an ini file. `config/routes.ini` lists every setting.
+        **settings: any other setting of that file.
 
     Raises:
-        ConfigError: a setting is wrong, or a library is missing.
+        ConfigError: a setting is invalid, or a library is missing.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class RouteService(Service):
         self._subscribers: list[dict[Module, set[Connection]]] = [{} for _ in range(own.threads)]
 
     def statistics(self) -> Counter[str]:
-        """See `Service.statistics`."""
+        """Return the counters by name. A missing counter reads as 0. It is thread-safe."""
         modules = set[Module]().union(*self._tables.values())
         return self._server.statistics() + Counter(modules=len(modules))
 

@@ -55,6 +55,7 @@ class Service(ABC):
     """
 
     address = ""
+    """The listen address with the actual port. It is set by `start`."""
 
     def __init__(self, counters: Counters | None = None) -> None:
         self.counters = counters or Counters()
@@ -62,11 +63,11 @@ class Service(ABC):
         self._stopping = threading.Event()
 
     def start(self) -> Self:
-        """Start; do nothing if it runs.
+        """Start on background threads, unless already running.
 
         Raises:
-            ConfigError: its address cannot be used.
-            UsageError: it was stopped.
+            ConfigError: the address cannot be used.
+            UsageError: this object has been stopped and cannot be restarted.
         """
         if self._stopping.is_set():
             raise UsageError(f"this {type(self).__name__} was stopped; make a new one")
@@ -80,7 +81,7 @@ class Service(ABC):
         return self
 
     def stop(self) -> None:
-        """Close the sockets and end the threads. Any number of times.
+        """Close the sockets and end the threads. Repeated calls are harmless.
 
         Raises:
             UsageError: called by a handler, a hook or a task, whose thread it would wait for.
@@ -92,7 +93,10 @@ class Service(ABC):
             self._resources.close()
 
     def run(self, on_start: Callable[[], object] = lambda: None) -> None:
-        """Start, call `on_start`, serve until SIGTERM or SIGINT, and stop. Main thread only."""
+        """Start, call `on_start`, serve until SIGTERM or SIGINT, and stop.
+
+        Call it on the main thread.
+        """
         with StopSignals(lambda: None) as signals, self:
             on_start()
             signals.wait(self._stopping.is_set)

@@ -58,20 +58,20 @@ STOP_CHECK_S: Final = 0.25
 
 
 class HttpRegistry:
-    """A registry on the port of a server, at the paths of TinyRPC and of gee-rpc.
+    """Hosts a service registry on a server's port, at the paths that TinyRPC and gee-rpc use.
 
-    One thread, `libevrpc-registry`, removes expired servers, writes the state file and answers
-    waiting GETs. Close it after the server. Thread-safe.
+    The thread `libevrpc-registry` removes expired servers, writes the state file and answers long
+    polls. Close the registry after the server has stopped. It is thread-safe.
 
     Args:
-        server: answers the pages; it may serve other things beside them.
-        expiry_s: a server without a heartbeat for longer is removed; 0: never.
-        state_file: keeps the servers over a restart; None: nothing is kept.
-        servers_max: most servers; one more is refused with 429.
+        server: the server that answers the registry's requests. It may have services too.
+        expiry_s: remove a server after this many seconds without a heartbeat. 0 means never.
+        state_file: a file that preserves the list of servers across restarts.
+        servers_max: the most servers to list. Further ones are refused with status 429.
 
     Raises:
-        UsageError: the server has no HTTP.
-        ConfigError: a figure is out of range, or the file is another program's.
+        UsageError: the server does not serve HTTP.
+        ConfigError: a number is out of range, or the state file belongs to another program.
     """
 
     def __init__(
@@ -117,7 +117,10 @@ class HttpRegistry:
         self._thread.start()
 
     def close(self) -> None:
-        """Answer waiting GETs, write the state file, end the thread. Any number of times."""
+        """Answer pending long polls, write the state file and end the thread.
+
+        Repeated calls are harmless.
+        """
         self._closed = True
         self._wake.set()
         if self._thread is not threading.current_thread():
@@ -141,7 +144,7 @@ class HttpRegistry:
     # -- requests, on loop threads ------------------------------------------------------
 
     def answer(self, request: object, controller: ServerController) -> HttpReply | None:
-        """Answer a request; None: a GET that waits, and is answered later.
+        """Answer a request; None: a GET that waits, and is answered later. Not for users.
 
         Raises:
             RpcError: the request is wrong, or the registry is full.

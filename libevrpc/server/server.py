@@ -84,38 +84,41 @@ os.register_at_fork(after_in_child=_in_child)
 
 
 class RpcServer:
-    """Serves protobuf services and plain objects.
+    """Serves typed services, protobuf services and plain objects.
 
-    A dispatch thread accepts connections, a pool of `threads` threads serves them, and up to
-    `workers` threads run the handlers. Make a server, add services, then call `start` and `stop`,
-    `run`, `with` or `async with`.
-    Services can also be added and removed while it serves. Thread-safe.
+    Create a server and add services. Then call `run`, call `start` and `stop`, or use `with` or
+    `async with`. The server is thread-safe, and services can be added and removed while it runs.
+
+    Arguments override the `LIBEVRPC_SERVER_*` environment variables, which override the ini file.
 
     Args:
-        listen: addresses: ``host:port``, ``[v6]:port``, ``unix:///path``; port 0 is any
-            free one. The server listens on every address of a host name; ``[::]`` includes IPv4.
-            Default 127.0.0.1:9998.
-        threads: threads of the pool, each with its own connections, 1..64 (2).
-        workers: most worker threads, 1..4096 (32).
-        client_timeout_s: a connection with heartbeats is closed after this silence (30).
-        registry: target to register at, such as ``center://host:8899``; several separated by
-            blanks, or as a list.
-        advertise: address for clients, if it is not the one that the server listens on.
-        processes: how many serve, each with its own threads and workers, 1..256 (1). With more
-            than one, `start` forks: add all services before, and start no thread before.
-        config: an ini file; see config/server.ini for every key.
-        interceptors: surround each call, the first one outermost; see docs/howto/interceptors.md.
-        ssl_context: for TLS, instead of the settings `tls_*_file`.
-        ready_check: called every second in each process, plain or async; the server is not ready
-            until it returns True, and while it returns False, raises or hangs. See `set_ready`.
-        on_start, on_stop: called in each process, plain or async, before it serves and after its
-            last call; around the hooks of its objects. See docs/howto/serving.md.
-        settings: further keys of `ServerSettings` by name.
+        listen: one or more of `host:port`, `[v6]:port` and `unix:///path`; `127.0.0.1:9998` by
+            default. Port 0 picks a free port. The server listens on every address of a host name,
+            and `[::]` includes IPv4.
+        threads: the number of loop threads, which serve the connections: 1 to 64, by default 2.
+        workers: the most worker threads, which run the handlers: 1 to 4096, by default 32.
+        client_timeout_s: disconnect a client that uses heartbeats after this many seconds of
+            silence; 30 by default.
+        registry: where to register, such as `center://host:8899`. Give several targets as a list or
+            separated by spaces.
+        advertise: the address for clients, if it differs from the listen address.
+        processes: the number of serving processes: 1 to 256, by default 1. With more than one,
+            `start` forks, so add all services first and start no thread before it.
+        config: the path of an ini file, such as `config/server.ini`.
+        interceptors: these wrap each call, the first outermost; see docs/howto/interceptors.md.
+        ssl_context: a TLS context to use instead of the `tls_*_file` settings.
+        ready_check: a plain or async function that each process calls every second. The server is
+            not ready until it returns True, nor while it returns False, raises or hangs.
+        on_start: a plain or async function that each process calls before it serves, and before the
+            start hooks of its services; see docs/howto/serving.md.
+        on_stop: like `on_start`, but called after the last call and the services' stop hooks.
+        **settings: any other server setting; see docs/reference/configuration.md.
 
-    Arguments override ``LIBEVRPC_SERVER_*`` in the environment, which override the file.
+    Attributes:
+        settings (ServerSettings): the settings in effect.
 
     Raises:
-        ConfigError: a setting is wrong; the text names it and what would be right.
+        ConfigError: a setting is invalid.
     """
 
     def __init__(
@@ -218,20 +221,18 @@ class RpcServer:
         *,
         inline: bool | Iterable[str] = False,
     ) -> None:
-        """Serve a protobuf service; also while running, unless there are several processes.
+        """Serve a protobuf service. A server with one process may already be running.
 
         Args:
-            implementation: an object with a method, or a mapping with a function, for each
-                method of the service, named as in the .proto or in snake_case. Handlers
-                take ``(request)`` or ``(request, controller)``.
-            descriptor: which service; may be left out where `implementation` is of a class
-                made by `libevrpc.service_base`.
-            inline: True for all methods, or the names of some, to run them on the pool thread
-                without a thread switch. They must not block. Workers run them all the same
-                if the request is compressed.
+            implementation: an object or a mapping with a handler for each method, named as in the
+                `.proto` file or in snake_case. Handlers take `(request)` or
+                `(request, controller)`.
+            descriptor: the service's descriptor. A subclass of `libevrpc.service_base` needs none.
+            inline: True, or the names of some methods, to run the handlers on the loop thread. They
+                must not block. Compressed requests still go to a worker.
 
         Raises:
-            UsageError: no descriptor, a method without handler, or served already.
+            UsageError: the descriptor or a handler is missing, or the service is already served.
         """
         if descriptor is None:
             descriptor = getattr(implementation, "DESCRIPTOR", None)
@@ -258,19 +259,19 @@ class RpcServer:
         inline: bool | Iterable[str] = False,
         methods: Iterable[str] | None = None,
     ) -> None:
-        """Serve a typed service, or the public methods of a plain object; see `add_service`.
+        """Serve a typed service, or the public methods of a plain object.
 
         Args:
-            target: the object; a method with a parameter ``controller`` gets the controller there.
-            name: service name; that of its `libevrpc.service` or of its class if left out. For an
-                object that implements a typed service without inheriting from it: that class.
-            inline: as in `add_service`.
-            methods: names of other callables to serve as well, such as a function that is kept
-                in an attribute. Without this argument, such attributes are skipped with a warning.
+            target: the object. A parameter named `controller` receives the `ServerController`.
+            name: the service name; by default that of the typed service or the class. If the object
+                implements a typed service without inheriting from it, pass that class.
+            inline: the methods to run on the loop thread, as in `add_service`.
+            methods: the names of other callables to serve, such as a function stored in an
+                attribute. Without this argument, such attributes are skipped with a warning.
 
         Raises:
-            UsageError: no public method, an annotation of a typed service that cannot be carried,
-                or the name is served already.
+            UsageError: the object has no public method, a typed service has an unsupported
+                annotation, or the name is already served.
         """
         services = object_services(target, name, inline=inline, methods=methods)
         self._add_with_hooks(target, [(offer.name, offer, entries) for offer, entries in services])
@@ -360,13 +361,12 @@ class RpcServer:
         tags: str | Sequence[str] | None = None,
         limit: int | None = None,
     ) -> None:
-        """Change what the registry has about this server; also while running.
+        """Update this server's entry in the registry. Omitted arguments keep their values.
 
         Args:
-            weight: share of the load beside other servers, 0.01..65; None: as before.
-            tags: words by which clients may prefer the server; None: as before.
-            limit: most calls that one client may have in flight here, 0: any number; None: as
-                before.
+            weight: the share of the load relative to other servers, from 0.01 to 65.
+            tags: labels by which clients may prefer the server.
+            limit: the most calls that one client may have in flight here, or 0 for no limit.
 
         Raises:
             ConfigError: a value is out of its range.
@@ -389,26 +389,27 @@ class RpcServer:
 
     @property
     def pages(self) -> Pages:
-        """Pages that the server has over HTTP beside its methods; they can be added at any time."""
+        """The server's HTTP pages. You can add pages at any time."""
         return self._pages
 
     # -- steering -----------------------------------------------------------------------
 
     def drain(self, *, force: bool = False, wait_s: float = 0.0) -> bool:
-        """Send clients to the other servers, until `resume`; calls that still come are answered.
+        """Direct clients to other servers until `resume`. Calls that still arrive are answered.
 
-        This and the next three methods block for the disk and the registries, and hold for all
-        processes. At a fixed address they also hold after a restart.
+        `drain`, `resume`, `set_weight` and `set_share` block while they write to the disk and the
+        registries. They apply to all processes, and survive a restart if the address is fixed.
 
         Args:
-            force: even if it is the last server of a service, or there is no registry.
-            wait_s: wait for up to this long until no call runs and none has come for a second.
+            force: drain even if this is the last server of a service, or there is no registry.
+            wait_s: wait up to this long until no call is running and none has arrived for a second.
 
         Returns:
             False if there were still calls after `wait_s`.
 
         Raises:
-            RpcError: FAILED_PRECONDITION, it needs `force`, or a registry cannot carry the state.
+            RpcError: with `FAILED_PRECONDITION` if `force` is needed, or a registry cannot store
+                the state.
         """
 
         def calls() -> tuple[int, int]:
@@ -419,20 +420,20 @@ class RpcServer:
         return not wait_s or wait_until_idle(calls, wait_s)
 
     def resume(self, *, reset: bool = False) -> None:
-        """End a `drain`; with `reset` also what `set_weight` and `set_share` have set."""
+        """End a `drain`. With `reset`, also undo `set_weight` and `set_share`."""
         self._steering.steer(SteerRequest(command="resume", reset=reset))
 
     def set_weight(self, weight: float | None) -> None:
-        """Override the setting `weight`; None goes back to it.
+        """Override the `weight` setting, or restore it if the argument is None.
 
         Raises:
-            ConfigError: it is not in 0.01..65.
-            RpcError: FAILED_PRECONDITION, there is no registry, or it cannot carry a weight.
+            ConfigError: the weight is not between 0.01 and 65.
+            RpcError: with `FAILED_PRECONDITION` if there is no registry, or it has no weights.
         """
         self._override("weight", adjusted(self.settings, {"weight": weight}).weight, weight is None)
 
     def set_share(self, percent: float | None) -> None:
-        """Override the setting `share_percent`; None goes back to it. Raises as `set_weight`."""
+        """Override the `share_percent` setting, in the same way as `set_weight`."""
         checked = adjusted(self.settings, {"share_percent": percent}).share_percent
         self._override("share", checked, percent is None)
 
@@ -440,9 +441,9 @@ class RpcServer:
         self._steering.steer(SteerRequest(command=command, value=value, reset=reset))
 
     def set_ready(self, ready: bool) -> None:
-        """Take the server out of its registries and fail its readiness probes, or undo that.
+        """Set the readiness. An unready server leaves its registries and fails readiness probes.
 
-        It does not block, and is not stored. In a child process it concerns that child alone.
+        This does not block or survive a restart. In a child process it affects only that child.
         """
         self._ready_calls += 1
         self._readiness.set(bool(ready))
@@ -504,17 +505,17 @@ class RpcServer:
 
     @property
     def process_addresses(self) -> tuple[str, ...]:
-        """The own address of each process that serves at present; empty with one process."""
+        """The individual address of each serving process; empty if there is only one process."""
         return () if self._group is None else self._group.addresses()
 
     def start(self) -> None:
-        """Start serving; return once connections are accepted. Once.
+        """Start serving in the background, and return once connections are accepted.
 
         Raises:
-            ConfigError: the server cannot listen on an address, or must not advertise it; or a rule
-                of `allow` nearly matches a service; or one of several processes cannot start.
-            UsageError: it was started before, or has to fork while other threads run.
-            Exception: what a start hook has raised. The server then counts as stopped.
+            ConfigError: an address cannot be bound or advertised, an `allow` rule seems to misspell
+                a service, or one of several processes cannot start.
+            UsageError: the server was started before, or would have to fork while threads run.
+            Exception: a start hook raised this exception. The server then counts as stopped.
         """
         self._check_start()
         if self.settings.processes > 1:
@@ -581,7 +582,10 @@ class RpcServer:
         self._readiness.start(self.settings.ready_check_s, self._threads.wait_for)
 
     def after_fork(self) -> None:
-        """Leave the server to the parent process. In a forked child, where it counts as stopped."""
+        """Leave the server to the parent process. In a forked child, where it counts as stopped.
+
+        Not for users.
+        """
         self._threads.abandon()
         if self._group is not None:
             self._group.abandon()
@@ -593,20 +597,20 @@ class RpcServer:
         self._stopped.set()
 
     def wait(self, timeout_s: float | None = None) -> bool:
-        """Block until the server has stopped; return False if `timeout_s` is over before."""
+        """Block until the server has stopped; return False if `timeout_s` expires first."""
         return self._stopped.wait(timeout_s)
 
     def stop(self, drain_s: float | None = None) -> None:
-        """Leave the registry, refuse new calls, finish the running ones, close. May be repeated.
+        """Leave the registry, refuse new calls, finish the running ones and disconnect.
 
-        A handler may call it: its own call is not waited for, and its client finds the
-        connection closed.
+        Repeated calls are harmless. If a handler calls `stop`, the server does not wait for that
+        handler, and its client finds the connection closed.
 
         Args:
-            drain_s: how long running calls may take; the setting if None. Then they are cancelled.
+            drain_s: cancel running calls after this many seconds; by default the `drain_s` setting.
 
         Raises:
-            UsageError: called on a pool thread, which would have to wait for itself.
+            UsageError: the caller is a loop thread, which would have to wait for itself.
         """
         if sys.is_finalizing():  # the server's threads no longer run, so they cannot be waited for
             return
@@ -645,7 +649,7 @@ class RpcServer:
 
     @property
     def stopping(self) -> bool:
-        """True once `stop` was called, or `run` has got its signal."""
+        """Whether `stop` has been called, or `run` has received a signal."""
         return self._stopping() or self._hooks.interrupted
 
     def _stopping(self) -> bool:
@@ -665,7 +669,7 @@ class RpcServer:
         log.info("stopped")
 
     def run(self, *, started: Callable[[], object] | None = None) -> None:
-        """Start, serve until SIGTERM or SIGINT, then drain and stop. Main thread only.
+        """Start, serve until SIGTERM or SIGINT, then drain and stop. Call it on the main thread.
 
         A second signal stops at once. The handlers of both signals are restored at the end. It
         also returns once another thread or a handler has stopped the server.
@@ -691,7 +695,7 @@ class RpcServer:
             raise EvrpcError(self._group.failure)
 
     async def run_async(self) -> None:
-        """Do `run` on the running asyncio loop, which also runs the async handlers and hooks.
+        """Serve like `run` on the current asyncio loop, which runs the async handlers and hooks.
 
         If the task is cancelled, the server drains and stops too.
         """
@@ -751,7 +755,7 @@ class RpcServer:
         await self.stop_async()
 
     async def stop_async(self, drain_s: float | None = None) -> None:
-        """See `stop`; for coroutines. The server stops even if this task is cancelled."""
+        """Stop like `stop`, from a coroutine. The server stops even if the task is cancelled."""
         from libevrpc.net.asyncio_bridge import Waiter
 
         def stop() -> None:
@@ -766,7 +770,7 @@ class RpcServer:
         await waiter
 
     def statistics(self) -> ServerStatistics:
-        """Return an immutable snapshot of the counters; in the parent of processes, their sum."""
+        """Return a snapshot of the counters. A parent process returns the sum of its children."""
         if self._group is not None:
             return self._group.figures().counts
         return self._threads.statistics(self._methods)

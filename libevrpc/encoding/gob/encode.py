@@ -42,13 +42,13 @@ _GO_NAMES = {
 
 
 class GobWriter:
-    """Writes one stream: each type is defined before its first value.
+    """Writes one gob stream, defining each type before its first value.
 
-    One thread at a time. Messages must be sent in the order in which they were made.
+    It is not thread-safe. Send the messages in the order in which they were made.
 
     Args:
-        peer: the types of the stream in the other direction, see `_as_peer_has_it`; None: there is
-            no such stream.
+        peer: the types of the stream in the other direction, if there is one. Structs are then
+            defined to match the peer's definitions.
     """
 
     __slots__ = ("_defined", "_peer")
@@ -65,7 +65,7 @@ class GobWriter:
             hint: its type; without one it is taken from the value, see `natural_schema`.
 
         Raises:
-            GobError: the value is not what the hint says; nothing has been defined then.
+            GobError: the value does not match the hint. The stream is unchanged.
             UsageError: gob has no type for the hint.
         """
         schema = natural_schema(value) if hint is None else schema_of(hint)
@@ -75,7 +75,7 @@ class GobWriter:
         """Return `value` as a message, see `message`.
 
         Raises:
-            GobError: the value is not what the schema says; nothing has been defined then.
+            GobError: the value does not match the schema. The stream is unchanged.
         """
         content = encode_value(schema, value)
         return self.framed(schema, content)
@@ -144,19 +144,16 @@ def _fitted(schema: Schema, sent: StreamType | None, table: TypeTable) -> Schema
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EncodedValue:
-    """A value's message without its length.
+    """Holds the result of `encode_value`, which `GobWriter.framed` turns into a message."""
 
-    Attributes:
-        data: type id and value.
-        inner: types that interface values in it have.
-    """
+    # `data` is the type id and the value. `inner` has the types of the interface values in it.
 
     data: bytes
     inner: tuple[Schema, ...]
 
 
 def encode_value(schema: Schema, value: Any) -> EncodedValue:
-    """Encode a value. Thread-safe.
+    """Encode a value. It is thread-safe.
 
     Raises:
         GobError: the value is not what the schema says, or too long.

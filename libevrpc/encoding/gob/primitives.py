@@ -45,11 +45,11 @@ FIRST_USER_ID: Final = 64
 
 
 class GobError(ProtocolError):
-    """Bytes are not gob or exceed a limit, or a value does not fit its type."""
+    """Reports invalid gob data, an exceeded limit, or a value that does not fit its type."""
 
 
 class GobTooLongError(GobError):
-    """A message is longer than the reader allows."""
+    """Reports a message that is longer than the reader allows."""
 
 
 _DOUBLE = struct.Struct("<d")

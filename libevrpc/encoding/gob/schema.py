@@ -27,27 +27,30 @@ from libevrpc.encoding.gob.primitives import put_int, put_uint
 from libevrpc.errors import UsageError
 
 Uint = Annotated[int, "uint"]
-"""Hint of an unsigned number, which gob distinguishes from a signed one."""
+"""The type hint for an unsigned integer, which gob distinguishes from a signed one."""
 GobEncoded = Annotated[bytes, "GobEncoder"]
-"""Hint of the bytes that a Go type writes by its method GobEncode: `time.Time`, `big.Int`."""
+"""The type hint for a Go type that has a `GobEncode` method, such as `time.Time` or `big.Int`."""
 BinaryMarshaled = Annotated[bytes, "BinaryMarshaler"]
-"""Hint of the bytes that a Go type without GobEncode writes by MarshalBinary: `url.URL`."""
+"""The type hint for a Go type that has `MarshalBinary` but no `GobEncode`, such as `url.URL`."""
 TextMarshaled = Annotated[bytes, "TextMarshaler"]
-"""The same for MarshalText. gob can describe it, but Go does not use that yet: it ignores this
-method if a type has no other of the three (`validateUserType` in encoding/gob's type.go)."""
+"""The type hint for a Go type that is encoded by `MarshalText`.
+
+gob can describe such a type, but Go's encoder does not use the method (see `validateUserType` in
+Go's `encoding/gob`).
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Typed:
-    """A value with its type hint, where the type does not follow from the value.
+    """Attaches a type hint to a value whose Go type cannot be inferred.
 
-    It may be an argument, a result, or any value without a hint of its own: `Typed([],
-    list[int])` is `[]int{}` in Go. Other codecs than gob send the bare value.
+    For example, `Typed([], list[int])` is `[]int{}` in Go. Use it as an argument, a result or any
+    other value without a hint. Codecs other than gob send the bare value.
 
-    Attributes:
-        value: what is sent.
-        hint: its type.
-        name: the name under which Go has registered the type, for an interface value: "time.Time".
+    Args:
+        value: the value to send.
+        hint: the value's type.
+        name: for an interface value, the name that Go has registered, such as `time.Time`.
     """
 
     value: Any
@@ -103,16 +106,13 @@ class Field:
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Schema:
-    """One type, for reading and writing. Immutable once made.
+    """Describes one gob type for reading and writing; see `schema_of`. It is immutable."""
 
-    Attributes:
-        name: in Go, for definitions and error texts.
-        type_id: gob's own, or this process's.
-        definition: the message that defines the type, before its first value; empty for gob's own.
-        make: builds the Python value: a dataclass, `list` or `tuple`; a record is a dict.
-        weight: how many values `zero` creates.
-        needs: the types that this one is made of.
-    """
+    # name: the name in Go, for definitions and error texts.
+    # type_id: gob's own id, or one that this process has assigned.
+    # definition: the message that defines the type before its first value; empty for gob's own.
+    # make: builds the Python value: a dataclass, `list` or `tuple`; a record is a dict.
+    # weight: how many values `zero` creates.
 
     kind: Kind
     name: str
@@ -127,14 +127,14 @@ class Schema:
 
     @property
     def is_struct(self) -> bool:
-        """True for a dataclass or a record, also where it may be None."""
+        """True for a dataclass or a record, also where it may be None. Not for users."""
         if self.kind is Kind.POINTER:
             return self.elem is not None and self.elem.is_struct
         return self.kind is Kind.STRUCT
 
     @property
     def shown(self) -> str:
-        """The type as a Python programmer writes it."""
+        """The type as a Python programmer writes it. Not for users."""
         match self.kind:
             case Kind.POINTER:
                 return f"{_shown_of(self.elem)} | None"
@@ -151,7 +151,7 @@ class Schema:
 
     @property
     def head(self) -> bytes:
-        """The beginning of a message with a value of this type."""
+        """The beginning of a message with a value of this type. Not for users."""
         out = bytearray()
         put_int(out, self.type_id)
         if self.kind is not Kind.STRUCT:
@@ -160,12 +160,12 @@ class Schema:
 
     @property
     def needs(self) -> tuple[Schema, ...]:
-        """The types that this one is made of."""
+        """The types that this one is made of. Not for users."""
         inner = tuple(part for part in (self.key, self.elem) if part is not None)
         return inner + tuple(field.schema for field in self.fields)
 
     def zero(self) -> Any:
-        """Return the zero value, which gob leaves out of a struct."""
+        """Return the zero value, which gob leaves out of a struct. Not for users."""
         match self.kind:
             case Kind.STRUCT:
                 assert self.make is not None
@@ -234,17 +234,17 @@ _WIRE_SELF_ENCODED = {Kind.GOB_ENCODER: 5, Kind.BINARY_MARSHALER: 6, Kind.TEXT_M
 
 
 def schema_of(hint: Any) -> Schema:
-    """Return the schema of a type hint, or of a schema itself. Thread-safe.
+    """Return the schema of a type hint. A schema is returned unchanged. It is thread-safe.
 
     Raises:
-        UsageError: gob has no such type; the text has the hint, and the dataclass's field.
+        UsageError: gob has no type for the hint.
     """
     known = _KNOWN.get(hint)
     return known if known is not None else _SchemaMaker().schema(hint)
 
 
 def record_schema(name: str, fields: Iterable[tuple[str, Schema]]) -> Schema:
-    """Return the schema of a struct that is a dict in Python. Thread-safe."""
+    """Return the schema of a struct that is a dict in Python. It is thread-safe."""
     parts = tuple(fields)
     key = (name, tuple((label, part.type_id) for label, part in parts))
     known = _KNOWN.get(key)

@@ -37,13 +37,10 @@ _NUMBERS = frozenset({Kind.BOOL, Kind.INT, Kind.UINT, Kind.FLOAT})
 
 @dataclass(frozen=True, slots=True)
 class RawValue:
-    """A value as it arrived, with the types of its stream. Thread-safe.
+    """Holds a value that `GobReader` has received but not decoded. It is thread-safe."""
 
-    Attributes:
-        type_id: its type in that stream.
-        data: the whole content of its message.
-        pos: where the value begins.
-    """
+    # `type_id` is the value's type in its stream, `data` the whole content of its message, and
+    # `pos` the offset at which the value begins.
 
     type_id: int
     data: bytes
@@ -52,7 +49,7 @@ class RawValue:
 
     @property
     def is_struct(self) -> bool:
-        """True if it is a struct, which without a hint becomes a dict with its field names as keys.
+        """Whether the value is a struct.
 
         Raises:
             GobError: the stream has not defined its type.
@@ -63,7 +60,7 @@ class RawValue:
         """Return the value as the type `hint`; without one, structs and maps become dicts.
 
         Raises:
-            GobError: it is something else, or exceeds a limit.
+            GobError: the value has another type, or exceeds a limit.
             UsageError: gob has no type for the hint.
         """
         want = ANYTHING if hint is None else schema_of(hint)
@@ -226,7 +223,7 @@ class _PartialValue:
 
 
 class GobReader:
-    """Reads one stream. See the module."""
+    """Reads one gob stream. Pass bytes to `feed`, then call `next_value` until it returns None."""
 
     __slots__ = ("_buffer", "_partial", "_pos", "_table")
 
@@ -238,28 +235,26 @@ class GobReader:
 
     @property
     def table(self) -> TypeTable:
-        """The types that the stream has defined so far."""
+        """The types that the stream has defined so far. Not for users."""
         return self._table
 
     @property
     def buffered_bytes(self) -> int:
-        """Bytes that belong to no message returned yet."""
+        """The number of bytes received that have not been returned as a value yet."""
         begun = 0 if self._partial is None else len(self._partial.data)
         return len(self._buffer) - self._pos + begun
 
     def feed(self, data: bytes) -> None:
-        """Take what arrived."""
+        """Append received bytes to the stream."""
         self._buffer += data
 
     def next_value(self, bytes_max: int = MESSAGE_BYTES_MAX) -> RawValue | None:
-        """Return the next value, None: feed more.
-
-        Args:
-            bytes_max: longest message.
+        """Return the next value, or None if more bytes are needed.
 
         Raises:
-            GobTooLongError: a message is longer, or a value that may hold interface values.
-            GobError: what follows cannot be read; nor can the rest of the stream.
+            GobTooLongError: a message, or a value that may hold interface values, is longer than
+                `bytes_max`.
+            GobError: the data is invalid. The rest of the stream cannot be read either.
         """
         while True:
             begun = self._partial

@@ -28,16 +28,16 @@ class HttpLimits:
 
 @dataclass(frozen=True, slots=True)
 class HttpHead:
-    """A request without its body. Immutable.
+    """Holds the request line and the headers of an `HttpRequest`. It is immutable.
 
     Attributes:
-        method: in capitals, as sent.
-        path: percent signs decoded, without the query; ``*`` stays as it is.
-        query: what follows the question mark, as sent.
-        version: ``1.0``, ``1.1`` or ``2``.
-        headers: by lower-case name; repeated ones joined by a comma.
-        body_follows: a body was announced, possibly an empty one.
-        waits: the client sends its body only after a `100 Continue`.
+        method: the HTTP method, such as `GET`.
+        path: the percent-decoded path without the query, or `*`.
+        query: the undecoded string after the question mark.
+        version: `1.0`, `1.1` or `2`.
+        headers: the values by lower-case name. Repeated headers are joined by a comma.
+        body_follows: whether the request announced a body, which may be empty.
+        waits: whether the client waits for `100 Continue` before it sends the body.
     """
 
     method: str
@@ -58,7 +58,13 @@ def path_and_query(target: str) -> tuple[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class HttpRequest:
-    """A whole request: head and body. A `MonitorPage` also gets the server's port or path."""
+    """Holds a complete HTTP request, as a page receives it.
+
+    Attributes:
+        head: the method, path, query and headers.
+        body: the complete body.
+        port: the server's port or socket path. It is set only for the built-in monitoring pages.
+    """
 
     head: HttpHead
     body: bytes
@@ -76,16 +82,15 @@ class HttpFault:
 
 @dataclass(frozen=True, slots=True)
 class HttpReply:
-    """The answer to a request.
+    """Holds the response to an HTTP request.
 
-    Attributes:
-        status: 200..599.
-        body: whole; a HEAD request gets its length alone.
-        headers: all but Content-Length and Connection, which are added.
+    Args:
+        status: the HTTP status, from 200 to 599.
+        body: the complete body. A HEAD request receives only its length.
+        headers: pairs of name and value. The server adds `Content-Length` and `Connection`.
 
     Raises:
-        ValueError: it cannot be sent: another status, a body that is not bytes, or a header
-            that is not text.
+        ValueError: the status is out of range, the body is not bytes, or a header is not a string.
     """
 
     status: int
@@ -99,7 +104,10 @@ class HttpReply:
             raise ValueError(f"no HTTP reply: status {self.status!r}, headers {self.headers!r}")
 
     def sent_headers(self) -> list[tuple[bytes, bytes]]:
-        """Return the headers that HTTP allows, each value in one line, and Content-Length."""
+        """Return the headers that HTTP allows, each value in one line, and Content-Length.
+
+        Not for users.
+        """
         headers = [
             (name.encode(), _one_line(value)) for name, value in self.headers if _is_allowed(name)
         ]
@@ -108,18 +116,18 @@ class HttpReply:
         return headers
 
     def sent_body(self, method: str) -> bytes:
-        """Return the body that answers a request with this method."""
+        """Return the body that answers a request with this method. Not for users."""
         return b"" if method == "HEAD" or self.status in BARE_STATUSES else self.body
 
     @staticmethod
     def text(status: int, text: str, *headers: tuple[str, str]) -> HttpReply:
-        """Return a reply of plain text."""
+        """Return a reply with a plain-text body."""
         kind = ("Content-Type", "text/plain; charset=utf-8")
         return HttpReply(status, text.encode(errors="replace"), (kind, *headers))
 
     @staticmethod
     def json(status: int, value: Any, *headers: tuple[str, str]) -> HttpReply:
-        """Return a reply of JSON, with a line end for terminals."""
+        """Return a reply whose body is `value` as JSON, followed by a newline."""
         import json  # not needed for every reply
 
         body = json.dumps(value, separators=(",", ":"), ensure_ascii=False) + "\n"

@@ -26,12 +26,13 @@ Page = Callable[["HttpRequest"], "HttpReply"]
 
 @dataclass(frozen=True, slots=True)
 class MethodPage:
-    """A page whose requests are calls of a method of this server.
+    """Answers an HTTP page by calling a method of the same server.
 
-    Attributes:
-        service, method: of a plain object that the server serves.
-        arguments: returns the method's positional arguments for a request; may raise RpcError.
-        reply: returns the reply for a request and the method's result.
+    Args:
+        service: the name of a plain object that the server serves.
+        method: the name of the method to call.
+        arguments: returns the method's positional arguments for a request, or raises `RpcError`.
+        reply: returns the HTTP reply for a request and the method's result.
     """
 
     service: str
@@ -75,16 +76,14 @@ class Upgrade:
 
 
 class Pages:
-    """The pages of one server. Thread-safe: the tables are replaced, never changed.
+    """Holds the HTTP pages of a server, as `RpcServer.pages`. It is thread-safe."""
 
-    Attributes:
-        routes: by path.
-        upgrades: by path.
-        probes, monitors: built-in pages for GET, the former public. Routes take precedence.
-        menu: the monitors that each of them links to.
-        metrics: functions that return further `Metric`s for /metrics.
-        stopping: returns whether new calls are refused; None if the server has no HTTP.
-    """
+    # The tables are replaced, never changed, so readers need no lock.
+    # routes, upgrades: by path.
+    # probes, monitors: built-in pages for GET, the former public. Routes take precedence.
+    # menu: the monitors that each of them links to.
+    # metrics: functions that return further `Metric`s for /metrics.
+    # stopping: returns whether new calls are refused; None if the server has no HTTP.
 
     __slots__ = ("menu", "metrics", "monitors", "probes", "routes", "stopping", "upgrades")
 
@@ -107,19 +106,21 @@ class Pages:
         """Add a page.
 
         Args:
-            path: begins with a slash; without query, percent signs decoded.
-            answers: the page for GET, or pages by HTTP method.
-            public: show it without the token that the server may require.
+            path: the percent-decoded path, with a leading slash and without a query.
+            answers: the page for GET, or a mapping from HTTP method to page. A page is a
+                `MethodPage` or a function from `HttpRequest` to `HttpReply`. A function runs on an
+                loop thread and must not block.
+            public: serve the page without the token that the server may require.
 
         Raises:
-            UsageError: the path is no path, is taken, or there are too many.
+            UsageError: the path is invalid or taken, or the server already has 1,000 pages.
         """
         self._check(path)
         by_method = answers if isinstance(answers, Mapping) else {"GET": answers}
         self.routes = {**self.routes, path: Route(dict(by_method), public)}
 
     def add_upgrade(self, path: str, upgrade: Upgrade) -> None:
-        """Let CONNECT with `path` change to another protocol.
+        """Let CONNECT with `path` change to another protocol. Not for users.
 
         Raises:
             UsageError: the path is no path, is taken, or there are too many.

@@ -46,15 +46,17 @@ def udp_address(text: str, ports: int, *, listening: bool = False) -> tuple[str,
 
 
 class LarsClient:
-    """Gets hosts from an agent, and reports how calls to them ended. Thread-safe, fork-safe.
+    """Asks an agent for hosts, and reports the results of calls to them.
+
+    It is thread-safe and fork-safe.
 
     Args:
-        agent: the first of the agent's three ports.
-        timeout_s: longest wait for an answer, unless a request sets its own.
-        ip_order: as the agent's setting, ``host`` or ``network``.
+        agent: the address of the first of the agent's three ports.
+        timeout_s: how long to wait for an answer, unless a request sets its own timeout.
+        ip_order: the byte order of IP addresses, `host` or `network`. It must match the agent's.
 
     Raises:
-        ConfigError: an argument is wrong.
+        ConfigError: an argument is invalid.
     """
 
     def __init__(
@@ -77,11 +79,12 @@ class LarsClient:
     def get_host(
         self, modid: int, cmdid: int, *, timeout_s: float | None = None
     ) -> tuple[str, int]:
-        """Return address and port of the host for the next call.
+        """Return the IP address and port of the host that should receive a module's next call.
 
         Raises:
-            RpcError: NOT_FOUND, the module has no host; RESOURCE_EXHAUSTED, all are overloaded;
-                UNAVAILABLE, no agent runs, or it has no route yet; DEADLINE_EXCEEDED.
+            RpcError: with `NOT_FOUND` if the module has no host, `RESOURCE_EXHAUSTED` if all hosts
+                are overloaded, `UNAVAILABLE` if no agent is running or it has no route yet, or
+                `DEADLINE_EXCEEDED`.
         """
         index, seq = _port_index(modid, cmdid), next(self._sequence) & 0xFFFFFFFF
         body = codec.encode_body(lars_pb2.GetHostRequest(seq=seq, modid=modid, cmdid=cmdid))
@@ -95,10 +98,11 @@ class LarsClient:
     def get_route(
         self, modid: int, cmdid: int, *, timeout_s: float | None = None
     ) -> list[tuple[str, int]]:
-        """Return all hosts of a module, overloaded ones too; none if there is no such module.
+        """Return all hosts of a module, including overloaded ones. An unknown module has none.
 
         Raises:
-            RpcError: UNAVAILABLE, no agent runs, or it has no route yet; DEADLINE_EXCEEDED.
+            RpcError: with `UNAVAILABLE` if no agent is running or it has no route yet, or with
+                `DEADLINE_EXCEEDED`.
         """
         index = _port_index(modid, cmdid)
         body = codec.encode_body(lars_pb2.GetRouteRequest(modid=modid, cmdid=cmdid))
@@ -110,10 +114,10 @@ class LarsClient:
         return [self._address_of(each) for each in valid or response.host]
 
     def report(self, modid: int, cmdid: int, ip: str, port: int, retcode: int) -> None:
-        """Send the result of a call: 0 for a success. Without an agent the report is lost.
+        """Report a call's result, where `retcode` 0 is success. Without an agent it is lost.
 
         Raises:
-            UsageError: module or host are impossible.
+            UsageError: the module or the host is invalid.
         """
         index = _port_index(modid, cmdid)
         if type(retcode) is bool or not (hasattr(retcode, "__index__") and type(port) is int):
@@ -123,12 +127,12 @@ class LarsClient:
             self._exchange(index, frame, None)
 
     def close(self) -> None:
-        """Close the sockets. Any number of times; later requests keep none open."""
+        """Close the sockets. Later requests still work, but keep no socket open."""
         self._closed = True
         self._close_idle()
 
     def after_fork(self) -> None:
-        """Leave the sockets to the parent process. Called in a forked child."""
+        """Leave the sockets to the parent process. Called in a forked child. Not for users."""
         self._lock = threading.Lock()
         self._close_idle()
 

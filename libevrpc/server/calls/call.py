@@ -472,10 +472,10 @@ def running_call() -> ServerCall | None:
 
 
 def current_controller() -> ServerController:
-    """Return the controller of the call that is being served, without a parameter for it.
+    """Return the controller of the call that the current handler is serving.
 
     Raises:
-        UsageError: this is not a handler, or its call is over.
+        UsageError: the caller is not a handler, or its call has ended.
     """
     if (call := running_call()) is None:
         raise UsageError("current_controller() is for a handler, while it serves its call")

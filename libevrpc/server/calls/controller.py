@@ -36,9 +36,11 @@ class Controlled(Protocol):
 
 
 class ServerController(GrpcioContext):
-    """What a handler can read and set of its call: deadline, metadata, attachment, failure.
+    """Gives a handler access to its call: deadline, metadata, attachments and status.
 
-    For the thread of the handler; `cancelled` and a deferred reply are thread-safe.
+    A handler receives it as its `controller` parameter or from `libevrpc.current_controller`. It
+    also has the methods of grpcio's `ServicerContext`. Use it on the handler's thread, except for
+    `cancelled` and the members that are described as thread-safe.
     """
 
     # While its `__dict__` is empty, the handler has set nothing that could change the reply.
@@ -50,9 +52,9 @@ class ServerController(GrpcioContext):
     _stop_event: threading.Event | None = None
     deferred = False  # not the `Deferred` itself, which would make a cycle
     response_attachment = b""
-    """Raw bytes to send beside the reply."""
+    """Raw bytes to send with the reply."""
     compress_type = 0
-    """How to compress the reply: 0 none, 2 gzip, 3 zlib."""
+    """How to compress the reply: 0 none, 1 snappy, 2 gzip, 3 zlib."""
 
     def __init__(self, call: Controlled) -> None:
         self._call = call
@@ -86,22 +88,22 @@ class ServerController(GrpcioContext):
 
     @property
     def identity(self) -> str:
-        """Name of the caller's token, else the first name in its certificate; empty: none."""
+        """The name of the caller's token, else the first name in its certificate, else empty."""
         return next(iter(self.identities), "")
 
     @property
     def identities(self) -> tuple[str, ...]:
-        """All these names."""
+        """All names under which the caller is authenticated; see `identity`."""
         return tuple(self._call.owner.identities(self._call))
 
     @property
     def attachment(self) -> bytes:
-        """Raw bytes that came beside the request."""
+        """Raw bytes that came with the request."""
         return self._call.request.attachment
 
     @property
     def metadata(self) -> Mapping[str, str]:
-        """String metadata that came with the request; it may be sent on with another call."""
+        """The metadata of the request. You can pass it on to another call."""
         return dict(self._call.request.user_fields or {})
 
     @property
@@ -113,11 +115,11 @@ class ServerController(GrpcioContext):
 
     @property
     def deadline_s(self) -> float:
-        """Monotonic instant at which the caller stops waiting."""
+        """The time at which the caller stops waiting, on the clock of `time.monotonic`."""
         return self._call.deadline_s
 
     def time_remaining_s(self) -> float:
-        """Return the seconds until the deadline, never negative. Thread-safe."""
+        """Return the seconds until the deadline, never negative. It is thread-safe."""
         return max(0.0, self._call.deadline_s - time.monotonic())
 
     @property
@@ -128,7 +130,7 @@ class ServerController(GrpcioContext):
     def wait_cancelled(self, timeout_s: float | None = None) -> bool:
         """Block until the call is cancelled or `timeout_s` is over; return `cancelled`.
 
-        Thread-safe.
+        It is thread-safe.
         """
         event = self._cancel_event
         if event is None:
@@ -140,7 +142,7 @@ class ServerController(GrpcioContext):
     def on_cancel(self, hook: Callable[[], object]) -> None:
         """Run `hook` once when the call is cancelled, at once if it is already.
 
-        Hooks run in the order in which they were set, on a pool thread, and must not block.
+        Hooks run in the order in which they were set, on a loop thread, and must not block.
         They see the handler's context variables, and their calls inherit no deadline.
         """
         vars(self).setdefault("_cancel_hooks", []).append(isolated(hook))  # atomic
@@ -148,7 +150,7 @@ class ServerController(GrpcioContext):
             self.run_cancel_hooks()
 
     def run_cancel_hooks(self) -> None:
-        """Run each hook once. For `ServerCall`, not for handlers."""
+        """Run each hook once. For `ServerCall`, not for handlers. Not for users."""
         while self._cancel_hooks:
             try:
                 hook = self._cancel_hooks.pop(0)  # atomic: two threads may be here
@@ -157,15 +159,20 @@ class ServerController(GrpcioContext):
             hook()
 
     def drop_cancel_hooks(self) -> None:
-        """Forget the hooks of an answered call: they often refer to it. For `ServerCall`."""
+        """Forget the hooks of an answered call: they often refer to it. For `ServerCall`.
+
+        Not for users.
+        """
         vars(self).get("_cancel_hooks", []).clear()
 
     def on_disconnect(self, key: object, hook: Callable[[], object]) -> bool:
-        """Run `hook` once when the caller's connection ends, also after this call.
+        """Run `hook` once when the caller's connection closes, even after this call has ended.
 
-        Thread-safe. The hook runs on a pool thread and must not block. It replaces the last hook
-        of that connection with an equal `key`. Return False, and run no hook, if the connection
-        has ended already or has 64 hooks.
+        The hook runs on a loop thread and must not block. It replaces an earlier hook of the
+        connection with an equal `key`. This method is thread-safe.
+
+        Returns:
+            False if the hook was not added, because the connection has closed or has 64 hooks.
         """
         return bool(self._call.owner.end_hooks.add(key, isolated(hook)))
 
@@ -179,7 +186,7 @@ class ServerController(GrpcioContext):
     def wait_stopping(self, timeout_s: float | None = None) -> bool:
         """Block until the server is `stopping` or the call is cancelled; then return True.
 
-        Return False if `timeout_s` is over before.
+        Return False if `timeout_s` expires first.
         """
         event = self._stop_event
         if event is None:
@@ -189,7 +196,7 @@ class ServerController(GrpcioContext):
             return event.wait(timeout_s)
 
     async def wait_stopping_async(self, timeout_s: float | None = None) -> bool:
-        """See `wait_stopping`; for an async handler, whose task is cancelled with its call."""
+        """Wait like `wait_stopping` in an async handler. Cancelling the call cancels the task."""
         import asyncio
 
         from libevrpc.net.asyncio_bridge import Waiter
@@ -208,7 +215,10 @@ class ServerController(GrpcioContext):
         self._fail(failure)
 
     def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
-        """See `GrpcioContext.abort`. A deferred call fails at once: its handler may be over."""
+        """Fail the call by raising `RpcError`. The call fails even if the handler catches it.
+
+        A deferred call fails immediately, since its handler may already have returned.
+        """
         try:
             super().abort(code, details, trailing_metadata)
         except RpcError as error:
@@ -230,21 +240,22 @@ class ServerController(GrpcioContext):
         return self._failure
 
     def defer(self) -> Deferred:
-        """Reply later: what the handler returns is ignored, and its worker is free at once.
+        """Defer the reply, and return an object with which any thread can send it later.
 
-        Return the object to reply with, from any thread. The deadline still holds.
+        The handler's return value is ignored, so it can return and free its worker. The deadline
+        still applies.
         """
         self.deferred = True
         return Deferred(self._call, self)
 
     def accept_stream(self, *response: Any) -> Stream:
-        """Accept the raw stream that the caller has offered; it outlives the call.
+        """Accept the raw stream that the caller has offered. The stream outlives the call.
 
-        It opens with the reply. Pass that as `response` to go on with the stream in this handler;
-        otherwise return it, and leave the stream to another thread or task.
+        The stream opens when the reply is sent. To use the stream in this handler, pass the reply
+        as `response`. Otherwise, hand the stream to another thread or task and return the reply.
 
         Raises:
-            RpcError: the caller has offered none.
+            RpcError: the caller has not offered a stream.
         """
         stream = self._call.stream
         if stream is None or any(stream.streams):
@@ -257,7 +268,10 @@ class ServerController(GrpcioContext):
 
 
 class Deferred:
-    """The reply that a handler sends later. Thread-safe; the first answer counts."""
+    """Answers a call after its handler has returned; see `ServerController.defer`.
+
+    It is thread-safe. Only the first answer is sent.
+    """
 
     __slots__ = ("_call", "_controller")
 

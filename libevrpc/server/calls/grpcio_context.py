@@ -73,7 +73,7 @@ class GrpcioContext:
             self._fail(RpcError(self._failure.code, details))
 
     def code(self) -> Any:
-        """Return the code as it was given to `set_code` or `abort`; None before."""
+        """Return the code as it was given to `set_code` or `abort`, or None."""
         return self._code
 
     def details(self) -> str:
@@ -87,7 +87,7 @@ class GrpcioContext:
         return pairs_of(self._call.request.user_fields or {})
 
     def set_trailing_metadata(self, metadata: Pairs) -> None:
-        """Add to `response_fields`."""
+        """Add pairs to `response_fields`, the metadata that is sent with the reply or the error."""
         self.response_fields.update(fields_of(metadata))
 
     def trailing_metadata(self) -> tuple[Metadatum, ...]:
@@ -95,7 +95,10 @@ class GrpcioContext:
         return pairs_of(self.response_fields)
 
     def send_initial_metadata(self, metadata: Pairs) -> Awaitable[None]:
-        """Send metadata before the responses of a stream; else with the reply. May be awaited."""
+        """Send metadata before the responses of a stream, or with the reply of a unary call.
+
+        Awaiting the result is optional.
+        """
         fields = fields_of(metadata)
         if not self._call.owner.send_headers(self._call.request, fields, self.compress_type):
             self.response_fields.update(fields)
@@ -117,7 +120,10 @@ class GrpcioContext:
             self.compress_type, self._next_uncompressed = 0, True
 
     async def read(self) -> Any:
-        """Return the next request of a stream; after the last, grpcio's `EOF` or else None."""
+        """Return the next request of a stream.
+
+        At the end of the stream, return `grpc.aio.EOF` if the program uses grpcio, or else None.
+        """
         call = self._call
         streams = call.stream is not None and call.stream.streams[0]
         if streams and (data := await call.stream.receive_async()) is not None:
@@ -134,15 +140,15 @@ class GrpcioContext:
     # -- the caller ---------------------------------------------------------------------
 
     def auth_context(self) -> dict[str, list[bytes]]:
-        """Return what TLS has proved about the connection, under gRPC's names."""
+        """Return the TLS properties of the connection, under the keys that gRPC uses."""
         return dict(self._call.owner.auth_properties())
 
     def peer_identity_key(self) -> str | None:
-        """Return the key of `peer_identities` in `auth_context`; None without a certificate."""
+        """Return the key of `peer_identities` in `auth_context`, or None without a certificate."""
         return next(filter(self.auth_context().__contains__, _IDENTITY_KEYS), None)
 
     def peer_identities(self) -> list[bytes] | None:
-        """Return the names in the caller's certificate; None without one."""
+        """Return the names in the caller's certificate, or None without one."""
         return self.auth_context().get(self.peer_identity_key() or "")
 
     # -- the end ------------------------------------------------------------------------
@@ -172,9 +178,9 @@ class GrpcioContext:
         return bool(call.add_end_hook(partial(call.owner.run_callback, isolated(callback))))
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
-        """Run `callback` with this object after the call has ended, also if it has already.
+        """Call `callback` with this controller once the call has ended, even if it already has.
 
-        It runs on the asyncio loop of the caller; without one, as those of `add_callback` do.
+        The callback runs on the current asyncio loop, or as in `add_callback` if there is none.
         """
         from libevrpc.net.asyncio_bridge import running_loop  # loads asyncio
 

@@ -26,15 +26,15 @@ _BURST = 0.95
 
 @dataclass(frozen=True, slots=True)
 class MethodStatistics:
-    """The calls of one method.
+    """Holds the counters of one method in `ServerStatistics`.
 
     Attributes:
-        name: ``pkg.Service/Method``.
-        inline: it needs no worker.
-        calls: since the start.
-        cpu_s: mean processor time of its handler; None before the first run has ended.
-        wait_s: mean time in which its handler did not compute; None until a run was measured
-            while the process had processor time to spare.
+        name: the method's name, as `pkg.Service/Method`.
+        inline: whether the handler runs without a worker thread.
+        calls: the number of calls since the server started.
+        cpu_s: the handler's mean CPU time, or None until its first run has ended.
+        wait_s: the mean time that the handler spent waiting. It is None until a run has been
+            measured while the process had CPU time to spare.
     """
 
     name: str
@@ -45,7 +45,7 @@ class MethodStatistics:
 
     @property
     def advised_workers(self) -> int | None:
-        """Workers that would fill one core with this method alone; None: inline, or unknown."""
+        """How many workers would fill a core with this method, or None if inline or unknown."""
         return advised_workers([self])
 
 

@@ -140,12 +140,12 @@ def service_base(descriptor: ServiceDescriptor) -> type[Any]:
     Methods are named as in the .proto, or in snake_case; those that are not
     overridden answer UNIMPLEMENTED.
 
-    Example::
+    ```python
+    class Echo(service_base(echo_pb2.DESCRIPTOR.services_by_name["EchoService"])):
+        def Echo(self, request): ...
 
-        class Echo(service_base(echo_pb2.DESCRIPTOR.services_by_name["EchoService"])):
-            def Echo(self, request): ...
-
-        server.add_service(Echo())
+    server.add_service(Echo())
+    ```
     """
     members: dict[str, Any] = {
         "DESCRIPTOR": descriptor,
@@ -405,10 +405,10 @@ def _arguments_decoder(
 
 
 def inline(function: _Handler) -> _Handler:
-    """Declare a handler inline: it runs on the pool thread and must not block.
+    """Declare a handler inline: it runs on the loop thread and must not block.
 
-    This saves two thread switches a call. Only for handlers that finish within a fraction of
-    a millisecond: while one runs, every connection of its pool thread waits.
+    This saves two thread switches per call. Use it only for handlers that finish within a fraction
+    of a millisecond: while one runs, every connection of its loop thread waits.
     """
     setattr(function, INLINE_MARK, True)
     return function

@@ -32,27 +32,26 @@ REREAD_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class ServerStatistics:
-    """Counters of one server since its start, summed over its pool threads and processes.
+    """Holds a server's counters since its start, summed over its threads and processes.
 
-    They are read one after the other while calls go on, so sums may be off by the calls of
-    that moment.
+    The counters are read one by one while calls continue, so they may not add up exactly.
 
     Attributes:
-        connections: open now.
-        accepted: all connections since the start.
+        connections: connections that are open now.
+        accepted: connections accepted in total.
         overflowed: connections refused because too many were open.
-        timed_out: connections closed by their timers.
-        in_flight: calls that are not answered yet.
-        waiting: of those, calls that wait for a worker.
-        calls: all calls since the start, without the refused ones.
+        timed_out: connections closed by a timeout.
+        in_flight: calls that have not been answered yet.
+        waiting: calls in flight that are waiting for a worker.
+        calls: all calls except the refused ones.
         failed: calls whose handler failed, or whose request or reply could not be converted.
         refused: requests for which no handler was called (unknown method, limits, stopping).
         expired: calls whose deadline passed before the handler finished.
         cancelled: calls cancelled by the caller, or by the end of the connection.
-        connections_per_loop: open now, for each pool thread.
-        worker_threads: started so far.
+        connections_per_loop: the open connections of each loop thread.
+        worker_threads: worker threads started so far.
         worker_busy_s: seconds that all workers together have spent on calls.
-        methods: calls, processor time and waiting time of each method that was called.
+        methods: the statistics of each method that has been called.
     """
 
     connections: int
@@ -73,7 +72,7 @@ class ServerStatistics:
 
     @property
     def advised_workers(self) -> int | None:
-        """The setting `workers` that would fill each process's core; None: not measured yet."""
+        """The `workers` setting that would fill each process's core, or None until measured."""
         return advised_workers(self.methods)
 
     @property

@@ -33,22 +33,14 @@ from public_answers import program as program_named_libevrpc
 
 Entry = dict[str, Any]
 
+# Not imported: the package `tools` must come from the checkout that is examined.
+API_CHECK = runpy.run_path(str(Path(__file__).resolve().parents[3] / "tools/checks/api.py"))
 MODULES = {
-    "center.centers_list": (),
-    "center.embed": (),
-    "libevrpc": (),
-    "libevrpc.aio": (),
-    "libevrpc.core.gob": (),
-    "libevrpc.interceptors": (),
-    "libevrpc.lars": (),
-    "libevrpc.logqueue": (),
-    "libevrpc.mprpc": (),
-    "libevrpc.server.pages": ("MethodPage",),
-    "libevrpc.settings": (),
-    "libevrpc.testing": (),
-    "libevrpc.tinyrpc": (),
+    module: names
+    for module, names in API_CHECK["MODULES"].items()
+    if not module.startswith(("libevrpc.grpc", "libevrpc.pytest_plugin"))
 }
-"""Module -> the names that users are shown; none: all of `__all__`."""
+"""The public modules, except for those that need grpcio or pytest."""
 
 REACHED = {
     "center.embed.CenterNode.status": "return",
