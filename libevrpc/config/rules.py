@@ -90,8 +90,8 @@ def stream_buffer() -> Any:
     """Declare the setting `stream_buffer_bytes_max` of servers and clients."""
     return size(
         64 * MIB,
-        "received bytes of one raw stream that the program has not read; beyond it the stream is"
-        " reset. Must be at least the sender's window (max_buf_size in brpc)",
+        "maximum amount of unread data in one raw stream, beyond which the stream is reset. Must"
+        " be at least the sender's window (max_buf_size in brpc)",
         MIB,
     )
 
@@ -99,8 +99,9 @@ def stream_buffer() -> Any:
 def keep_freed() -> Any:
     """Declare `keep_freed_bytes`, which servers and clients have."""
     purpose = (
-        "freed memory that glibc keeps at the end of each heap, from the first message of 64 KiB"
-        " on; the largest value in a process counts; up to 1 MiB: leave the allocator as it is"
+        "how much freed memory glibc keeps for reuse at the end of each heap, once the process"
+        " has seen a message of 64 KiB or more. The largest value in a process applies. A value of"
+        " 1 MiB or less leaves the allocator unchanged"
     )
     return setting(64 * MIB, purpose, 0, 1024 * MIB)
 
@@ -111,34 +112,45 @@ def token_file(about: str) -> Any:
     A server both sends the token and requires it. With a setting for each, a port could seem to be
     protected and not be.
     """
-    return setting("", f"file with the cluster's token, {about}; empty: none")
+    return setting("", f"file with the cluster's token, which is {about}")
 
 
 def tls() -> Any:
     """Declare `tls` of a port."""
-    about = "optional: plaintext is accepted too; auto: required once there is a certificate"
+    about = (
+        "whether connections must use TLS. `optional` accepts plaintext too. `auto` requires TLS"
+        " once a TLS file is set or client certificates are requested"
+    )
     return setting("auto", about, choices=("auto", "off", "optional", "required"))
 
 
 def tls_cert_file() -> Any:
     """Declare the own certificate."""
-    return setting("", "own certificate and its chain, as PEM; read again after a change")
+    return setting(
+        "", "PEM file with this program's certificate chain. It is reloaded when it changes"
+    )
 
 
 def tls_key_file() -> Any:
     """Declare its key."""
-    return setting("", "key of that certificate; empty: it is in tls_cert_file")
+    return setting(
+        "",
+        "file with the certificate's private key. If empty, the key is read from `tls_cert_file`",
+    )
 
 
 def tls_client_cert() -> Any:
     """Declare whether clients need a certificate."""
-    about = "whether clients need a certificate; auto: required once tls_ca_file is set"
+    about = "whether clients need a certificate. `auto` requires one once `tls_ca_file` is set"
     return setting("auto", about, choices=("auto", "required", "optional", "off"))
 
 
 def registry_tls() -> Any:
     """Declare whether centers are reached by TLS."""
-    about = "TLS to the centers, with the files above; auto: if TLS is required for calls"
+    about = (
+        "whether connections to the centers use TLS, with the same files as calls. `auto` uses"
+        " TLS if calls require it"
+    )
     return setting("auto", about, choices=("auto", "off", "required"))
 
 
@@ -146,7 +158,7 @@ def log_level() -> Any:
     """Return the field of the lowest log level."""
     levels = ("debug", "info", "warning", "error")
     return setting(
-        "info", "least severe messages that are logged to standard error", choices=levels
+        "info", "lowest level of the messages that are logged to standard error", choices=levels
     )
 
 

@@ -102,73 +102,99 @@ class ServerSettings(Settings):
     SECTION: ClassVar[str] = "server"
 
     listen: tuple[str, ...] = rules.setting(
-        ("127.0.0.1:9998",), "addresses to listen on: host:port, [v6]:port, unix:///path"
+        ("127.0.0.1:9998",), "addresses to listen on: `host:port`, `[v6]:port` or `unix:///path`"
     )
     advertise: str = rules.setting(
-        "", "address that clients connect to; empty: the first one of listen"
+        "",
+        "address that the server registers for clients to connect to. If empty, it is taken from"
+        " the first `listen` address",
     )
-    threads: int = rules.count(2, "loop threads, which share the connections", at_most=64)
-    workers: int = rules.count(32, "worker threads, which run the handlers", at_most=WORKERS_MAX)
-    queue_max: int = rules.count(1024, "calls that wait for a worker; further ones fail with 2004")
+    threads: int = rules.count(
+        2, "number of event loop threads, which share the connections", at_most=64
+    )
+    workers: int = rules.count(
+        32, "number of worker threads, which run the handlers", at_most=WORKERS_MAX
+    )
+    queue_max: int = rules.count(
+        1024,
+        "maximum number of calls waiting for a worker. Further calls fail with RESOURCE_EXHAUSTED"
+        " (2004)",
+    )
     concurrency_max: tuple[str, ...] = rules.setting(
         (),
-        "calls that each method may have at once, a number or auto; further ones fail with 2004."
-        " For all and for some: auto, Stock.count=8, Health=0; 0: any number",
+        "maximum number of concurrent calls of each method: a number, `auto` for an adaptive"
+        " limit, or 0 for no limit. Further calls fail with RESOURCE_EXHAUSTED (2004). Methods and"
+        " services can have their own limits, as in `auto, Stock.count=8, Health=0`",
     )
     processes: int = rules.count(
         1,
-        "processes that serve, each on one core; with several, each also has a port of its own"
-        " (the first port of listen + 1, + 2, ...), under which it registers",
+        "number of server processes. If there are several, each also listens on and registers a"
+        " port of its own: the first `listen` port plus 1, plus 2 and so on",
         at_most=256,
     )
     wires: tuple[str, ...] = rules.setting(
         ("all",),
-        "protocols besides PRPC on the same port, by name. all: every installed one except geerpc"
-        " and mprpc-be, which must be named. empty: none",
+        "protocols to accept besides PRPC, on the same port. `all` means every installed protocol"
+        " except `geerpc` and `mprpc-be`, which must be named. If empty, only PRPC is accepted",
     )
     json_names: str = rules.setting(
         "auto",
-        "names of fields in replies that are JSON of protobuf messages; proto: as in the"
-        " .proto; camel: lowerCamelCase; auto: proto for brpc's clients (content type 1, and"
-        " over HTTP a User-Agent of brpc), else camel",
+        "spelling of field names when a protobuf reply is sent as JSON. `proto` follows the"
+        " .proto file, and `camel` is lowerCamelCase. `auto` uses `proto` for brpc's clients"
+        " (content type 1, or brpc's User-Agent over HTTP) and `camel` for all others",
         choices=JSON_NAMES,
     )
     json_unknown: str = rules.setting(
         "ignore",
-        "what happens to a field in JSON that the protobuf message does not have",
+        "what to do with a JSON field that the protobuf message does not have",
         choices=("ignore", "refuse"),
     )
     client_timeout_s: float = rules.span(
         30.0,
-        "a client that sends heartbeats and is then silent for this long counts as gone",
+        "time after which a silent client is disconnected. This applies only to clients that send"
+        " heartbeats",
         0.1,
     )
     call_timeout_max_s: float = rules.span(
-        3600.0, "longest duration of a call, whatever deadline its caller sets; 0: no limit", 0.0
+        3600.0,
+        "maximum duration of a call, whatever deadline its caller sets. 0 means no limit",
+        0.0,
     )
-    body_bytes_max: int = rules.size(64 * MIB, "longest body of a message", BODY_BYTES_LEAST)
-    header_bytes_max: int = rules.size(64 * KIB, "longest header of a message")
-    inflated_bytes_max: int = rules.size(64 * MIB, "longest body after decompression")
+    body_bytes_max: int = rules.size(64 * MIB, "maximum size of a message body", BODY_BYTES_LEAST)
+    header_bytes_max: int = rules.size(64 * KIB, "maximum size of a message header")
+    inflated_bytes_max: int = rules.size(64 * MIB, "maximum size of a body after decompression")
     keep_freed_bytes: int = rules.keep_freed()
     calls_per_connection_max: int = rules.count(
-        1024, "calls in flight on one connection; further ones fail with 2004"
+        1024,
+        "maximum number of calls in flight on one connection. Further calls fail with"
+        " RESOURCE_EXHAUSTED (2004)",
     )
     unsent_bytes_max: int = rules.size(
         64 * MIB,
-        "replies that the peer has not read; further ones are dropped, and their callers get 4008",
+        "maximum size of the replies waiting to be sent on one connection. Further replies are"
+        " dropped, and their calls fail with RESOURCE_EXHAUSTED (4008)",
     )
     unsent_pause_bytes: int = rules.size(
-        4 * MIB, "while more than this is waiting to be sent, no further requests are read"
+        4 * MIB,
+        "the server stops reading from a connection while more than this is waiting to be sent on"
+        " it",
     )
-    connections_max: int = rules.count(20_000, "open connections; further ones are closed at once")
+    connections_max: int = rules.count(
+        20_000, "maximum number of open connections. Further connections are closed at once"
+    )
     idle_timeout_s: float = rules.span(
-        0.0, "a connection without calls is closed after this time; 0: never", 0.0
+        0.0, "time after which a connection without calls is closed. 0 means never", 0.0
     )
     connection_age_max_s: float = rules.span(
-        0.0, "a connection is replaced after this time, give or take a tenth; 0: never", 0.0
+        0.0,
+        "age, give or take a tenth, at which the server asks a client to replace its connection."
+        " 0 means never",
+        0.0,
     )
     handshake_timeout_s: float = rules.span(
-        30.0, "a new connection must send its first message within this time; 0: no limit", 0.0
+        30.0,
+        "time within which a new connection must send its first message. 0 means no limit",
+        0.0,
     )
     half_request_timeout_s: float = rules.span(
         30.0, "a request must be complete within this time after its first byte"
@@ -177,72 +203,84 @@ class ServerSettings(Settings):
         30.0, "a connection is closed if its peer reads nothing of its replies for this long"
     )
     drain_s: float = rules.span(10.0, "how long a stopping server waits for running calls", 0.0)
-    inline_warn_s: float = rules.span(0.005, "an inline handler that runs longer is logged")
-    slow_call_s: float = rules.span(0.1, "a call that takes longer is shown at /rpcz")
+    inline_warn_s: float = rules.span(
+        0.005, "an inline handler that runs longer than this is logged"
+    )
+    slow_call_s: float = rules.span(0.1, "a call that takes longer than this is shown at /rpcz")
     monitor_pages: bool = rules.setting(True, "serve /status, /connections, /rpcz and /metrics")
     log_calls: bool = rules.setting(
         False, "log a line for each request and each reply (logger libevrpc.calls.server)"
     )
     switch_interval_s: float = rules.span(
         0.0005,
-        "interval at which Python switches threads, set at the start, so that busy handlers"
-        " do not delay the loops; 0: leave it",
+        "value that the server passes to `sys.setswitchinterval` when it starts, so that busy"
+        " handlers do not delay the event loops. The interval is left unchanged if this is 0 or"
+        " the program has set its own",
         0.0,
     )
-    registry: str = rules.setting("", "registries to register at, separated by blanks; empty: none")
-    report_s: float = rules.span(1.0, "how often the load is reported to the registry", 0.1)
-    weight: float = rules.setting(1.0, "share of the calls, relative to other servers", 0.01, 65.0)
+    registry: str = rules.setting("", "registries to register with, separated by spaces")
+    report_s: float = rules.span(1.0, "how often the server reports its load to the centers", 0.1)
+    weight: float = rules.setting(
+        1.0, "the server's share of the calls, relative to the weights of other servers", 0.01, 65.0
+    )
     tags: tuple[str, ...] = rules.setting(
-        (), "labels by which clients can prefer the server, such as zone=a"
+        (), "labels by which clients can prefer the server, such as `zone=a`"
     )
     limit: int = rules.count(
-        0, "calls that one client may have in flight at this server; 0: any number", 0
+        0,
+        "maximum number of calls that each client should have in flight at this server, published"
+        " through the registry. 0 means no limit",
+        0,
     )
     state_dir: str = rules.setting(
-        "", "folder for data that survives a restart; empty: the user's state folder"
+        "", "folder for data that survives a restart. If empty, the user's state folder is used"
     )
     token_file: str = rules.token_file("sent to centers and required from callers")
     tls: str = rules.tls()
     tls_cert_file: str = rules.tls_cert_file()
     tls_key_file: str = rules.tls_key_file()
     tls_ca_file: str = rules.setting(
-        "", "issuers of the certificates of clients and centers, as PEM"
+        "", "PEM file of the CAs that issue the certificates of clients and centers"
     )
     tls_client_cert: str = rules.tls_client_cert()
     registry_tls: str = rules.registry_tls()
     allow: tuple[str, ...] = rules.setting(
         (),
-        "the identities that may call a method or a service: Stock.count=billing shop, Stock=*,"
-        " *=admin; with any rule, all else is denied",
+        "access rules, which name the identities that may call a method or service, as in"
+        " `Stock.count=billing shop, Stock=*, *=admin`. Once there is a rule, every call that no"
+        " rule allows is denied",
     )
     security: str = rules.security(
-        "loopback: refuse to listen without a token or client certificates on addresses that"
-        " other machines can reach; none: listen anywhere, unprotected"
+        "with `loopback`, the server needs a token or client certificates to listen on an address"
+        " that other machines can reach. `none` turns this check off"
     )
     stream_buffer_bytes_max: int = rules.stream_buffer()
     share_percent: float = rules.setting(
         0.0,
-        "share of its services' calls without a key that the server gets, whatever the load;"
-        " 0: as its weight says",
+        "fixed percentage of its services' calls that the server receives, whatever the load."
+        " Calls with a key are not affected. With 0, the weight decides",
         0.0,
         100.0,
     )
     adapt_weight: bool = rules.setting(
-        True, "centers adjust the weight to the load; false: it stays, and so do the server's keys"
+        True,
+        "let the centers adjust the server's weight to its load. If false, the weight is fixed,"
+        " so load changes do not move its keys",
     )
     admins: tuple[str, ...] = rules.setting(
         (),
-        "names of the tokens or client certificates that may run libevrpc drain, resume, weight and"
-        " share; if it is empty, the server refuses these commands",
+        "names of the tokens or client certificates that may run `libevrpc drain`, `resume`,"
+        " `weight` and `share`. If empty, the server refuses these commands",
     )
-    ready_check_s: float = rules.span(1.0, "how often the function ready_check is called", 0.01)
+    ready_check_s: float = rules.span(1.0, "how often the `ready_check` function is called", 0.01)
     reuse_port: bool = rules.setting(
-        False, "other programs of the same user may listen on the ports too (SO_REUSEPORT)"
+        False, "let other programs of the same user listen on the same ports (SO_REUSEPORT)"
     )
     process_timeout_s: float = rules.span(
         10.0,
-        "one of several processes is killed and replaced if it is frozen for this long, or for six"
-        " times as long while it computes without releasing the GIL; 0: never",
+        "with several processes, the time after which a frozen process is killed and replaced. A"
+        " process that computes without releasing the GIL gets six times as long. Must be at least"
+        " 3, or 0 for never",
         0.0,
     )
 
@@ -281,65 +319,95 @@ class ClientSettings(Settings):
 
     SECTION: ClassVar[str] = "client"
 
-    wire: str = rules.setting("prpc", "protocol of the servers", choices=WIRE_NAMES)
-    timeout_s: float = rules.span(5.0, "deadline of calls that set none, retries included")
-    stream_timeout_s: float = rules.span(3600.0, "the same for calls of streaming methods")
+    wire: str = rules.setting(
+        "prpc", "protocol in which the client calls its servers", choices=WIRE_NAMES
+    )
+    timeout_s: float = rules.span(5.0, "default timeout of a unary call, including its retries")
+    stream_timeout_s: float = rules.span(3600.0, "default timeout of a whole streaming call")
     pass_deadline: bool = rules.setting(
-        True, "a call made by a handler ends by the deadline of the call that it serves"
+        True, "let calls made by a handler inherit the deadline of the incoming call"
     )
     pass_metadata: tuple[str, ...] = rules.setting(
-        (), "names of that call's metadata that such a call sends on"
+        (), "metadata keys that calls made by a handler copy from the incoming call"
     )
-    connect_timeout_s: float = rules.span(1.0, "time to connect, shared by a name's addresses")
-    resolve_timeout_s: float = rules.span(2.0, "longest time for resolving a host name")
+    connect_timeout_s: float = rules.span(
+        1.0, "timeout for connecting, shared by all addresses of a host name"
+    )
+    resolve_timeout_s: float = rules.span(2.0, "timeout for resolving a host name")
     retries_max: int = rules.count(
-        3, "retries of one call, on other servers if there are any", 0, 100
+        3,
+        "maximum number of retries of one call. Retries go to other servers if there are any",
+        0,
+        100,
     )
     retry_budget_percent: float = rules.setting(
         20.0,
-        "retries in relation to calls, besides ten a second; calls that no server has run are"
-        " retried without this limit; 0: only those are",
+        "retries allowed as a percentage of recent calls, in addition to ten per second. Calls"
+        " that reached no server, or that a stopping server refused, are retried outside this"
+        " budget. With 0, only those calls are retried",
         0.0,
         100.0,
     )
     hedge_after_s: float = rules.span(
-        0.0, "an idempotent call that takes this long goes to a second server too; 0: never", 0.0
+        0.0,
+        "time after which an unanswered idempotent call is also sent to a second server. 0 turns"
+        " hedging off",
+        0.0,
     )
     hedge_percent: float = rules.setting(
-        10.0, "most hedged calls, of those that could be", 0.0, 100.0
+        10.0, "maximum percentage of eligible calls that are hedged", 0.0, 100.0
     )
     eject_outliers: bool = rules.setting(
-        True, "a server that fails or is slow, unlike the others, gets only probes"
+        True, "send only probe calls to a server that fails more often or is slower than the others"
     )
-    balancer: str = rules.setting("p2c", "how a server is chosen", choices=BALANCER_NAMES)
+    balancer: str = rules.setting(
+        "p2c", "algorithm that chooses the server for each call", choices=BALANCER_NAMES
+    )
     prefer_tags: tuple[str, ...] = rules.setting(
         (),
-        "call the servers with these tags first, others only while none of those is usable;"
-        " the first tag counts most: zone=a, region=eu",
+        "tags of the preferred servers, most important first, as in `zone=a, region=eu`. Other"
+        " servers are called only while no preferred server is usable",
     )
-    set_aside_min_s: float = rules.span(0.1, "first pause in which a failing server is not called")
+    set_aside_min_s: float = rules.span(
+        0.1,
+        "how long the client avoids a failing server at first. The time doubles if the server"
+        " keeps failing",
+    )
     set_aside_max_s: float = rules.span(
-        30.0, "longest pause in which a failing server is not called"
+        30.0, "maximum time for which the client avoids a failing server before trying it again"
     )
-    pull_min_s: float = rules.span(30.0, "shortest time between two requests for the centers' map")
-    pull_max_s: float = rules.span(60.0, "longest time between two requests for the centers' map")
+    pull_min_s: float = rules.span(
+        30.0, "minimum interval between periodic requests for the cluster map"
+    )
+    pull_max_s: float = rules.span(
+        60.0, "maximum interval between periodic requests for the cluster map"
+    )
     long_poll: bool = rules.setting(
-        True, "learn of a change of the service at once, besides these requests"
+        True,
+        "keep a request open at a center to learn of changes at once, in addition to the periodic"
+        " requests",
     )
-    body_bytes_max: int = rules.size(64 * MIB, "longest body of a message", BODY_BYTES_LEAST)
-    header_bytes_max: int = rules.size(64 * KIB, "longest header of a message")
-    inflated_bytes_max: int = rules.size(64 * MIB, "longest body after decompression")
+    body_bytes_max: int = rules.size(64 * MIB, "maximum size of a message body", BODY_BYTES_LEAST)
+    header_bytes_max: int = rules.size(64 * KIB, "maximum size of a message header")
+    inflated_bytes_max: int = rules.size(64 * MIB, "maximum size of a body after decompression")
     keep_freed_bytes: int = rules.keep_freed()
     calls_per_connection_max: int = rules.count(
-        1024, "calls in flight on one connection; further ones fail with 2004"
+        1024,
+        "maximum number of calls in flight on one connection. Further calls fail with"
+        " RESOURCE_EXHAUSTED (2004)",
     )
     unsent_bytes_max: int = rules.size(
-        64 * MIB, "requests that the server has not read; further ones fail with 1011"
+        64 * MIB,
+        "maximum size of the requests waiting to be sent on one connection. Further calls fail"
+        " with RESOURCE_EXHAUSTED (1011)",
     )
     compress: str = rules.setting(
-        "none", "how requests are compressed", choices=("none", "gzip", "zlib", "snappy")
+        "none",
+        "compression of requests. PRPC supports all choices, gRPC all but `snappy`, and other"
+        " protocols only `none`",
+        choices=("none", "gzip", "zlib", "snappy"),
     )
-    checksum: bool = rules.setting(False, "send a CRC-32C with each request")
+    checksum: bool = rules.setting(False, "send a CRC-32C with each request (PRPC only)")
     log_calls: bool = rules.setting(
         False, "log a line for each request and each reply (logger libevrpc.calls.client)"
     )
@@ -348,33 +416,37 @@ class ClientSettings(Settings):
     )
     handle_timeout_s: float = rules.span(
         0.0,
-        "with these protocols: how long the server may work on a call; sent with each"
-        " connection; 0: any time",
+        "how long a TinyRPC or gee-rpc server may work on a call. The client sends this value"
+        " when it connects. 0 means no limit",
         0.0,
     )
     state_dir: str = rules.setting(
-        "", "folder for data that survives a restart; empty: the user's state folder"
+        "", "folder for data that survives a restart. If empty, the user's state folder is used"
     )
     token_file: str = rules.token_file("sent to every server and center that is called")
     tls: str = rules.setting(
         "auto",
-        "auto: required once another tls_ setting is set",
+        "whether to use TLS. `auto` requires TLS once a TLS file or `tls_server_name` is set",
         choices=("auto", "off", "required"),
     )
     tls_ca_file: str = rules.setting(
-        "", "issuers of the servers' certificates, as PEM; empty: those of the system"
+        "",
+        "PEM file of the CAs that issue the servers' certificates. If empty, the system's CAs are"
+        " trusted",
     )
     tls_cert_file: str = rules.tls_cert_file()
     tls_key_file: str = rules.tls_key_file()
     tls_server_name: str = rules.setting(
-        "", "name in the servers' certificates; empty: the host that is dialled"
+        "",
+        "name expected in the servers' certificates. If empty, it is the host that the client"
+        " connects to",
     )
     registry_tls: str = rules.registry_tls()
     stream_buffer_bytes_max: int = rules.stream_buffer()
     tls_dns_identity: str = rules.setting(
         "name",
-        "what the certificates of a dns:// target must have; name: the name in the target;"
-        " address: the address that DNS has returned, which lets DNS choose the identity",
+        "what the certificates of a `dns://` target must contain. `name` is the name in the"
+        " target. `address` is the address that DNS returned, which lets DNS choose the identity",
         choices=("name", "address"),
     )
 
@@ -408,12 +480,15 @@ class CenterSettings(Settings):
     SECTION: ClassVar[str] = "center"
 
     peer_bind: str = rules.setting(
-        "", "host to listen on for other centers; empty: as in the centers list"
+        "", "host to listen on for other centers. If empty, the host in the centers list is used"
     )
     client_bind: str = rules.setting(
-        "", "host to listen on for servers and clients; empty: as in the centers list"
+        "",
+        "host to listen on for servers and clients. If empty, the host in the centers list is used",
     )
-    data_dir: str = rules.setting("", "folder for durable state; empty: the user's state folder")
+    data_dir: str = rules.setting(
+        "", "folder for durable state. If empty, the user's state folder is used"
+    )
     heartbeat_s: float = rules.center_span(
         0.1, "how often the leader sends heartbeats to its followers"
     )
@@ -427,12 +502,17 @@ class CenterSettings(Settings):
         0.05, "how long an election with a winner waits for a better candidate", 0.0
     )
     vote_retry_max_s: float = rules.center_span(
-        1.6, "longest time until a vote is sent again", VOTE_RETRY_MIN_S
+        1.6, "maximum time before a vote is sent again", VOTE_RETRY_MIN_S
     )
     publish_batch_s: float = rules.center_span(
-        0.02, "registrations within this time share one map", 0.0
+        0.02, "how long the leader collects registrations to publish them in one cluster map", 0.0
     )
-    report_s: float = rules.center_span(1.0, "how often servers report", 0.1)
+    report_s: float = rules.center_span(
+        1.0,
+        "how often the leader compares loads and adjusts weights. The center expects reports at"
+        " this interval, which each server sets with its own `report_s`",
+        0.1,
+    )
     expiry_s: float = rules.center_span(
         3.0, "a server that does not report for this long is removed"
     )
@@ -441,43 +521,45 @@ class CenterSettings(Settings):
     )
     suspect_percent: float = rules.setting(
         30.0,
-        "if more of the servers than this fall silent at once, keep them as suspects, since"
-        " the fault may be the center's; 100: never",
+        "if more than this percentage of the servers fall silent at once, the center keeps them"
+        " as suspects, because the fault may be its own. 100 turns this off",
         1.0,
         100.0,
     )
     suspect_max_s: float = rules.center_span(
-        60.0, "longest time that silent servers are kept as suspects"
+        60.0, "maximum time for which silent servers are kept as suspects"
     )
     assignment: str = rules.setting(
         "slots", "how virtual nodes are assigned to servers", choices=("slots", "ring")
     )
     key_file: str = rules.setting(
-        "", "secret key of this center, if the centers list has public keys; empty: none"
+        "", "file with this center's secret key, needed if the centers list has public keys"
     )
     token_file: str = rules.token_file("required from servers and clients")
     tls: str = rules.tls()
     tls_cert_file: str = rules.tls_cert_file()
     tls_key_file: str = rules.tls_key_file()
     tls_ca_file: str = rules.setting(
-        "", "issuers of the certificates of clients and centers, as PEM"
+        "", "PEM file of the CAs that issue the certificates of clients and centers"
     )
     tls_client_cert: str = rules.tls_client_cert()
-    list_generation: int = rules.count(1, "raise it by one with each change of the centers list")
-    threads: int = rules.count(2, "loop threads that serve clients", at_most=64)
+    list_generation: int = rules.count(
+        1, "version of the centers list. Raise it by one with each change of the list"
+    )
+    threads: int = rules.count(2, "number of event loop threads that serve clients", at_most=64)
     security: str = rules.security(
-        "loopback: refuse centers on other machines without keys and a token; none: accept"
-        " them unprotected"
+        "with `loopback`, centers on other machines need keys and a token. `none` turns this"
+        " check off"
     )
     log_level: str = rules.log_level()
     clients_max: int = rules.count(
         20_000,
-        "clients that may wait here for a change; further ones ask again every 5 s. As many xDS"
-        " streams may be open besides",
+        "maximum number of clients that wait at this center for a change. Further clients poll"
+        " every 5 s. The same limit applies separately to xDS streams",
         at_most=400_000,
     )
     xds: bool = rules.setting(
-        False, "answer gRPC's own clients by xDS, on the port for servers and clients"
+        False, "serve xDS to gRPC clients, on the port for servers and clients"
     )
 
     def _check_together(self) -> None:
@@ -499,12 +581,12 @@ class CenterSettings(Settings):
 
 
 _LARS_SECURITY = (
-    "loopback: refuse addresses that other machines can reach, since Lars has no"
-    " authentication; none: listen anywhere"
+    "with `loopback`, addresses that other machines can reach are refused, because Lars has"
+    " no authentication. `none` turns this check off"
 )
 _DATABASE = (
-    "path of an SQLite file, or mysql://USER:PASSWORD@HOST:PORT/DATABASE; empty: lars.db in the"
-    " user's state folder"
+    "path of an SQLite file, or `mysql://USER:PASSWORD@HOST:PORT/DATABASE`. If empty, lars.db"
+    " in the user's state folder is used"
 )
 
 
@@ -514,55 +596,75 @@ class AgentSettings(Settings):
 
     SECTION: ClassVar[str] = "agent"
 
-    listen: str = rules.setting("127.0.0.1:8888", "host:port of the first of three UDP ports")
+    listen: str = rules.setting("127.0.0.1:8888", "address of the first of three UDP ports")
     routes: tuple[str, ...] = rules.setting(
-        ("127.0.0.1:7778",), "host:port of the route services, with commas; one is used at a time"
+        ("127.0.0.1:7778",),
+        "address of each route service, separated by commas. The agent uses one at a time",
     )
     reporter: tuple[str, ...] = rules.setting(
-        ("127.0.0.1:7779",), "host:port of the reporters, with commas; empty: none"
+        ("127.0.0.1:7779",),
+        "address of each reporter, separated by commas. If empty, nothing is reported",
     )
     ip_order: str = rules.setting(
         "host",
-        "byte order of addresses between agent and callers; network: for clients that copy the"
-        " number into an in_addr without htonl",
+        "byte order of IP addresses between the agent and its callers. Use `network` for clients"
+        " that copy the number into an in_addr without htonl",
         choices=("host", "network"),
     )
     caller: str = rules.setting(
-        "", "IPv4 address of this host in reports; empty: that of its connection to the reporter"
+        "",
+        "this host's IPv4 address in reports. If empty, the local address of the connection to"
+        " the reporter is used",
     )
-    probe_num: int = rules.count(10, "requests between two probes of overloaded hosts")
-    init_succ_cnt: int = rules.count(180, "successes with which an idle host starts a window", 0)
-    init_err_cnt: int = rules.count(5, "errors with which an overloaded host starts", 0)
-    err_rate: float = rules.setting(0.1, "an idle host above this error rate is overloaded", 0, 1)
+    probe_num: int = rules.count(10, "number of requests between two probes of overloaded hosts")
+    init_succ_cnt: int = rules.count(
+        180, "success count with which an idle host starts each window", 0
+    )
+    init_err_cnt: int = rules.count(5, "error count with which an overloaded host starts", 0)
+    err_rate: float = rules.setting(
+        0.1, "error rate above which an idle host becomes overloaded", 0, 1
+    )
     succ_rate: float = rules.setting(
-        0.92, "an overloaded host above this success rate is idle", 0, 1
+        0.92, "success rate above which an overloaded host becomes idle", 0, 1
     )
-    contin_err_limit: int = rules.count(10, "errors in a row that make a host overloaded")
-    contin_succ_limit: int = rules.count(10, "successes in a row that make a host idle")
+    contin_err_limit: int = rules.count(
+        10, "number of consecutive errors that make a host overloaded"
+    )
+    contin_succ_limit: int = rules.count(
+        10, "number of consecutive successes that make a host idle"
+    )
     window_err_rate: float = rules.setting(
         0.7,
-        "error rate of a whole window, without init_succ_cnt, that makes a host overloaded",
+        "error rate over a whole window, not counting `init_succ_cnt`, that makes a host"
+        " overloaded",
         0.01,
         1,
     )
-    idle_timeout_s: float = rules.span(15.0, "length of an idle host's window")
+    idle_timeout_s: float = rules.span(
+        15.0, "length of the window in which an idle host's results are counted"
+    )
     overload_timeout_s: float = rules.span(15.0, "an overloaded host is idle again after this time")
     update_timeout_s: float = rules.span(
-        15.0, "a route in use is asked for again after this time, besides the pushes", 0.01
+        15.0,
+        "how often the agent requests a route that is in use, in addition to receiving pushed"
+        " changes",
+        0.01,
     )
     route_wait_s: float = rules.span(
         0.5, "how long the first requests for a module wait for its route", 0.0
     )
     routes_timeout_s: float = rules.span(
-        3.0, "a route service that is silent for this long is left for the next one", 0.1
+        3.0, "time after which the agent switches from a silent route service to the next one", 0.1
     )
     report_s: float = rules.span(2.0, "how long results are collected for one report", 0.01)
-    modules_max: int = rules.count(50_000, "modules; requests for further ones get return code 2")
+    modules_max: int = rules.count(
+        50_000, "maximum number of modules. Requests for further modules get return code 2"
+    )
     security: str = rules.security(_LARS_SECURITY)
     report_counts: str = rules.setting(
         "increments",
-        "increments: a report has the calls since the last one, for libevrpc's reporter; totals:"
-        " it has running totals, for the original reporter",
+        "what a report contains. libevrpc's reporter needs `increments`, the calls since the last"
+        " report. The original Lars reporter needs running `totals`",
         choices=("increments", "totals"),
     )
 
@@ -573,26 +675,32 @@ class RoutesSettings(Settings):
 
     SECTION: ClassVar[str] = "routes"
 
-    listen: str = rules.setting("127.0.0.1:7778", "host:port to listen on")
+    listen: str = rules.setting("127.0.0.1:7778", "address to listen on, as `host:port`")
     database: str = rules.setting("", _DATABASE, secret=True)
     registry: str = rules.setting(
-        "", "registries whose servers join modules by the tag lars=MODID.CMDID, separated by blanks"
+        "",
+        "registries to read servers from, separated by spaces. A server joins a module with the"
+        " tag `lars=MODID.CMDID`",
     )
     token_file: str = rules.token_file("sent to the registries")
-    threads: int = rules.count(1, "loop threads, which share the connections", at_most=64)
+    threads: int = rules.count(
+        1, "number of event loop threads, which share the connections", at_most=64
+    )
     poll_s: float = rules.span(
         1.0,
-        "how often the database is asked for its version, and a registry for new services",
+        "how often to check the database for a new version, and the registries for new services",
         0.01,
     )
     reload_s: float = rules.span(
-        10.0, "all routes are loaded this often, whatever the version", 0.01
+        10.0, "how often all routes are reloaded, even if the version has not changed", 0.01
     )
     start_wait_s: float = rules.span(
-        5.0, "how long the start waits for the database and the registries", 0.0
+        5.0, "how long the service waits at startup for the database and the registries", 0.0
     )
     subscriptions_max: int = rules.count(
-        100_000, "modules that one connection may ask for; at one more it is closed"
+        100_000,
+        "maximum number of modules that one connection may request. A connection that requests"
+        " more is closed",
     )
     security: str = rules.security(_LARS_SECURITY)
 
@@ -603,30 +711,37 @@ class ReporterSettings(Settings):
 
     SECTION: ClassVar[str] = "reporter"
 
-    listen: str = rules.setting("127.0.0.1:7779", "host:port to listen on")
+    listen: str = rules.setting("127.0.0.1:7779", "address to listen on, as `host:port`")
     database: str = rules.setting("", _DATABASE, secret=True)
-    writers: int = rules.count(3, "threads that write to the database", at_most=64)
-    flush_s: float = rules.span(1.0, "how often each of them writes", 0.01)
+    writers: int = rules.count(3, "number of threads that write to the database", at_most=64)
+    flush_s: float = rules.span(1.0, "how often each writer thread writes to the database", 0.01)
     queue_max: int = rules.count(
         100_000,
-        "rows (module, host, caller) that wait for one writer; reports for further rows are dropped"
-        " and counted",
+        "maximum number of rows (module, host, caller) waiting for one writer. Reports for"
+        " further rows are dropped and counted",
     )
     history_s: float = rules.setting(
         86400.0, "how long the history of calls is kept", 3600.0, 366 * 86400.0
     )
     alert_window_s: float = rules.span(
-        10.0, "reports of this time are compared with the thresholds", 0.01
+        10.0, "length of the window whose reports are compared with the alert thresholds", 0.01
     )
-    alert_calls_min: int = rules.count(10, "calls that a window needs for its error rate to count")
+    alert_calls_min: int = rules.count(
+        10, "minimum number of calls in a window for its error rate to count"
+    )
     alert_err_rate: float = rules.setting(
-        0.1, "a module above this error rate is logged; 1: never", 0, 1
+        0.1, "error rate of a module above which an alert is logged. 1 turns this alert off", 0, 1
     )
     alert_overloaded: int = rules.count(
-        1, "a module with so many overloaded hosts at one agent is logged; 0: never", 0
+        1,
+        "number of a module's overloaded hosts, at one agent, at which an alert is logged. 0"
+        " turns this alert off",
+        0,
     )
     alert_modules: tuple[str, ...] = rules.setting(
-        (), "these two thresholds for single modules: 1.1:0.05:2, 7.3:1:0"
+        (),
+        "alert thresholds for individual modules, each written `MODID.CMDID:ERR_RATE:OVERLOADED`,"
+        " as in `1.1:0.05:2, 7.3:1:0`",
     )
     security: str = rules.security(_LARS_SECURITY)
 

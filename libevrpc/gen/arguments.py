@@ -7,171 +7,171 @@ from typing import TypedDict
 
 class ServerArguments(TypedDict, total=False):
     queue_max: int | None
-    """calls that wait for a worker; further ones fail with 2004"""
+    """Maximum number of calls waiting for a worker. Further calls fail with RESOURCE_EXHAUSTED (2004)."""
     concurrency_max: str | Sequence[str] | int | Mapping[str, object] | None
-    """calls that each method may have at once, a number or auto; further ones fail with 2004. For all and for some: auto, Stock.count=8, Health=0; 0: any number"""
+    """Maximum number of concurrent calls of each method: a number, `auto` for an adaptive limit, or 0 for no limit. Further calls fail with RESOURCE_EXHAUSTED (2004). Methods and services can have their own limits, as in `auto, Stock.count=8, Health=0`."""
     wires: str | Sequence[str] | None
-    """protocols besides PRPC on the same port, by name. all: every installed one except geerpc and mprpc-be, which must be named. empty: none"""
+    """Protocols to accept besides PRPC, on the same port. `all` means every installed protocol except `geerpc` and `mprpc-be`, which must be named. If empty, only PRPC is accepted."""
     json_names: str | None
-    """names of fields in replies that are JSON of protobuf messages; proto: as in the .proto; camel: lowerCamelCase; auto: proto for brpc's clients (content type 1, and over HTTP a User-Agent of brpc), else camel"""
+    """Spelling of field names when a protobuf reply is sent as JSON. `proto` follows the .proto file, and `camel` is lowerCamelCase. `auto` uses `proto` for brpc's clients (content type 1, or brpc's User-Agent over HTTP) and `camel` for all others."""
     json_unknown: str | None
-    """what happens to a field in JSON that the protobuf message does not have"""
+    """What to do with a JSON field that the protobuf message does not have."""
     call_timeout_max_s: float | None
-    """longest duration of a call, whatever deadline its caller sets; 0: no limit"""
+    """Maximum duration of a call, whatever deadline its caller sets. 0 means no limit."""
     body_bytes_max: int | None
-    """longest body of a message"""
+    """Maximum size of a message body."""
     header_bytes_max: int | None
-    """longest header of a message"""
+    """Maximum size of a message header."""
     inflated_bytes_max: int | None
-    """longest body after decompression"""
+    """Maximum size of a body after decompression."""
     keep_freed_bytes: int | None
-    """freed memory that glibc keeps at the end of each heap, from the first message of 64 KiB on; the largest value in a process counts; up to 1 MiB: leave the allocator as it is"""
+    """How much freed memory glibc keeps for reuse at the end of each heap, once the process has seen a message of 64 KiB or more. The largest value in a process applies. A value of 1 MiB or less leaves the allocator unchanged."""
     calls_per_connection_max: int | None
-    """calls in flight on one connection; further ones fail with 2004"""
+    """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004)."""
     unsent_bytes_max: int | None
-    """replies that the peer has not read; further ones are dropped, and their callers get 4008"""
+    """Maximum size of the replies waiting to be sent on one connection. Further replies are dropped, and their calls fail with RESOURCE_EXHAUSTED (4008)."""
     unsent_pause_bytes: int | None
-    """while more than this is waiting to be sent, no further requests are read"""
+    """The server stops reading from a connection while more than this is waiting to be sent on it."""
     connections_max: int | None
-    """open connections; further ones are closed at once"""
+    """Maximum number of open connections. Further connections are closed at once."""
     idle_timeout_s: float | None
-    """a connection without calls is closed after this time; 0: never"""
+    """Time after which a connection without calls is closed. 0 means never."""
     connection_age_max_s: float | None
-    """a connection is replaced after this time, give or take a tenth; 0: never"""
+    """Age, give or take a tenth, at which the server asks a client to replace its connection. 0 means never."""
     handshake_timeout_s: float | None
-    """a new connection must send its first message within this time; 0: no limit"""
+    """Time within which a new connection must send its first message. 0 means no limit."""
     half_request_timeout_s: float | None
-    """a request must be complete within this time after its first byte"""
+    """A request must be complete within this time after its first byte."""
     stalled_write_timeout_s: float | None
-    """a connection is closed if its peer reads nothing of its replies for this long"""
+    """A connection is closed if its peer reads nothing of its replies for this long."""
     drain_s: float | None
-    """how long a stopping server waits for running calls"""
+    """How long a stopping server waits for running calls."""
     inline_warn_s: float | None
-    """an inline handler that runs longer is logged"""
+    """An inline handler that runs longer than this is logged."""
     slow_call_s: float | None
-    """a call that takes longer is shown at /rpcz"""
+    """A call that takes longer than this is shown at /rpcz."""
     monitor_pages: bool | None
-    """serve /status, /connections, /rpcz and /metrics"""
+    """Serve /status, /connections, /rpcz and /metrics."""
     log_calls: bool | None
-    """log a line for each request and each reply (logger libevrpc.calls.server)"""
+    """Log a line for each request and each reply (logger libevrpc.calls.server)."""
     switch_interval_s: float | None
-    """interval at which Python switches threads, set at the start, so that busy handlers do not delay the loops; 0: leave it"""
+    """Value that the server passes to `sys.setswitchinterval` when it starts, so that busy handlers do not delay the event loops. The interval is left unchanged if this is 0 or the program has set its own."""
     report_s: float | None
-    """how often the load is reported to the registry"""
+    """How often the server reports its load to the centers."""
     weight: float | None
-    """share of the calls, relative to other servers"""
+    """The server's share of the calls, relative to the weights of other servers."""
     tags: str | Sequence[str] | None
-    """labels by which clients can prefer the server, such as zone=a"""
+    """Labels by which clients can prefer the server, such as `zone=a`."""
     limit: int | None
-    """calls that one client may have in flight at this server; 0: any number"""
+    """Maximum number of calls that each client should have in flight at this server, published through the registry. 0 means no limit."""
     state_dir: str | PathLike[str] | None
-    """folder for data that survives a restart; empty: the user's state folder"""
+    """Folder for data that survives a restart. If empty, the user's state folder is used."""
     token_file: str | PathLike[str] | None
-    """file with the cluster's token, sent to centers and required from callers; empty: none"""
+    """File with the cluster's token, which is sent to centers and required from callers."""
     tls: str | None
-    """optional: plaintext is accepted too; auto: required once there is a certificate"""
+    """Whether connections must use TLS. `optional` accepts plaintext too. `auto` requires TLS once a TLS file is set or client certificates are requested."""
     tls_cert_file: str | PathLike[str] | None
-    """own certificate and its chain, as PEM; read again after a change"""
+    """PEM file with this program's certificate chain. It is reloaded when it changes."""
     tls_key_file: str | PathLike[str] | None
-    """key of that certificate; empty: it is in tls_cert_file"""
+    """File with the certificate's private key. If empty, the key is read from `tls_cert_file`."""
     tls_ca_file: str | PathLike[str] | None
-    """issuers of the certificates of clients and centers, as PEM"""
+    """PEM file of the CAs that issue the certificates of clients and centers."""
     tls_client_cert: str | None
-    """whether clients need a certificate; auto: required once tls_ca_file is set"""
+    """Whether clients need a certificate. `auto` requires one once `tls_ca_file` is set."""
     registry_tls: str | None
-    """TLS to the centers, with the files above; auto: if TLS is required for calls"""
+    """Whether connections to the centers use TLS, with the same files as calls. `auto` uses TLS if calls require it."""
     allow: str | Sequence[str] | int | Mapping[str, object] | None
-    """the identities that may call a method or a service: Stock.count=billing shop, Stock=*, *=admin; with any rule, all else is denied"""
+    """Access rules, which name the identities that may call a method or service, as in `Stock.count=billing shop, Stock=*, *=admin`. Once there is a rule, every call that no rule allows is denied."""
     security: str | None
-    """loopback: refuse to listen without a token or client certificates on addresses that other machines can reach; none: listen anywhere, unprotected"""
+    """With `loopback`, the server needs a token or client certificates to listen on an address that other machines can reach. `none` turns this check off."""
     stream_buffer_bytes_max: int | None
-    """received bytes of one raw stream that the program has not read; beyond it the stream is reset. Must be at least the sender's window (max_buf_size in brpc)"""
+    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc)."""
     share_percent: float | None
-    """share of its services' calls without a key that the server gets, whatever the load; 0: as its weight says"""
+    """Fixed percentage of its services' calls that the server receives, whatever the load. Calls with a key are not affected. With 0, the weight decides."""
     adapt_weight: bool | None
-    """centers adjust the weight to the load; false: it stays, and so do the server's keys"""
+    """Let the centers adjust the server's weight to its load. If false, the weight is fixed, so load changes do not move its keys."""
     admins: str | Sequence[str] | None
-    """names of the tokens or client certificates that may run libevrpc drain, resume, weight and share; if it is empty, the server refuses these commands"""
+    """Names of the tokens or client certificates that may run `libevrpc drain`, `resume`, `weight` and `share`. If empty, the server refuses these commands."""
     ready_check_s: float | None
-    """how often the function ready_check is called"""
+    """How often the `ready_check` function is called."""
     reuse_port: bool | None
-    """other programs of the same user may listen on the ports too (SO_REUSEPORT)"""
+    """Let other programs of the same user listen on the same ports (SO_REUSEPORT)."""
     process_timeout_s: float | None
-    """one of several processes is killed and replaced if it is frozen for this long, or for six times as long while it computes without releasing the GIL; 0: never"""
+    """With several processes, the time after which a frozen process is killed and replaced. A process that computes without releasing the GIL gets six times as long. Must be at least 3, or 0 for never."""
 
 
 class ClientArguments(TypedDict, total=False):
     stream_timeout_s: float | None
-    """the same for calls of streaming methods"""
+    """Default timeout of a whole streaming call."""
     pass_deadline: bool | None
-    """a call made by a handler ends by the deadline of the call that it serves"""
+    """Let calls made by a handler inherit the deadline of the incoming call."""
     pass_metadata: str | Sequence[str] | None
-    """names of that call's metadata that such a call sends on"""
+    """Metadata keys that calls made by a handler copy from the incoming call."""
     connect_timeout_s: float | None
-    """time to connect, shared by a name's addresses"""
+    """Timeout for connecting, shared by all addresses of a host name."""
     resolve_timeout_s: float | None
-    """longest time for resolving a host name"""
+    """Timeout for resolving a host name."""
     retries_max: int | None
-    """retries of one call, on other servers if there are any"""
+    """Maximum number of retries of one call. Retries go to other servers if there are any."""
     retry_budget_percent: float | None
-    """retries in relation to calls, besides ten a second; calls that no server has run are retried without this limit; 0: only those are"""
+    """Retries allowed as a percentage of recent calls, in addition to ten per second. Calls that reached no server, or that a stopping server refused, are retried outside this budget. With 0, only those calls are retried."""
     hedge_after_s: float | None
-    """an idempotent call that takes this long goes to a second server too; 0: never"""
+    """Time after which an unanswered idempotent call is also sent to a second server. 0 turns hedging off."""
     hedge_percent: float | None
-    """most hedged calls, of those that could be"""
+    """Maximum percentage of eligible calls that are hedged."""
     eject_outliers: bool | None
-    """a server that fails or is slow, unlike the others, gets only probes"""
+    """Send only probe calls to a server that fails more often or is slower than the others."""
     prefer_tags: str | Sequence[str] | None
-    """call the servers with these tags first, others only while none of those is usable; the first tag counts most: zone=a, region=eu"""
+    """Tags of the preferred servers, most important first, as in `zone=a, region=eu`. Other servers are called only while no preferred server is usable."""
     set_aside_min_s: float | None
-    """first pause in which a failing server is not called"""
+    """How long the client avoids a failing server at first. The time doubles if the server keeps failing."""
     set_aside_max_s: float | None
-    """longest pause in which a failing server is not called"""
+    """Maximum time for which the client avoids a failing server before trying it again."""
     pull_min_s: float | None
-    """shortest time between two requests for the centers' map"""
+    """Minimum interval between periodic requests for the cluster map."""
     pull_max_s: float | None
-    """longest time between two requests for the centers' map"""
+    """Maximum interval between periodic requests for the cluster map."""
     long_poll: bool | None
-    """learn of a change of the service at once, besides these requests"""
+    """Keep a request open at a center to learn of changes at once, in addition to the periodic requests."""
     body_bytes_max: int | None
-    """longest body of a message"""
+    """Maximum size of a message body."""
     header_bytes_max: int | None
-    """longest header of a message"""
+    """Maximum size of a message header."""
     inflated_bytes_max: int | None
-    """longest body after decompression"""
+    """Maximum size of a body after decompression."""
     keep_freed_bytes: int | None
-    """freed memory that glibc keeps at the end of each heap, from the first message of 64 KiB on; the largest value in a process counts; up to 1 MiB: leave the allocator as it is"""
+    """How much freed memory glibc keeps for reuse at the end of each heap, once the process has seen a message of 64 KiB or more. The largest value in a process applies. A value of 1 MiB or less leaves the allocator unchanged."""
     calls_per_connection_max: int | None
-    """calls in flight on one connection; further ones fail with 2004"""
+    """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004)."""
     unsent_bytes_max: int | None
-    """requests that the server has not read; further ones fail with 1011"""
+    """Maximum size of the requests waiting to be sent on one connection. Further calls fail with RESOURCE_EXHAUSTED (1011)."""
     compress: str | None
-    """how requests are compressed"""
+    """Compression of requests. PRPC supports all choices, gRPC all but `snappy`, and other protocols only `none`."""
     checksum: bool | None
-    """send a CRC-32C with each request"""
+    """Send a CRC-32C with each request (PRPC only)."""
     log_calls: bool | None
-    """log a line for each request and each reply (logger libevrpc.calls.client)"""
+    """Log a line for each request and each reply (logger libevrpc.calls.client)."""
     codec: str | None
-    """encoding of messages in the protocols of TinyRPC and gee-rpc"""
+    """Encoding of messages in the protocols of TinyRPC and gee-rpc."""
     handle_timeout_s: float | None
-    """with these protocols: how long the server may work on a call; sent with each connection; 0: any time"""
+    """How long a TinyRPC or gee-rpc server may work on a call. The client sends this value when it connects. 0 means no limit."""
     state_dir: str | PathLike[str] | None
-    """folder for data that survives a restart; empty: the user's state folder"""
+    """Folder for data that survives a restart. If empty, the user's state folder is used."""
     token_file: str | PathLike[str] | None
-    """file with the cluster's token, sent to every server and center that is called; empty: none"""
+    """File with the cluster's token, which is sent to every server and center that is called."""
     tls: str | None
-    """auto: required once another tls_ setting is set"""
+    """Whether to use TLS. `auto` requires TLS once a TLS file or `tls_server_name` is set."""
     tls_ca_file: str | PathLike[str] | None
-    """issuers of the servers' certificates, as PEM; empty: those of the system"""
+    """PEM file of the CAs that issue the servers' certificates. If empty, the system's CAs are trusted."""
     tls_cert_file: str | PathLike[str] | None
-    """own certificate and its chain, as PEM; read again after a change"""
+    """PEM file with this program's certificate chain. It is reloaded when it changes."""
     tls_key_file: str | PathLike[str] | None
-    """key of that certificate; empty: it is in tls_cert_file"""
+    """File with the certificate's private key. If empty, the key is read from `tls_cert_file`."""
     tls_server_name: str | None
-    """name in the servers' certificates; empty: the host that is dialled"""
+    """Name expected in the servers' certificates. If empty, it is the host that the client connects to."""
     registry_tls: str | None
-    """TLS to the centers, with the files above; auto: if TLS is required for calls"""
+    """Whether connections to the centers use TLS, with the same files as calls. `auto` uses TLS if calls require it."""
     stream_buffer_bytes_max: int | None
-    """received bytes of one raw stream that the program has not read; beyond it the stream is reset. Must be at least the sender's window (max_buf_size in brpc)"""
+    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc)."""
     tls_dns_identity: str | None
-    """what the certificates of a dns:// target must have; name: the name in the target; address: the address that DNS has returned, which lets DNS choose the identity"""
+    """What the certificates of a `dns://` target must contain. `name` is the name in the target. `address` is the address that DNS returned, which lets DNS choose the identity."""

@@ -40,7 +40,7 @@ def unit_of(name: str) -> str:
 
 def size_text(size: int) -> str:
     for unit, factor in (("MiB", MIB), ("KiB", KIB)):
-        if size % factor == 0:
+        if size and size % factor == 0:
             return f"{size // factor} {unit}"
     return str(size)
 
@@ -62,14 +62,22 @@ def range_text(name: str, low: float | None, high: float | None) -> str:
     if unit_of(name) == "bytes":
         top = "2 GiB - 1" if high == FRAME_BYTES_MAX else size_text(int(high))
         return f"{size_text(int(low))} to {top}"
-    top = SPANS.get(high, f"{high:.10g}")
-    return top if low == high else f"{low:g} to {top}"
+    if unit_of(name) == "seconds":
+        return f"{low:g} s to {SPANS.get(high, f'{high:,.10g} s')}"
+    return f"{low:g} to {high:,.10g}"
 
 
 def values_text(name: str, rule: Rule) -> str:
-    """Return the unit and the range, or the choices, of a setting; "" if there are none."""
-    facts = [unit_of(name), range_text(name, rule.at_least, rule.at_most), " | ".join(rule.choices)]
-    return ", ".join(fact for fact in facts if fact)
+    """Return a sentence with the choices or the range of a setting; "" if it has neither."""
+    if rule.choices:
+        return f"Choices: {', '.join(f'`{each}`' for each in rule.choices)}."
+    limits = range_text(name, rule.at_least, rule.at_most)
+    return f"Range: {limits}." if limits else ""
+
+
+def description_of(rule: Rule) -> str:
+    """Return a description, which is written for `--help`, with a capital and a full stop."""
+    return f"{rule.about[0].upper()}{rule.about[1:]}."
 
 
 def lines_of(section: str) -> Iterator[str]:
@@ -85,21 +93,23 @@ def lines_of(section: str) -> Iterator[str]:
     for each in dataclasses.fields(kind):
         rule = rules[each.name]
         yield ""
-        yield from textwrap.wrap(rule.about, WIDTH, initial_indent="# ", subsequent_indent="# ")
+        yield from textwrap.wrap(
+            description_of(rule), WIDTH, initial_indent="# ", subsequent_indent="# "
+        )
         if values := values_text(each.name, rule):
-            yield f"# ({values})"
+            yield f"# {values}"
         yield f"{each.name} = {value_text(each.name, each.default)}".rstrip()
 
 
 def table_of(section: str) -> str:
-    """Return the table of one section for the page."""
-    rows = ["| setting | default | values | meaning |", "| --- | --- | --- | --- |"]
+    """Return the table of one section for the page, in two columns to fit a narrow window."""
+    rows = ["| Setting | Description |", "| --- | --- |"]
     rules = rules_of(KINDS[section])
     for each in dataclasses.fields(KINDS[section]):
         default = value_text(each.name, each.default)
-        shown = f"`{default}`" if default else ""
-        values = values_text(each.name, rules[each.name]).replace(" | ", ", ")
-        rows.append(f"| `{each.name}` | {shown} | {values} | {rules[each.name].about} |")
+        shown, rule = f"`{default}`" if default else "empty", rules[each.name]
+        facts = f"Default: {shown}. {values_text(each.name, rule)}".rstrip()
+        rows.append(f"| `{each.name}` | {description_of(rule)}<br>{facts} |")
     return "\n".join(rows) + "\n"
 
 
@@ -120,7 +130,7 @@ def arguments_module() -> str:
             if each.name not in named.split():
                 lines += [
                     f"    {each.name}: {kind} | None",
-                    f'    """{each.metadata["rule"].about}"""',
+                    f'    """{description_of(each.metadata["rule"])}"""',
                 ]
     return "\n".join(lines) + "\n"
 
