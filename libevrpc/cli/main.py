@@ -7,26 +7,10 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Sequence
+from pkgutil import resolve_name
 from typing import Protocol
 
 from libevrpc import __version__, native
-from libevrpc.cli import (
-    bench,
-    call,
-    describe,
-    gen,
-    health,
-    keygen,
-    lars,
-    listing,
-    register,
-    registry,
-    routes,
-    serve,
-    status,
-    steer,
-    xds,
-)
 from libevrpc.cli.arguments import Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
 from libevrpc.errors import ConfigError, EvrpcError
@@ -42,31 +26,35 @@ class Command(Protocol):
         """Run the command."""
 
 
-COMMANDS: dict[str, tuple[Command, str]] = {
-    "serve": (serve, "serve a class, an object, or what a function makes"),
-    "call": (call, "call a method; the request is JSON"),
-    "list": (listing, "list the services and methods of a server or of a cluster"),
-    "describe": (describe, "show a service, method, message, class or enum, and example calls"),
-    "health": (health, "ask every server of a target whether it serves"),
-    "bench": (bench, "measure how fast calls of one method are answered"),
-    "status": (status, "show the state of a cluster: its centers and servers"),
-    "drain": (steer.DRAIN, "send the clients of a server to the other servers"),
-    "resume": (steer.RESUME, "let a drained server get calls again"),
-    "weight": (steer.WEIGHT, "set the weight of a running server"),
-    "share": (steer.SHARE, "give a running server a fixed share of the calls, as for a canary"),
-    "register": (register, "keep a server of another language in a registry while it is healthy"),
-    "xds": (xds, "print the bootstrap file with which gRPC's own clients ask the centers"),
-    "registry": (registry, "run an HTTP registry for servers of libevrpc, TinyRPC and gee-rpc"),
-    "keygen": (keygen, "make the key of a center, or the token of a cluster"),
-    "gen": (gen, "write messages, typed clients and service bases for .proto files"),
-    "routes": (routes, "serve, show and change the routes of Lars"),
-    "agent": (lars.AGENT, "run the Lars agent of this host"),
-    "reporter": (lars.REPORTER, "run a Lars reporter, which stores what agents count"),
+COMMANDS: dict[str, tuple[str, str]] = {
+    "serve": ("serve", "serve a class, an object, or what a function makes"),
+    "call": ("call", "call a method; the request is JSON"),
+    "list": ("listing", "list the services and methods of a server or of a cluster"),
+    "describe": ("describe", "show a service, method, message, class or enum, and example calls"),
+    "health": ("health", "ask every server of a target whether it serves"),
+    "bench": ("bench", "measure how fast calls of one method are answered"),
+    "status": ("status", "show the state of a cluster: its centers and servers"),
+    "drain": ("steer:DRAIN", "send the clients of a server to the other servers"),
+    "resume": ("steer:RESUME", "let a drained server get calls again"),
+    "weight": ("steer:WEIGHT", "set the weight of a running server"),
+    "share": ("steer:SHARE", "give a running server a fixed share of the calls, as for a canary"),
+    "register": ("register", "keep a server of another language in a registry while it is healthy"),
+    "xds": ("xds", "print the bootstrap file with which gRPC's own clients ask the centers"),
+    "registry": ("registry", "run an HTTP registry for servers of libevrpc, TinyRPC and gee-rpc"),
+    "keygen": ("keygen", "make the key of a center, or the token of a cluster"),
+    "gen": ("gen", "write messages, typed clients and service bases for .proto files"),
+    "routes": ("routes", "serve, show and change the routes of Lars"),
+    "agent": ("lars:AGENT", "run the Lars agent of this host"),
+    "reporter": ("lars:REPORTER", "run a Lars reporter, which stores what agents count"),
 }
+"""Where each `Command` lies in this package, and what it does."""
 
 
-def parser() -> Parser:
-    """Return the parser of the whole command line."""
+def parser(first_word: str = "") -> Parser:
+    """Return the parser of the command line.
+
+    If `first_word` names a command, only that command is imported, so the program starts sooner.
+    """
     made = Parser(
         prog="libevrpc",
         description="Run, call and inspect servers, run the centers of a cluster, make keys.",
@@ -77,7 +65,10 @@ def parser() -> Parser:
     version = f"libevrpc {__version__}\ndata plane: {native.DESCRIPTION}"
     made.add_argument("--version", action="version", version=version)
     commands = made.add_subparsers(dest="command", metavar="COMMAND", required=True)
-    for name, (module, about) in COMMANDS.items():
+    for name, (place, about) in COMMANDS.items():
+        if first_word in COMMANDS and first_word != name:
+            continue
+        module: Command = resolve_name(f"libevrpc.cli.{place}")
         each = commands.add_parser(name, help=about, description=f"{about[0].upper()}{about[1:]}.")
         module.add_arguments(each)
         each.set_defaults(run=module.run)
@@ -108,7 +99,7 @@ def _run(words: list[str], as_json: bool) -> int:
     try:
         if words[:1] == ["center"]:
             return _run_center(words[1:])
-        given = parser().parse_args(words, argparse.Namespace(words=words))
+        given = parser(*words[:1]).parse_args(words, argparse.Namespace(words=words))
         result: ExitStatus = given.run(given)
     except EvrpcError as exc:
         print_error(exc, as_json)
