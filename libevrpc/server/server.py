@@ -239,7 +239,8 @@ class RpcServer:
         if not isinstance(descriptor, ServiceDescriptor):
             raise UsageError(
                 "add_service needs the service's descriptor, such as"
-                ' echo_pb2.DESCRIPTOR.services_by_name["EchoService"]'
+                ' echo_pb2.DESCRIPTOR.services_by_name["EchoService"];'
+                " for a typed service or a plain object, use add_object"
             )
         entries = service_entries(descriptor, implementation, inline=inline, json=self._json)
         self._add_with_hooks(implementation, [(descriptor.full_name, descriptor, entries)])

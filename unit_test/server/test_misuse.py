@@ -36,7 +36,7 @@ def test_a_generator_for_a_single_response_is_refused() -> None:
     server = RpcServer("127.0.0.1:0")
     with pytest.raises(UsageError, match="Echo is a generator"):
         server.add_service({"echo": echo}, ECHO)
-    with pytest.raises(UsageError, match="needs the service's descriptor"):
+    with pytest.raises(UsageError, match="needs the service's descriptor.*use add_object"):
         server.add_service({"echo": echo}, cast(Any, echo_pb2))
 
 
