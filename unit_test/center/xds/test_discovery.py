@@ -347,7 +347,8 @@ def test_clients_that_do_not_read_hold_a_limited_memory(
         return stream
 
     monkeypatch.setattr(backlog, "BYTES_MAX", 3 << 20)  # for four such responses
-    monkeypatch.setattr(backlog, "UNREAD_S", 0.05)
+    # With any grace, the center would close only those that an earlier tick happened to see.
+    monkeypatch.setattr(backlog, "UNREAD_S", 0.0)
     witness = center.open()
     witness.subscribe("a")
     stalled = [stall() for _ in range(8)]
