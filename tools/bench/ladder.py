@@ -20,7 +20,8 @@ Instructions are those of user space in the cheapest of four windows after a war
 out what system calls and thread switches cost, and are less exact for rungs with a center.
 
 The last line is JSON: {"rungs": {NAME: {SIDE: {"cost", "to_bare", "to_grpcio"}}}, ...}, where SIDE
-is "server", "client" or "both". Ratios are of costs: lower is better.
+is "server", "client" or "both". Ratios are of costs: lower is better. "to_grpcio" compares with
+the rung's rival, which the table names; for most rungs that is grpcio.
 """
 
 from __future__ import annotations
@@ -210,13 +211,14 @@ def report(names: list[str], rounds: list[Round], given: Any) -> None:
         return {"cost": cost, "to_bare": ratio("bare"), "to_grpcio": ratio(RUNGS[name].rival)}
 
     unit, rungs = "instructions" if given.instructions else "us", {}
-    print(f"| {unit} per call | server | x bare | x grpcio | client | x bare | x grpcio |")
-    print("| --- |" + " ---: |" * 6)
+    print(f"| {unit} per call | rival | server | x bare | x rival | client | x bare | x rival |")
+    print("| --- | --- |" + " ---: |" * 6)
     for name in names:
         sides = ["server"] if RUNGS[name].client == "http" else ["server", "client", "both"]
         rungs[name] = {side: figures(name, side) for side in sides}
         cell = "{cost:,.0f} | {to_bare:.1f} | {to_grpcio:.2f} |"
-        print(f"| {name} |", *(cell.format_map(rungs[name][side]) for side in sides[:2]))
+        cells = (cell.format_map(rungs[name][side]) for side in sides[:2])
+        print(f"| {name} | {RUNGS[name].rival} |", *cells)
     about = {
         "unit": unit,
         "in_flight": given.in_flight,
