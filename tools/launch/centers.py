@@ -199,6 +199,7 @@ class CenterCluster(Cluster):
         wait_until(
             lambda: any(self.epoch(each) > than for each in centers),
             what=lambda: f"epoch above {than}\n{self.logs()}",
+            timed=True,
         )
         return monotonic_s()
 

@@ -44,7 +44,7 @@ FOREIGN_SETTINGS = ("ETCD_", "ETCDCTL_", "ZK_", "ZOO_")
 """Environment variables that would reconfigure a service unnoticed."""
 WAIT_S = 20.0
 """Longest wait for what must happen."""
-LOOK_S = 0.005
+LOOK_S, LOOK_MAX_S = 0.005, 0.04
 LOG_LINES_SHOWN = 30
 
 
@@ -53,19 +53,26 @@ class ServiceError(Exception):
 
 
 def wait_until(
-    holds: Callable[[], object], within_s: float = WAIT_S, what: str | Callable[[], str] = ""
+    holds: Callable[[], object],
+    within_s: float = WAIT_S,
+    what: str | Callable[[], str] = "",
+    *,
+    timed: bool = False,
 ) -> None:
     """Wait until `holds` returns true, checked every few milliseconds.
+
+    The pauses grow to a tenth of the time waited, because checks take CPU time from the processes
+    that are awaited. They stay short in a wait that is `timed` for a measurement.
 
     Raises:
         ServiceError: it did not within `within_s`; the text ends with `what`, or what that returns.
     """
-    until_s = time.monotonic() + within_s
+    began_s = time.monotonic()
     while not holds():
-        if time.monotonic() > until_s:
+        if (waited_s := time.monotonic() - began_s) > within_s:
             text = what if isinstance(what, str) else what()
             raise ServiceError(f"did not happen within {within_s:g} s: {text}")
-        time.sleep(LOOK_S)
+        time.sleep(LOOK_S if timed else min(max(LOOK_S, waited_s / 10), LOOK_MAX_S))
 
 
 def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:

@@ -11,6 +11,7 @@ import json
 import ssl
 import threading
 from dataclasses import dataclass
+from functools import cached_property
 
 import pytest
 from google.protobuf import descriptor_pool
@@ -190,7 +191,7 @@ class Way:
     protocol: str
     handler: str
 
-    @property
+    @cached_property
     def method(self):
         return getattr(self.site.client(self.protocol).stub(MESSAGES), self.handler)
 

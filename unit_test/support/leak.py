@@ -30,7 +30,7 @@ def open_files() -> dict[int, str]:
         return found
     for name in os.listdir(FD_FOLDER):
         with suppress(OSError):  # the descriptor that listed the folder is closed by now
-            found[int(name)] = os.readlink(FD_FOLDER / name)
+            found[int(name)] = os.readlink(f"{FD_FOLDER}/{name}")
     return found
 
 

@@ -133,5 +133,5 @@ class XdsClient(Process):
                 f"{self.kind} calls {names}, not only {seen}: {self.failed[-1:]}\n{self.log_tail()}"
             )
 
-        wait_until(all_answered, within_s, what)
+        wait_until(all_answered, within_s, what, timed=True)
         return monotonic_s()

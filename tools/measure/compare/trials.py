@@ -122,7 +122,9 @@ class Trial:
             since_s = time.monotonic()
             self._cluster.start()
             quorum = len(self._cluster.ids) // 2 + 1
-            wait_until(lambda: self._cluster.listening() >= quorum, FAULT_S, self._cluster.logs)
+            wait_until(
+                lambda: self._cluster.listening() >= quorum, FAULT_S, self._cluster.logs, timed=True
+            )
             self._subject.connect(self._cluster.ids)
             wrote = self._subject.first_write(self._cluster.ids, FAULT_S)
             add("start_ms", wrote.visible_s - since_s)
