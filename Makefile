@@ -7,10 +7,16 @@ PREFIX ?= /usr/local
 SEEDS  ?= 200
 # Processes that share a run of the tests, for two cores: most tests wait more than they compute.
 JOBS   ?= 4
-# Interpreters for `make test-all`; empty: one of each other supported version that is found.
+# Further interpreters for `make test-all` and `make dist`; empty: one of each other supported version.
 PYTHONS ?=
+OTHER_PYTHONS = $(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py))
 
-PLANE      = $(wildcard libevrpc/native/*.[ch])
+EXTRAS       = cli,crc,http,metrics,otel,snappy,sql,zk
+TEST_EXTRAS  = dev,$(EXTRAS)
+BENCH_EXTRAS = bench,gen,http
+
+BUILD      = setup.cfg setup.py pyproject.toml $(wildcard libevrpc/native/*.[ch])
+SUITE      = --ignore=unit_test/faults --ignore=unit_test/packages
 MYPY_PATHS = $(wildcard libevrpc center tools)
 RUFF_PATHS = $(wildcard libevrpc center samples tools unit_test)
 
@@ -29,23 +35,28 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-plane test-faults test-all test-old check fmt ladder bench sim services install clean python
+.PHONY: help demo test test-full test-plane test-faults test-dist test-all test-old check fmt docs dist \
+	ladder bench sim services install clean python
 
 help:
-	@echo 'make demo      three centers, three servers and a client, while centers and servers are killed'
-	@echo 'make test      the tests; COVERAGE=1: on the Python path, with the coverage gates'
-	@echo 'make test-plane  the data plane in C, also with sanitizers'
-	@echo 'make test-faults  centers on hosts of their own, cut off, frozen and flooded (as root)'
-	@echo 'make test-all  the tests without sockets on each other supported python (or PYTHONS=...)'
-	@echo 'make test-old  quick tests with the oldest allowed releases of the dependencies'
-	@echo 'make check     format, lint, types, import rules, generated files, names in the docs'
-	@echo 'make fmt       format the code'
-	@echo 'make ladder    processor time of a call with each feature, beside grpcio (in a venv of its own)'
-	@echo 'make bench     that, and calls per second under load beside other frameworks'
-	@echo 'make sim       simulated clusters: SEEDS=$(SEEDS)'
-	@echo 'make services  Debian packages and other programs that further tests need'
-	@echo 'make install   the program under PREFIX=$(PREFIX)'
-	@echo 'make clean     remove what was built'
+	@echo 'make demo         run a cluster under load, and kill its centers and servers'
+	@echo 'make test         run the tests, except those marked slow; COVERAGE=1 runs both kinds, with the coverage gates'
+	@echo 'make test-full    run the slow tests too, most of which start whole clusters'
+	@echo 'make test-plane   test the data plane in C, also with sanitizers'
+	@echo 'make test-faults  test centers that are cut off, frozen and flooded (as root)'
+	@echo 'make test-dist    install the wheel, the sdist and the last commit, and run the tutorial with each'
+	@echo 'make test-all     run the tests without sockets on each other supported Python (or PYTHONS=...)'
+	@echo 'make test-old     run quick tests with the oldest allowed releases of the dependencies'
+	@echo 'make check        check format, lint, types, imports, generated files and the names in the manual'
+	@echo 'make fmt          format the code'
+	@echo 'make docs         build the manual in site/'
+	@echo 'make dist         build the sdist and a manylinux wheel for each supported Python found, in dist/'
+	@echo 'make ladder       measure the CPU time of a call with each feature, beside grpcio'
+	@echo 'make bench        the same, then calls per second under load beside other frameworks'
+	@echo 'make sim          simulate SEEDS=$(SEEDS) clusters'
+	@echo 'make services     install the programs that further tests need (as root, on Debian)'
+	@echo 'make install      install the libevrpc program under PREFIX=$(PREFIX)'
+	@echo 'make clean        remove what was built'
 
 python:
 	@test -n '$(PYTHON)' || { \
@@ -56,13 +67,22 @@ python:
 	@'$(PYTHON)' -c 'import venv, ensurepip' 2>/dev/null || { \
 	  echo '$(PYTHON) lacks the venv module: on Debian, apt-get install python3-venv' >&2; exit 1; }
 
-$(STAMP): setup.cfg setup.py pyproject.toml $(PLANE) | python
+# $(call install,VENV,EXTRAS): make the venv if it is missing, and install the clone in it.
+install = { test -x $(1)/bin/python || '$(PYTHON)' -m venv $(1); } && \
+	$(1)/bin/python -m pip install --quiet --no-compile --editable '.[$(2)]'
+
+$(STAMP): $(BUILD) | python
 	@echo 'installing libevrpc and what its tests need in $(VENV): about a minute' >&2
-	@test -x $(BIN)/python || '$(PYTHON)' -m venv $(VENV)
-	@$(BIN)/python -m pip install --quiet --no-compile --editable '.[dev,cli,crc,grpc,http,metrics,otel,snappy,sql,zk]'
+	@$(call install,$(VENV),$(TEST_EXTRAS))
 	@touch $@
 
-demo: $(STAMP)
+# `make demo`, `make docs` and `make dist` install only the extra of their own name.
+$(VENV)/.for-%: $(BUILD) | python
+	@echo 'installing libevrpc and what make $* needs in $(VENV)' >&2
+	@$(call install,$(VENV),$*)
+	@touch $@
+
+demo: $(VENV)/.for-demo
 	@$(call need,tools/demo.py)
 	@$(BIN)/python tools/demo.py
 
@@ -71,11 +91,14 @@ $(VENV)/.collected: $(STAMP)
 	@$(BIN)/python -m pytest --collect-only >/dev/null || true  # the run itself reports errors
 	@touch $@
 
-test: $(VENV)/.collected
-	@$(if $(ARGS),,echo 'running the tests: about five minutes on two quiet cores' >&2)
+test: SUITE += $(if $(COVERAGE),,-m 'not slow')
+test: MINUTES = $(if $(COVERAGE),ten,five)
+test-full: MINUTES = ten
+test test-full: $(VENV)/.collected
+	@$(if $(ARGS),,echo 'running the tests: up to $(MINUTES) minutes on two quiet cores' >&2)
 	@$(if $(COVERAGE),$(BIN)/coverage erase)
 	@$(if $(COVERAGE),LIBEVRPC_PURE=1 $(BIN)/coverage run,$(BIN)/python) -m pytest -p tools.checks.coverage_gate \
-	  -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(or $(ARGS),--ignore=unit_test/faults)
+	  -n $(JOBS) --dist loadgroup --no-loadscope-reorder $(or $(ARGS),$(SUITE))
 
 test-plane: $(STAMP)
 	@tools/checks/test_plane.sh $(ARGS)
@@ -84,8 +107,11 @@ test-plane: $(STAMP)
 test-faults: $(STAMP)
 	@$(BIN)/python -m pytest unit_test/faults $(ARGS)
 
+test-dist: $(STAMP) dist
+	@$(BIN)/python -m pytest unit_test/packages $(ARGS)
+
 test-all: $(STAMP)
-	@tools/checks/test_all.sh "$(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py))" $(ARGS)
+	@tools/checks/test_all.sh "$(OTHER_PYTHONS)" $(ARGS)
 
 # Unlike test-all, this includes tests with sockets and processes: those use the dependencies.
 test-old: $(STAMP)
@@ -94,7 +120,8 @@ test-old: $(STAMP)
 	  $(or $(ARGS),$(addprefix unit_test/,balancing call center channel cli client cluster config \
 	    encoding lars observe protocols registry server net/test_tls.py net/test_tls_identities.py))
 
-check: $(STAMP)
+# mypy needs MkDocs, for the hook in tools/generate.
+check: $(STAMP) $(VENV)/.for-docs
 	$(BIN)/ruff format --check $(RUFF_PATHS)
 	$(BIN)/ruff check $(RUFF_PATHS)
 	$(BIN)/mypy $(MYPY_PATHS)
@@ -106,14 +133,21 @@ check: $(STAMP)
 	$(BIN)/python tools/generate/messages.py --check
 	$(BIN)/python tools/generate/settings.py --check
 	$(BIN)/python tools/checks/docs.py
+	$(BIN)/python tools/checks/api.py
 
 fmt: $(STAMP)
 	$(BIN)/ruff format $(RUFF_PATHS)
 	$(BIN)/ruff check --fix $(RUFF_PATHS)
 
-.venv-bench/.installed: setup.cfg setup.py $(PLANE) | python
-	@test -x .venv-bench/bin/python || '$(PYTHON)' -m venv .venv-bench
-	@.venv-bench/bin/python -m pip install --quiet --editable '.[bench,gen,grpc,http]'
+docs: $(VENV)/.for-docs
+	@$(BIN)/mkdocs build --strict
+	@echo 'open site/index.html'
+
+dist: $(VENV)/.for-dist
+	@tools/generate/packages.sh $(BIN) $(OTHER_PYTHONS)
+
+.venv-bench/.installed: $(BUILD) | python
+	@$(call install,.venv-bench,$(BENCH_EXTRAS))
 	@touch $@
 
 ladder: .venv-bench/.installed
@@ -133,11 +167,11 @@ services:
 # A venv of its own: no file of the system's Python is touched.
 install: python
 	'$(PYTHON)' -m venv '$(PREFIX)/lib/libevrpc'
-	'$(PREFIX)/lib/libevrpc/bin/python' -m pip install --quiet --upgrade '.[cli,crc,grpc,http,metrics,otel,snappy,sql,zk]'
+	'$(PREFIX)/lib/libevrpc/bin/python' -m pip install --quiet --upgrade '.[$(EXTRAS)]'
 	mkdir -p '$(PREFIX)/bin'
 	ln -sf ../lib/libevrpc/bin/libevrpc '$(PREFIX)/bin/libevrpc'
 
 clean:
-	rm -rf $(VENV) .venv-* build dist *.egg-info htmlcov .coverage* .pytest_cache .mypy_cache \
+	rm -rf $(VENV) .venv-* build dist site *.egg-info htmlcov .coverage* .pytest_cache .mypy_cache \
 	  .ruff_cache .hypothesis .import_linter_cache libevrpc/native/*.so
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +

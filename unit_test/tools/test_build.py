@@ -36,3 +36,11 @@ def test_make_announces_what_takes_long(target: str, tmp_path: Path) -> None:
     assert steps.index("installing") < steps.index("pip install")
     if target == "test":
         assert steps.index("minutes") < steps.index("pytest -p")
+
+
+def test_the_demo_installs_no_tool_of_the_tests(tmp_path: Path) -> None:
+    command = ["make", "--dry-run", "demo", f"VENV={tmp_path}"]
+    steps = subprocess.check_output(command, cwd=ROOT, text=True)
+    assert [line.split()[-1] for line in steps.splitlines() if "pip install" in line] == [
+        "'.[demo]'"
+    ]

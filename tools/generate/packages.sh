@@ -1,0 +1,34 @@
+#!/usr/bin/env bash
+# Build the sdist in dist/, and from it a manylinux wheel with the data plane for each interpreter.
+# Usage: tools/generate/packages.sh BIN [PYTHON ...]   (BIN: of a venv with the extra `dist`)
+set -euo pipefail
+bin=$(realpath --no-symlinks "$1")
+shift
+work=$(mktemp -d)
+trap 'rm -r "$work"' EXIT
+
+# Shows a command's output only if the command fails.
+quietly() { "$@" >"$work/log" 2>&1 || { cat "$work/log" >&2; return 1; }; }
+
+rm -rf dist
+quietly "$bin/python" -m build --sdist --outdir "$work/dist"
+for python in "$bin/python" "$@"; do
+  echo "building the wheel for $("$python" --version)" >&2
+  rm -rf "$work/wheel"
+  quietly "$python" -m venv --clear "$work/venv"
+  # The interpreter's own linker command would store its library folder in the extension (RUNPATH).
+  LDSHARED="${CC:-cc} -shared -s" quietly "$work/venv/bin/pip" wheel --verbose --no-deps \
+    --no-cache-dir --wheel-dir "$work/wheel" "$work"/dist/*.tar.gz
+  # The extension is optional, so a build succeeds without it.
+  [[ $("$python" -m zipfile --list "$work"/wheel/*.whl) = *native/_native.*.so* ]] || {
+    grep -iE 'error|failed' "$work/log" >&2 || true
+    echo "make dist: the data plane was not built; it needs a C compiler and the headers of $python" >&2
+    exit 1
+  }
+  # auditwheel refuses an extension that needs more than glibc 2.17, and looks for patchelf in PATH.
+  PATH=$bin:$PATH quietly auditwheel repair --plat "manylinux_2_17_$(uname -m)" \
+    --wheel-dir "$work/dist" "$work"/wheel/*.whl
+done
+quietly "$bin/twine" check --strict "$work"/dist/*
+mv "$work/dist" dist
+ls dist/*
