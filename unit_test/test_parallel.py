@@ -12,7 +12,7 @@ pytestmark = pytest.mark.live
 ROOT = Path(__file__).parents[1]
 
 
-def run_shared(folder: Path, processes: str, *runner: str, **environ: str) -> None:
+def run_shared(folder: Path, processes: str, *runner: str, **environ: str) -> str:
     """Run the tests in `folder` in processes that share them; `runner` starts pytest."""
     arguments = ["-q", "-n", processes, "--dist", "loadgroup", "--no-loadscope-reorder"]
     done = subprocess.run(
@@ -25,6 +25,7 @@ def run_shared(folder: Path, processes: str, *runner: str, **environ: str) -> No
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
 
 
 TOGETHER = """
@@ -119,3 +120,42 @@ def test_saving_time_neither_traces_programs_nor_disturbs_hypothesis(tmp_path: P
     (tmp_path / "pytest.ini").write_text("[pytest]\nmarkers = untraced\nfilterwarnings = error\n")
     (tmp_path / "test_quickened.py").write_text(QUICKENED)
     run_shared(tmp_path, "0", "-m", "coverage", "run", f"--rcfile={ROOT}/setup.cfg")
+
+
+LEFT_OUT = """
+import pytest
+
+from unit_test.support.services import require
+
+
+@pytest.mark.parametrize("program", ["etcd", "etcd", "go", ""])
+def test_with_a_program(program):
+    require(program)
+
+
+def test_of_another_machine():
+    pytest.skip("no IPv6")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", range(5))
+def test_slow(number):
+    raise AssertionError
+"""
+
+
+def test_a_run_says_what_it_left_out_and_which_commands_add_it(tmp_path: Path) -> None:
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["unit_test.support.skips"]\n')
+    options = "-m 'not slow' --ignore=unit_test/faults"
+    (tmp_path / "pytest.ini").write_text(f"[pytest]\nmarkers = slow\naddopts = {options}\n")
+    (tmp_path / "test_left_out.py").write_text(LEFT_OUT)
+    *lines, last = run_shared(tmp_path, "1").splitlines()
+    assert lines[-6:] == [
+        "   2 skipped, not installed: etcd",
+        "   1 skipped, not installed: go",
+        "   1 skipped, no IPv6",
+        "`sudo make services` installs the programs for 3 of these tests.",
+        "`make test-full` adds 5 slow tests.",
+        "`sudo make test-faults` runs unit_test/faults.",
+    ]
+    assert last.startswith("1 passed, 4 skipped")

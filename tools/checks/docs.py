@@ -32,6 +32,7 @@ SETTING = re.compile(r"([a-z]\w*) = [^(]*$")
 NAME = re.compile(r"[a-z]+(?:_[a-z]+)+")
 MODULE = re.compile(r"[\w/]+\.py")
 INI = re.compile(r"```ini\n(.*?)```", re.DOTALL)
+EXAMPLE = re.compile(r"```(?:python|console)\n(.*?)```", re.DOTALL)
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 FENCE = re.compile(r"^```.*?^```", re.DOTALL | re.MULTILINE)
 
@@ -41,11 +42,14 @@ FOREIGN_FLAGS = {
     *("--help", "--version"),  # of every program
     *("--python_out", "--pyi_out"),  # protoc
     *("--prefix", "--network", "--now"),  # etcdctl, docker, systemctl
+    *("--storage", "--web"),  # prometheus
 }
 FOREIGN_VARIABLES = {"SERVICE_HOST"}
 """Set by Kubernetes beside a service that is called libevrpc-server."""
-EXAMPLES = {"get_order", "long_name"}
-"""Names that pages make up."""
+EXAMPLES = {"get_count", "long_name"}
+"""Names that pages make up outside their examples."""
+METRIC = re.compile(r"^libevrpc_(?:server|center)_|_total$")
+"""The parts of a metric's name that are added when it is exported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +117,13 @@ def module_paths() -> set[str]:
 
 
 @cache
+def example_words() -> set[str]:
+    """Return the words and file names in the examples of all pages, which the tests run."""
+    code = "".join(block for page in pages() for block in EXAMPLE.findall(page.text))
+    return {*re.findall(r"\w+", code), *MODULE.findall(code), *EXAMPLES}
+
+
+@cache
 def settings() -> set[str]:
     """Return the settings of all roles, and the keys of setup.cfg."""
     keys = re.findall(r"^(\w+) =", (ROOT / "setup.cfg").read_text(), re.MULTILINE)
@@ -159,9 +170,11 @@ def wrong_in_page(page: Text) -> Iterator[str]:
     for found in SPAN.finditer(page.text):
         if (given := SETTING.match(found[1])) and given[1] not in settings():
             yield f"{page.place(found.start())}: no setting {given[1]}"
-        if MODULE.fullmatch(found[1]) and found[1] not in module_paths() | EXAMPLES:
+        if found[1] in example_words():
+            continue
+        if MODULE.fullmatch(found[1]) and found[1] not in module_paths():
             yield f"{page.place(found.start())}: no file {found[1]}"
-        if NAME.fullmatch(found[1]) and found[1] not in names() | EXAMPLES:
+        if NAME.fullmatch(found[1]) and names().isdisjoint({found[1], METRIC.sub("", found[1])}):
             yield f"{page.place(found.start())}: nothing in the source is called {found[1]}"
     for block in INI.finditer(page.text):
         for given in re.finditer(r"^(\w+) =", block[1], re.MULTILINE):

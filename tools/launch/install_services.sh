@@ -15,7 +15,8 @@ packages=(
   libzookeeper-mt-dev   # its registry
   golang-go             # TinyRPC's peer in Go: unit_test/interop/go (70 MB to load, 450 MB on disk)
   mariadb-server-core   # the database of Lars: unit_test/lars, tools/bench/lars.py
-  openssl               # the certificate of the tutorial: unit_test/docs
+  openssl               # the commands of the manual: unit_test/docs
+  curl
   iproute2              # networks of our own: unit_test/faults, tools/measure/faults.py
   iptables              # cuts between their hosts
   libfaketime           # wall clocks that jump: unit_test/faults/test_clock.py

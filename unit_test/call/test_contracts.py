@@ -242,7 +242,7 @@ def test_the_type_variables_of_a_contract_are_filled_in():
         RpcServer().add_object(libevrpc.service(types.new_class("Odd", (Pages[Line],)))())
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs type parameters")
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="needs the syntax of Python 3.12")
 def test_type_parameters_are_found_in_annotations_that_are_texts():
     exec("class Store[T]:\n def get(self) -> 'T': return {'item': 'a'}", names := {})
     kind = libevrpc.service(types.new_class("Lines", (names["Store"][Line],)))

@@ -9,15 +9,17 @@ import shutil
 import pytest
 
 from unit_test.support.manual import ROOT, TUTORIAL, Reader, blocks_of
+from unit_test.support.parallel import PATIENT_S
 from unit_test.support.services import require
 
-pytestmark = [pytest.mark.live, pytest.mark.slow]
+# Not marked slow, so that `make test` runs the manual, and with it whole clusters.
+pytestmark = [pytest.mark.live, pytest.mark.timeout(PATIENT_S)]
 
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text()
     for path in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 }
-OTHER_PROGRAMS = re.compile(r"\b(?:curl|openssl|prometheus|promtool)(?= )")
+OTHER_PROGRAMS = re.compile(r"^\$ (?:until )?(curl|openssl|prometheus) ", re.MULTILINE)
 
 
 def code_of(text, *languages):
@@ -47,7 +49,7 @@ def test_the_tutorial_works_and_its_programs_pass_strict_mypy(reader):
     for page in TUTORIAL:
         follow(reader, page)
     # mypy cannot follow the import hook of an editable install.
-    reader.run(f"MYPYPATH={ROOT} mypy --strict --follow-imports=silent .", "Success: ...")
+    reader.run(f"PYTHONPATH={ROOT} mypy --strict .", "Success: ...")
 
 
 def test_no_program_of_a_page_escapes_these_tests():
@@ -68,6 +70,7 @@ def test_no_program_of_a_page_escapes_these_tests():
         ("console\n$ printf 'one\\ntwo'\no...", "instead of 'o"),
         ("console\n$ false", "status 1"),
         ("python\n1 / 0", "ZeroDivisionError"),
+        ("python\ntry: pass\nexcept OSError as error: assert error.errno", "nothing was raised"),
     ],
 )
 def test_a_wrong_page_fails(block, complaint, reader):

@@ -27,7 +27,7 @@ from unit_test.support.rpc import WAIT_S, wait_until
 from unit_test.support.services import require
 from unit_test.support.streams import BLOCK, message
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 
 NAME = "rpc.example"
 PORTS_OF_THE_PAGE = (8080, 9001, 9002, 9003)

@@ -495,7 +495,7 @@ print(failures > 0, pool.can_run_loop(1))
 
 
 @needs_c
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="there, `with lock` allocates nothing")
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="locks of Python 3.14 allocate nothing")
 def test_an_allocation_that_fails_does_not_leave_the_workers_locked():
     pytest.importorskip("_testcapi")
     command = [sys.executable, "-c", POOL_SHORT_OF_MEMORY]

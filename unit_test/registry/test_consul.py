@@ -68,7 +68,7 @@ class ConsulHarness(Harness):
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ConsulAgent]:
     if not CONSUL:  # also where other services are required: Debian has no package
-        pytest.skip("not installed: consul; `make services` brings it where micromamba exists")
+        pytest.skip("not installed: consul (installing it needs micromamba)")
     made = ConsulAgent(tmp_path_factory.mktemp("consul"))
     yield made.start()
     made.kill()

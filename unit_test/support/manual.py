@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import itertools
 import os
@@ -59,6 +60,16 @@ def matches(shown: str, printed: str) -> bool:
     return bool(re.fullmatch(pattern, "".join(f"{x}\n" for x in printed.rstrip().splitlines())))
 
 
+def expecting_errors(program: str) -> str:
+    """Make a `try` fail if it raises nothing, where its handler asserts what was raised."""
+    tree = ast.parse(program)
+    for node in ast.walk(tree):
+        handlers = node.handlers if isinstance(node, ast.Try) else []
+        if any(isinstance(each, ast.Assert) for handler in handlers for each in handler.body):
+            node.orelse += ast.parse("raise AssertionError('nothing was raised')").body
+    return ast.unparse(tree)
+
+
 class Reader:
     """A shell in an empty folder, with the virtual environment of `python` activated."""
 
@@ -102,7 +113,7 @@ class Reader:
                 for command, output in COMMAND.findall(block.text):
                     self.run(command, output)
         if program:
-            (self.folder / "page.py").write_text(program)
+            (self.folder / "page.py").write_text(expecting_errors(program))
             self.run("python page.py >&2", "")
 
     def run(self, command: str, shown: str) -> None:

@@ -22,14 +22,16 @@ from launch.zookeeper import ZooKeeperCluster
 
 REQUIRED = "LIBEVRPC_TEST_SERVICES"
 """Set to `required` where a missing service is a failure, as in CI."""
+NOT_INSTALLED = "not installed: "
+"""Begins the reason of each test that `make services` would add."""
 
 
 def require(lacking: str) -> None:
     """Skip the test if a program is missing; fail it where services are required."""
     if lacking:
-        text = f"not installed: {lacking}; `make services` brings it"
+        text = f"{NOT_INSTALLED}{lacking}"
         if os.environ.get(REQUIRED) == "required":
-            pytest.fail(text, pytrace=False)
+            pytest.fail(f"{text}; run `make services`", pytrace=False)
         pytest.skip(text)
 
 

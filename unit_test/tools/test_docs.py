@@ -21,7 +21,7 @@ def faults(text: str) -> list[str]:
 @pytest.mark.parametrize(
     "text",
     [
-        "[calls](#calls), [limits](protocol.md#limits), [other](https://example.org/x#y)",
+        "[futures](#futures), [up](deploy.md#upgrade), [other](https://example.org/x#y)",
         "`tools/checks/docs.py`, README.md, `unit_test/support/`, /var/lib/libevrpc/center-1",
         "`drain_s = 2`, `drain_s`, LIBEVRPC_SERVER_THREADS, LIBEVRPC_SERVER_..., --log-level",
         "`make check`, which makes sure",
@@ -36,7 +36,7 @@ def test_what_exists_passes(text: str) -> None:
     ("text", "fault"),
     [
         ("\n[x](nowhere.md)", "8: broken link nowhere.md"),
-        ("[x](protocol.md#no-such-part)", "7: no heading for the link protocol.md#no-such-part"),
+        ("[x](errors.md#no-such-part)", "7: no heading for the link errors.md#no-such-part"),
         ("see `libevrpc/server/nowhere.py`.", "7: no file libevrpc/server/nowhere.py"),
         ("`role.py`, `nowhere.py`", "7: no file nowhere.py"),
         ("see docs/nowhere.md", "7: no file docs/nowhere.md"),
@@ -45,6 +45,10 @@ def test_what_exists_passes(text: str) -> None:
         ("`drain_millis`", "7: nothing in the source is called drain_millis"),
         ("\n```ini\n[server]\nthreds = 2\n```", "10: no setting threds"),
         ("libevrpc list --jsonn", "7: no program of ours has --jsonn"),
+        (
+            "`libevrpc_server_tea_total`",
+            "7: nothing in the source is called libevrpc_server_tea_total",
+        ),
         ("`make tea`", "7: no target `make tea`"),
     ],
 )

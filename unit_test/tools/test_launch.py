@@ -100,7 +100,7 @@ def test_an_observer_ends_when_any_of_its_threads_gets_sigterm(tmp_path, program
 def test_what_is_not_installed_is_left_out_or_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     services.require("")
     monkeypatch.delenv(services.REQUIRED, raising=False)
-    with pytest.raises(pytest.skip.Exception, match="not installed: java; `make services`"):
+    with pytest.raises(pytest.skip.Exception, match="not installed: java"):
         services.require("java")
     monkeypatch.setenv(services.REQUIRED, "required")
     with pytest.raises(pytest.fail.Exception, match="not installed: java"):

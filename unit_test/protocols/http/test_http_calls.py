@@ -439,7 +439,7 @@ def test_without_the_token_a_client_does_not_learn_which_methods_exist(
     assert answer.status in (204, 404, 405, 415)
 
 
-@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+@pytest.mark.skipif(shutil.which("curl") is None, reason="not installed: curl")
 def test_curl_calls_a_method(serve: Serve) -> None:
     serving = serve()
     run = subprocess.run(
@@ -453,7 +453,7 @@ def test_curl_calls_a_method(serve: Serve) -> None:
     assert run.stdout == b'{"response": "curl"}ok200'
 
 
-@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+@pytest.mark.skipif(shutil.which("curl") is None, reason="not installed: curl")
 def test_curl_sends_a_large_body_after_its_question(serve: Serve, tmp_path: Path) -> None:
     serving = serve()
     (tmp_path / "body").write_text(json.dumps({"request": "x" * 3_000_000}))

@@ -197,7 +197,7 @@ def test_without_the_protocol_http_there_are_no_pages(rpc_serve):
         assert peer.answer()[0] == 415
 
 
-@pytest.mark.skipif(not shutil.which("curl"), reason="needs curl")
+@pytest.mark.skipif(not shutil.which("curl"), reason="not installed: curl")
 @pytest.mark.parametrize(
     ("wires", "service", "version"),
     [("all", "kinds.Kinds", "2"), ("all", "Kinds", "1.1"), ("http", "kinds.Kinds", "1.1")],
