@@ -22,6 +22,8 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
 
+extra_css: [style.css]
+
 markdown_extensions:
   - pymdownx.highlight
   - pymdownx.superfences
@@ -55,7 +57,9 @@ plugins:
             show_source: false
 
 nav:
-  - Home: index.md
+  - Home:
+      - index.md
+      - howto/install.md
   - Tutorial:
       - tutorial/first-service.md
       - tutorial/cluster.md
@@ -85,12 +89,12 @@ nav:
           - howto/tokens.md
           - howto/center-keys.md
       - Operate a cluster:
-          - howto/install.md
           - howto/deploy.md
           - howto/steering.md
           - howto/monitoring.md
           - howto/change-centers.md
           - howto/troubleshoot.md
+          - howto/upgrade.md
           - howto/embed-center.md
           - howto/registries.md
           - howto/proxies.md
