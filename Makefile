@@ -6,7 +6,7 @@ STAMP  := $(VENV)/.installed
 PREFIX ?= /usr/local
 SEEDS  ?= 200
 # Processes that share a run of the tests, for two cores: most tests wait more than they compute.
-JOBS   ?= 4
+JOBS   ?= 6
 # Further interpreters for `make test-all` and `make dist`; empty: one of each other supported version.
 PYTHONS ?=
 OTHER_PYTHONS = $(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py))

@@ -16,7 +16,7 @@ from launch.process import Process
 from unit_test.support.net import free_ports
 from unit_test.support.rpc import WAIT_S, wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.slow]
 CALLERS = 8
 SERVER = """
 import sys, threading

@@ -403,6 +403,7 @@ def test_the_trace_ids_of_brpc_do_not_leave_the_fast_path(serve, detours):
 
 
 @pytest.mark.parametrize("inline", [True, False])
+@pytest.mark.slow
 def test_calls_leak_nothing(serve, inline):
     serving = serve(inline=inline, workers=1, inline_warn_s=WAIT_S)
     client = serving.client()

@@ -15,6 +15,7 @@ PEERS = ["C epoll echo", "libevrpc inline", "libevrpc workers", "libevrpc, its o
 
 
 @pytest.mark.live
+@pytest.mark.slow
 def test_peers_are_measured_and_drawn(tmp_path) -> None:
     command = [sys.executable, str(TOOLS / "bench" / "frameworks.py"), "--json", "--rounds", "1"]
     command += ["--cells", "b", "--seconds", "0.2", "--peers", "C epoll,libevrpc"]

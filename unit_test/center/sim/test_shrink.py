@@ -75,6 +75,7 @@ def test_the_printed_scenario_is_the_same_when_read_as_python() -> None:
     )
 
 
+@pytest.mark.slow
 def test_the_program_makes_the_seed_of_a_planted_bug_smaller(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
