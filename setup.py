@@ -1,10 +1,11 @@
-"""What setup.cfg has no option for: the optional data plane in C, and an empty build folder.
+"""What setup.cfg has no option for: the data plane in C, a description, an empty build folder.
 
 setuptools puts all of `build/lib` into a wheel, also modules that have long been renamed.
 """
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -33,5 +34,14 @@ class FreshBuild(build_py):
         super().run()
 
 
-# The data plane relies on the GIL.
-setup(cmdclass={"build_py": FreshBuild}, ext_modules=[] if "t" in sys.abiflags else [PLANE])
+def description() -> str:
+    """Return the README without its relative links, which would be dead on a package index."""
+    readme = Path("README.md").read_text(encoding="utf-8")
+    return re.sub(r"!?\[([^][]+)\]\([^():]+\)", r"\1", readme)
+
+
+setup(
+    cmdclass={"build_py": FreshBuild},
+    ext_modules=[] if "t" in sys.abiflags else [PLANE],  # the data plane relies on the GIL
+    long_description=description(),
+)

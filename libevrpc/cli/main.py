@@ -7,7 +7,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Sequence
-from pkgutil import resolve_name
+from importlib import import_module
 from typing import Protocol
 
 from libevrpc import __version__, native
@@ -68,10 +68,12 @@ def parser(first_word: str = "") -> Parser:
     for name, (place, about) in COMMANDS.items():
         if first_word in COMMANDS and first_word != name:
             continue
-        module: Command = resolve_name(f"libevrpc.cli.{place}")
+        module_name, _, attribute = place.partition(":")
+        module = import_module(f"libevrpc.cli.{module_name}")
+        command: Command = getattr(module, attribute) if attribute else module
         each = commands.add_parser(name, help=about, description=f"{about[0].upper()}{about[1:]}.")
-        module.add_arguments(each)
-        each.set_defaults(run=module.run)
+        command.add_arguments(each)
+        each.set_defaults(run=command.run)
     # Only for the help text: _run() hands the arguments of `center` to its own parser.
     commands.add_parser("center", help="run one center of a cluster", add_help=False)
     return made

@@ -440,9 +440,9 @@ class RpcClient(ClientBase):
                 dict.
             timeout_s: the timeout including retries; by default the client's.
             controller: carries metadata and attachments, and records the outcome.
-            key: calls with equal keys go to the same server while the set of servers is unchanged.
+            key: calls with equal keys go to the same server until servers or weights change.
             idempotent: whether it is safe to execute the call twice.
-            content_type: 1001 for msgpack or 1 for JSON. Protocols other than PRPC ignore it.
+            content_type: 1001 for msgpack or 1 for JSON. Only PRPC and gRPC use it.
             result: a type to convert the result to, such as `list[str]` or a dataclass.
             **keywords: the method's keyword arguments.
 

@@ -126,7 +126,7 @@ class StubMethod(MethodBase[Request, Response]):
             timeout_s: the timeout including retries; by default the client's.
             metadata: string metadata to send with the request.
             controller: carries metadata and attachments, and records the outcome.
-            key: calls with equal keys go to the same server while the set of servers is unchanged.
+            key: calls with equal keys go to the same server until servers or weights change.
             idempotent: whether it is safe to execute the call twice; by default as the `.proto`
                 file declares.
 

@@ -258,7 +258,7 @@ class ServerSettings(Settings):
     share_percent: float = rules.setting(
         0.0,
         "fixed percentage of its services' calls that the server receives, whatever the load."
-        " Calls with a key are not affected. With 0, the weight decides",
+        " Calls with a key follow a weight derived from it. With 0, the weight decides",
         0.0,
         100.0,
     )

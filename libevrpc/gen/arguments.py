@@ -87,7 +87,7 @@ class ServerArguments(TypedDict, total=False):
     stream_buffer_bytes_max: int | None
     """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc)."""
     share_percent: float | None
-    """Fixed percentage of its services' calls that the server receives, whatever the load. Calls with a key are not affected. With 0, the weight decides."""
+    """Fixed percentage of its services' calls that the server receives, whatever the load. Calls with a key follow a weight derived from it. With 0, the weight decides."""
     adapt_weight: bool | None
     """Let the centers adjust the server's weight to its load. If false, the weight is fixed, so load changes do not move its keys."""
     admins: str | Sequence[str] | None

@@ -87,7 +87,8 @@ class RpcServer:
     """Serves typed services, protobuf services and plain objects.
 
     Create a server and add services. Then call `run`, call `start` and `stop`, or use `with` or
-    `async with`. The server is thread-safe, and services can be added and removed while it runs.
+    `async with`. The server is thread-safe. With one process, services can be added and removed
+    while it runs.
 
     Arguments override the `LIBEVRPC_SERVER_*` environment variables, which override the ini file.
 
@@ -390,7 +391,7 @@ class RpcServer:
 
     @property
     def pages(self) -> Pages:
-        """The server's HTTP pages. You can add pages at any time."""
+        """The server's HTTP pages. With several processes, add pages before the start."""
         return self._pages
 
     # -- steering -----------------------------------------------------------------------

@@ -15,7 +15,7 @@ if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.cfg libevrpc/native/*.[ch] 
     .venv/bin/python tools/checks/oldest_releases.py "$version" >"$venv/constraints.txt"
   fi
   .venv/bin/uv pip install --quiet --python "$venv" --constraint "$venv/constraints.txt" \
-    --editable '.[dev,cli,crc,grpc,http,metrics,otel,snappy,sql,zk]' >&2
+    --editable '.[dev,cli,crc,http,metrics,otel,snappy,sql,zk]' >&2
   touch "$venv/.installed"
 fi
 echo "$PWD/$venv/bin/python"

@@ -33,9 +33,13 @@ def reader(tmp_path):
 
 
 def follow(reader, page):
-    programs = set(OTHER_PROGRAMS.findall(code_of(PAGES[page], "console")))
-    require(", ".join(sorted(name for name in programs if not shutil.which(name))))
-    reader.follow(PAGES[page])
+    """Follow a page up to the first block that needs a missing program, and skip the rest."""
+    text = PAGES[page]
+    for found in OTHER_PROGRAMS.finditer(text):
+        if not shutil.which(found[1]):
+            reader.follow(text[: found.start()])
+            require(found[1])
+    reader.follow(text)
 
 
 @pytest.mark.parametrize(

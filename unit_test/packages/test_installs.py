@@ -54,3 +54,10 @@ def test_the_wheel_has_every_file_of_the_packages_and_no_path_of_this_machine():
         (extension,) = (name for name in names if name.endswith(".so"))
         assert f"{sys.base_prefix}/lib".encode() not in wheel.read(extension)
     assert names - {extension} == {x for x in listed.split() if not x.endswith((".c", ".h"))}
+
+
+def test_the_description_has_no_link_into_the_clone():
+    with zipfile.ZipFile(built(WHEEL)) as wheel:
+        text = wheel.read(f"libevrpc-{__version__}.dist-info/METADATA").decode()
+    assert "The installation guide covers" in text
+    assert "](docs/" not in text

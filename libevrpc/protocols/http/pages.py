@@ -29,7 +29,7 @@ class MethodPage:
     """Answers an HTTP page by calling a method of the same server.
 
     Args:
-        service: the name of a plain object that the server serves.
+        service: the name of a typed service or plain object of the server.
         method: the name of the method to call.
         arguments: returns the method's positional arguments for a request, or raises `RpcError`.
         reply: returns the HTTP reply for a request and the method's result.
@@ -108,7 +108,7 @@ class Pages:
         Args:
             path: the percent-decoded path, with a leading slash and without a query.
             answers: the page for GET, or a mapping from HTTP method to page. A page is a
-                `MethodPage` or a function from `HttpRequest` to `HttpReply`. A function runs on an
+                `MethodPage` or a function from `HttpRequest` to `HttpReply`. A function runs on a
                 loop thread and must not block.
             public: serve the page without the token that the server may require.
 
