@@ -269,12 +269,13 @@ class Connection(ConnectionState):
 
     def on_eof(self) -> None:
         """End the connection: the server has closed it."""
-        error = self._reader.transport.read_error
-        if error is not None and error.errno == Errno.TLS:
-            self.end(CallFailure(Errno.TLS, f"{self.peer}: {error.strerror}", sent=True))
         self._end_by_server(Errno.EOF, f"{self.peer} closed the connection")
 
     def _end_by_server(self, errno: Errno, text: str) -> None:
+        # After a failed read, the reading thread and the loop both come here, in either order.
+        error = self._reader.transport.read_error
+        if error is not None and error.errno == Errno.TLS:
+            self.end(CallFailure(Errno.TLS, f"{self.peer}: {error.strerror}", sent=True))
         hint = "" if self.answered else self._engine.silence_hint
         self.end(CallFailure(errno, text + hint, sent=True))
 

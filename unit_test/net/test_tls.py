@@ -14,6 +14,7 @@ from launch.process import free_ports
 
 from center.embed import CenterNode
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer
+from libevrpc.channel.connection import Connection
 from libevrpc.cli.main import main
 from libevrpc.config.credentials import Reloading, read_tokens
 from unit_test.support.rpc import WAIT_S, wait_until
@@ -216,3 +217,11 @@ def test_a_changed_file_is_read_again_after_a_passing_failure(tmp_path, caplog):
 def test_a_misspelt_rule_does_not_leave_its_method_open():
     with pytest.raises(ConfigError, match="no method"):
         RpcServer(allow="Who.Name=admin, Who=*").add_object(Who())
+
+
+def test_a_refused_certificate_has_its_number_also_if_the_loop_ends_the_connection(
+    rpc_serve, pem, monkeypatch
+):
+    monkeypatch.setattr(Connection, "on_eof", lambda _: None)  # the reading thread comes too late
+    served = rpc_serve(Who(), tls_cert_file=pem(), tls_ca_file=pem.ca)
+    assert f"(1016): {served.address}: TLS: the server requires a certificate" in ask(served)
