@@ -118,7 +118,10 @@ class Host(RpcServer):
             if self.started or self._stopping():
                 raise ConfigError("ports are added before start()")
             if credentials.tls is not None and self._threads.tls is not None:
-                raise ConfigError("the settings have TLS for all ports: use add_insecure_port")
+                raise ConfigError(
+                    "the settings have TLS for all ports: use add_insecure_port, which they encrypt"
+                    " too, or keep your credentials with tls = off and registry_tls = required"
+                )
             return self._ports.add(address, credentials, self._adapters)
         except ConfigError as exc:
             raise RuntimeError(f"port {address} cannot be added: {exc}") from None

@@ -38,7 +38,8 @@ class TlsCheck:
     def _refuse(self, data: bytes) -> None:
         transport = self._session.transport
         text = "plaintext, and this port requires TLS: use https, or set tls_ca_file"
-        text += " (LIBEVRPC_CLIENT_TLS_CA_FILE; for a server that reports, in [server])"
+        text += " (LIBEVRPC_CLIENT_TLS_CA_FILE, or [client] in the file of --config;"
+        text += " a server that registers reads [server])"
         self._tls.warn(transport.peer, text)
         if refusal := connection_refusal(data, text):
             transport.send(refusal)

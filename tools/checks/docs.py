@@ -40,7 +40,7 @@ ADDING = {"add_argument", "addoption"}
 """Methods that give a program an option."""
 FOREIGN_FLAGS = {
     *("--help", "--version"),  # of every program
-    *("--python_out", "--pyi_out"),  # protoc
+    *("--python_out", "--pyi_out", "--grpc_python_out"),  # protoc
     *("--prefix", "--network", "--now"),  # etcdctl, docker, systemctl
     *("--storage", "--web"),  # prometheus
 }

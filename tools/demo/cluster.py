@@ -221,7 +221,7 @@ class Demo:
             process.first_line()
             self._states[f"server {number}"] = "running"
         self.await_settled("at the start")
-        self.screen.print_event(f"{SERVERS} servers report; every center serves the map of them")
+        self.screen.print_event(f"{SERVERS} servers have registered with the centers")
         self.load = self.stage.start_load(CALLS_PER_S, self.rng.randrange(1 << 30))
         self.observer.listen(lines_of(self.load))
 
@@ -256,9 +256,7 @@ class Demo:
         took_ms = (served_s - killed_s) * 1000.0
         self.findings.failovers_ms.append(took_ms)
         leads = self.find_leader()
-        self.screen.print_event(
-            f"  center {leads} leads; its epoch was served after {took_ms:.0f} ms"
-        )
+        self.screen.print_event(f"  center {leads} is the new leader after {took_ms:.0f} ms")
         self.rest(self.pace.repair_s)
         self.stage.start_center(leader)
         self.stage.centers[leader].first_line()
@@ -321,7 +319,7 @@ class Demo:
         dead_s = time.monotonic()
         self.leader = None
         self.screen.print_event(
-            "SIGKILL every center: the client has the map it holds", "bold yellow"
+            "SIGKILL every center: the client keeps its list of servers", "bold yellow"
         )
         before = self.observer.counted_at(dead_s).returned
         while True:
