@@ -43,13 +43,14 @@ FOREIGN_FLAGS = {
     *("--python_out", "--pyi_out", "--grpc_python_out"),  # protoc
     *("--prefix", "--network", "--now"),  # etcdctl, docker, systemctl
     *("--storage", "--web"),  # prometheus
+    "--fail",  # curl
 }
 FOREIGN_VARIABLES = {"SERVICE_HOST"}
 """Set by Kubernetes beside a service that is called libevrpc-server."""
 EXAMPLES = {"get_count", "long_name"}
 """Names that pages make up outside their examples."""
-METRIC = re.compile(r"^libevrpc_(?:server|center)_|_total$")
-"""The parts of a metric's name that are added when it is exported."""
+METRIC = re.compile(r"^libevrpc_(?:center_service_|server_connections_(\w+)_total)?")
+"""Matches the names of metrics, which the source puts together from parts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +175,7 @@ def wrong_in_page(page: Text) -> Iterator[str]:
             continue
         if MODULE.fullmatch(found[1]) and found[1] not in module_paths():
             yield f"{page.place(found.start())}: no file {found[1]}"
-        if NAME.fullmatch(found[1]) and names().isdisjoint({found[1], METRIC.sub("", found[1])}):
+        if NAME.fullmatch(found[1]) and names().isdisjoint({found[1], METRIC.sub(r"\1", found[1])}):
             yield f"{page.place(found.start())}: nothing in the source is called {found[1]}"
     for block in INI.finditer(page.text):
         for given in re.finditer(r"^(\w+) =", block[1], re.MULTILINE):
