@@ -31,7 +31,9 @@ markdown_extensions:
       permalink: true
 
 plugins:
-  - search
+  - search:
+      # Splitting at dots lets a search for RpcServer find the entry libevrpc.RpcServer.
+      separator: '[\s\-.,:()\[\]]+'
   - mkdocstrings:
       handlers:
         python:
