@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+import logging
+import os
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -28,6 +30,8 @@ __all__ = [
     "parse_centers_list",
     "read_centers_list",
 ]
+
+log = logging.getLogger(__name__)
 
 ID_MAX = 65535
 """Largest id of a center. The smallest is 1: in a status, 0 means no center."""
@@ -178,11 +182,16 @@ class CentersList:
 def default_path() -> Path:
     """Return `./centers_list` if it exists, and otherwise `/tmp/centers_list`.
 
+    Any user can create the second file, so a warning is logged if neither this user nor root owns
+    it.
+
     Raises:
         ConfigError: neither file exists.
     """
     for path in DEFAULT_PATHS:
         if path.exists():
+            if path == DEFAULT_PATHS[-1] and path.lstat().st_uid not in (0, os.geteuid()):
+                log.warning("%s belongs to another user; name a list with --centers-list", path)
             return path
     tried = " nor ".join(str(path) for path in DEFAULT_PATHS)
     raise ConfigError(f"no centers list: neither {tried} exists; name one with --centers-list")

@@ -45,7 +45,7 @@ from libevrpc.client.stubs import Stub
 from libevrpc.config.inifile import plain_value, unquoted
 from libevrpc.config.loading import parse_value
 from libevrpc.config.settings import ClientSettings, ServerSettings, rules_of
-from libevrpc.config.textfile import decode_text
+from libevrpc.config.textfile import cannot_read, decode_text
 from libevrpc.encoding.protobufs import message_class
 from libevrpc.errors import ConfigError, Errno, EvrpcError, RpcError, UsageError, with_article
 from libevrpc.registry.targets import parse_targets
@@ -120,7 +120,7 @@ class MprpcConfig:
         try:
             data = Path(path).read_bytes()
         except OSError as exc:
-            raise ConfigError(f"{path}: cannot read it: {exc.strerror or exc}") from None
+            raise ConfigError(f"{path}: {cannot_read(path, exc)}") from None
         if len(data) > FILE_BYTES_MAX:
             raise ConfigError(f"{path}: {len(data)} bytes, at most {FILE_BYTES_MAX} are possible")
         for number, line in enumerate(decode_text(data, str(path)).splitlines(), 1):

@@ -94,7 +94,8 @@ class SteerCommand:
             within_s = given.within or WAIT_S
             if (given.wait or given.within) and not wait_until_idle(read, within_s):
                 text = f"{given.address} is drained, but still has calls after {within_s:g} s"
-                text += f": {state.in_flight} in flight; clients of a fixed address ignore drains"
+                text += f": {state.in_flight} in flight. A drain does not end open streams,"
+                text += " and clients of a fixed address ignore drains"
                 raise RpcError(StatusCode.DEADLINE_EXCEEDED, text)
         self._print(state, given)
         return ExitStatus.OK

@@ -405,8 +405,9 @@ class RpcClient(ClientBase):
         Args:
             service: a class decorated with `libevrpc.service`.
             **options: `timeout_s`, `metadata`, `controller`, `key`, `idempotent` and `content_type`
-                apply to every call of the proxy; see `call`. Pass `name` if the server offers the
-                service under another name.
+                apply to every call of the proxy. `metadata` is a dict of strings to send, and
+                `call` describes the others. Pass `name` if the server offers the service under
+                another name.
 
         Raises:
             UsageError: the class is not a typed service, or has an unsupported annotation.

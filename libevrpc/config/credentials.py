@@ -17,7 +17,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Generic, TypeVar
 
-from libevrpc.config.textfile import decode_text
+from libevrpc.config.textfile import cannot_read, decode_text
 from libevrpc.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ def read_secrets(path: str | Path, what: str, *, comments: bool = False) -> list
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode)
             data = file.read(FILE_BYTES_MAX + 1)
     except OSError as exc:
-        raise ConfigError(f"{what} = {path}: cannot read it: {exc.strerror or exc}") from None
+        raise ConfigError(f"{what} = {path}: {cannot_read(path, exc)}") from None
     if mode & FORBIDDEN_MODE:
         raise ConfigError(
             f"{what} = {path}: others may read or write it (mode {mode:04o}); chmod 600 {path}"

@@ -30,7 +30,7 @@ TEST_PREFIX = f"{PREFIX}TEST_"
 """Start of the variables that only the project's tests read."""
 RULES_BY_METHOD = ("allow", "concurrency_max")
 WARNINGS_MAX = 100
-"""Most unknown variables that one process logs."""
+"""Most unknown variables that one process logs, and most files that it checks for a section."""
 
 AnySettings = TypeVar("AnySettings", bound=Settings)
 
@@ -48,7 +48,8 @@ def load_settings(
 
     Args:
         kind: the class of the settings, such as `ServerSettings`.
-        config: the path of an ini file. Its other sections are checked but not used.
+        config: the path of an ini file. Its other sections are checked but not used. A file that
+            has only other sections is logged as a warning, unless this process has read it before.
         arguments: values by name. None means "not given". A list may be a comma-separated string.
         environ: environment variables; by default those of this process. Variables that name no
             setting are logged once, as warnings, and otherwise ignored.
@@ -161,9 +162,27 @@ def _from_ini(kind: type[Settings], path: str | Path) -> tuple[dict[str, object]
                 parsed[key] = parse_value(KINDS[section], key, value.text)
             except ConfigError as exc:
                 raise ConfigError(f"{ini.path}:{value.line}: {exc}") from exc
+    _warn_of_missing_section(str(ini.path), kind.SECTION, ini.sections)
     own = ini.sections.get(kind.SECTION, {})
     places = {key: f"{ini.path}:{value.line}" for key, value in own.items()}
     return found.get(kind.SECTION, {}), places
+
+
+_checked_files: set[str] = set()
+
+
+def _warn_of_missing_section(path: str, section: str, sections: Collection[str]) -> None:
+    """Log that a file was written for another kind of program, such as a client's for a server.
+
+    Only a process's first use of the file is checked, because a server may pass its own file to
+    the clients that it creates.
+    """
+    if path in _checked_files or len(_checked_files) >= WARNINGS_MAX:
+        return
+    _checked_files.add(path)
+    if sections and section not in sections:
+        others = ", ".join(f"[{each}]" for each in sections)
+        log.warning("%s has no section [%s], only %s, so it sets nothing", path, section, others)
 
 
 def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySettings:

@@ -50,5 +50,13 @@ def read_text(path: str | Path) -> str:
     try:
         data = Path(path).read_bytes()
     except OSError as exc:
-        raise ConfigError(f"{path}: cannot read it: {exc.strerror or exc}") from exc
+        raise ConfigError(f"{path}: {cannot_read(path, exc)}") from exc
     return decode_text(data, str(path))
+
+
+def cannot_read(path: str | Path, error: OSError) -> str:
+    """Return why a file cannot be read, for an error message that names the file."""
+    text = f"cannot read it: {error.strerror or error}"
+    if isinstance(error, FileNotFoundError) and not Path(path).is_absolute():
+        return f"{text} (a relative path starts at the working folder)"
+    return text

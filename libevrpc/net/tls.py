@@ -19,6 +19,7 @@ from typing import IO, Any
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.config.credentials import Reloading
 from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated
 from libevrpc.observe.failures import Throttle
@@ -32,8 +33,8 @@ RECORD_BYTES = 16 * 1024
 HELLO = b"\x16\x03"
 """How a handshake record begins (RFC 8446, 5.1)."""
 _NO_TLS = (
-    "the server does not answer with TLS; is its tls_cert_file set? For centers without TLS, write"
-    " registry_tls = off"
+    "the server does not answer with TLS; is its tls_cert_file set? For a center, use the client"
+    " port and not the peer port, or write registry_tls = off if the centers have no TLS"
 )
 _CAUSES = {
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the server requires a certificate; set tls_cert_file",
@@ -417,6 +418,11 @@ def _load(
             f"{place}: {'the key is of another certificate' if mismatch else right}"
         ) from None
     except OSError as exc:
+        # OpenSSL does not say which of the files it could not read.
+        for name in ("tls_ca_file", "tls_cert_file", "tls_key_file"):
+            path = getattr(settings, name)
+            if path and (os.path.isdir(path) or not os.access(path, os.R_OK)):
+                raise ConfigError(f"{name} = {path}: {cannot_read(path, exc)}") from None
         raise ConfigError(f"{place}: cannot read it: {exc.strerror}") from None
     if protocol is ssl.PROTOCOL_TLS_CLIENT:
         if not issuers:

@@ -131,7 +131,10 @@ def _corrected(text: str, known: Mapping[str, TargetParser]) -> str:
     if colon and scheme.lower() in known and ":" in rest:
         return f"{scheme.lower()}://{rest.lstrip('/')}"
     parts = [part.strip() for part in text.split(",")]
-    return f"list://{','.join(parts)}" if len(parts) > 1 and all(map(_is_address, parts)) else ""
+    if len(parts) > 1 and all(map(_is_address, parts)):
+        listed = ",".join(parts)
+        return f"center://{listed} for centers, or list://{listed} for a client's fixed servers"
+    return ""
 
 
 def _is_address(text: str) -> bool:

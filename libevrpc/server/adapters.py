@@ -110,7 +110,8 @@ def open_adapters(names: Iterable[str], context: AdapterContext) -> tuple[Protoc
             if name in wanted:
                 needed = f"pip install 'libevrpc[{entry.needs}]'"
                 raise ConfigError(f"wires = {name}: {exc.name} is missing: {needed}") from exc
-            log.info("protocol %s is left out: %s is not installed", name, exc.name)
+            text = "protocol %s is left out: %s is not installed; the extra `%s` adds it"
+            log.info(text, name, exc.name, entry.needs)
     routes = next((each.routes for each in found if each.routes), None)
     # With both protocols, HTTP/2 serves the pages and calls of HTTP too.
     return tuple(_grpc(context, routes) if each.name == "grpc" else each for each in found)

@@ -671,10 +671,10 @@ class RpcServer:
         log.info("stopped")
 
     def run(self, *, started: Callable[[], object] | None = None) -> None:
-        """Start, serve until SIGTERM or SIGINT, then drain and stop. Call it on the main thread.
+        """Start, serve until SIGTERM or SIGINT, then finish the running calls and stop.
 
-        A second signal stops at once. The handlers of both signals are restored at the end. It
-        also returns once another thread or a handler has stopped the server.
+        Call it on the main thread. A second signal stops at once. The handlers of both signals are
+        restored at the end. It also returns once another thread or a handler stops the server.
 
         Args:
             started: called once the server serves and the signals are handled.

@@ -287,7 +287,7 @@ class Demo:
         self._states[f"server {number}"] = "draining"
         asked_s = time.monotonic()
         process.signal(signal.SIGTERM)
-        self.screen.print_event(f"SIGTERM server {number}: it drains", "bold yellow")
+        self.screen.print_event(f"SIGTERM server {number}: it stops gracefully", "bold yellow")
         status = process.wait()
         took_ms = (time.monotonic() - asked_s) * 1000.0
         self._states[f"server {number}"] = "stopped"

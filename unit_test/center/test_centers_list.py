@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 
@@ -180,6 +181,19 @@ def test_the_default_is_the_first_path_that_exists(
     assert default_path() == there
     here.touch()
     assert default_path() == here
+
+
+def test_a_list_of_another_user_in_the_shared_folder_is_logged(tmp_path, monkeypatch, caplog):
+    shared = tmp_path / "shared"
+    monkeypatch.setattr(centers_list, "DEFAULT_PATHS", (tmp_path / "own", shared))
+    shared.touch()
+    assert (default_path(), caplog.messages) == (shared, [])
+    if os.geteuid() == 0:
+        os.chown(shared, 12345, -1)
+    else:  # only root can give a file away
+        monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    assert default_path() == shared
+    assert "shared belongs to another user" in caplog.text
 
 
 @given(st.text(alphabet="01a:[].# \n\t7é", max_size=60))

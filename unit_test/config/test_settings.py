@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from libevrpc.balancing.balancers import BALANCERS
+from libevrpc.config import loading
 from libevrpc.config.loading import load_settings, parse_value
 from libevrpc.config.rules import BODY_BYTES_LEAST
 from libevrpc.config.settings import (
@@ -54,8 +55,20 @@ def test_one_file_may_serve_client_and_server(ini: Path) -> None:
     assert load_settings(ClientSettings, config=ini, environ={}).timeout_s == 2.0
 
 
-def test_a_file_without_the_section_changes_nothing(ini: Path) -> None:
-    assert load_settings(CenterSettings, config=ini, environ={}) == CenterSettings()
+def test_a_file_without_the_section_changes_nothing_and_is_logged_once(ini, caplog, monkeypatch):
+    monkeypatch.setattr(loading, "_checked_files", set())
+    for _ in range(2):
+        assert load_settings(CenterSettings, config=ini, environ={}) == CenterSettings()
+    (line,) = caplog.messages
+    assert "my.ini has no section [center], only [server], [client]" in line
+
+
+def test_an_empty_file_and_a_file_in_use_need_not_have_the_section(ini, caplog, monkeypatch):
+    monkeypatch.setattr(loading, "_checked_files", set())
+    (empty := ini.with_name("empty.ini")).touch()
+    for kind, path in ((ServerSettings, ini), (CenterSettings, ini), (ServerSettings, empty)):
+        load_settings(kind, config=path, environ={})
+    assert caplog.messages == []
 
 
 def test_the_environment_of_this_process_is_the_default(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -245,7 +245,8 @@ def test_tokens_and_access_rules_hold_for_generic_handlers(site, tmp_path):
     token = [("authorization", f"Bearer {'s' * 16}")]
     assert site.call(metadata=token)[0] == [b"shop"]
     assert site.status()[0] == "UNAUTHENTICATED"
-    assert site.status(method="/t.T/Admin", metadata=token)[0] == "PERMISSION_DENIED"
+    denied = site.status(method="/t.T/Admin", metadata=token)
+    assert denied[:2] == ("PERMISSION_DENIED", "shop may not call t.T.Admin")
     assert site.status(method="/t.T/%41dmin", metadata=token)[0] == "UNIMPLEMENTED"
 
 

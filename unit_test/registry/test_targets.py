@@ -167,7 +167,7 @@ def test_listed_address_may_carry_a_weight() -> None:
         ("center:c1:1,c2:1", r"did you mean center://c1:1,c2:1\?"),
         ("center:/c1:1/a.B", r"did you mean center://c1:1/a.B\?"),
         ("list:/a:1", r"did you mean list://a:1\?"),
-        ("a:1, b:2", r"did you mean list://a:1,b:2\?"),
+        ("a:1, b:2", "did you mean center://a:1,b:2 for centers, or list://a:1,b:2 for"),
         ("a:1,b", "'a:1,b': port '1,b' is not a number"),
         ("list://a:1;b:2", "separated by commas; write a:1,b:2$"),
         ("tcp://a:1", r"unknown scheme 'tcp' \(did you mean a:1\?\)"),

@@ -132,11 +132,13 @@ class CallPolicy:
     ) -> RpcError | None:
         """Return why the call of a caller with these names is refused; else it has its place."""
         callers = entry.callers
+        called: MethodEntry | Request = entry
         if entry.method == ANY_METHOD:  # the rules are for the method that the request names
-            callers = self._callers_of(request)
+            callers, called = self._callers_of(request), request
         if callers is not None and callers.isdisjoint(names):
             caller = next(iter(names), "a caller without an identity")
-            return RpcError(StatusCode.PERMISSION_DENIED, f"{caller} may not call {entry.label}")
+            text = f"{caller} may not call {called.service}.{called.method}"
+            return RpcError(StatusCode.PERMISSION_DENIED, text)
         offered = request.streams or UNARY
         if offered != entry.streams:
             text = f"{entry.label} has {_KINDS[entry.streams]},"
