@@ -219,5 +219,6 @@ class CenterCluster(Cluster):
             lambda: all(sorted(self.servers_at(each)) == wanted for each in self.running()),
             within_s,
             lambda: f"servers {wanted}\n{self.logs()}",
+            timed=True,
         )
         return monotonic_s()
