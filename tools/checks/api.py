@@ -18,6 +18,7 @@ from pathlib import Path
 from types import ModuleType
 
 PAGES = Path(__file__).resolve().parents[2] / "docs/reference/api"
+COMMENT = re.compile(r"<!--.*?-->", re.DOTALL)
 ENTRY = re.compile(r"^::: +(\S+)", re.MULTILINE)
 
 MODULES: dict[str, tuple[str, ...]] = {
@@ -39,6 +40,8 @@ MODULES: dict[str, tuple[str, ...]] = {
     "libevrpc.tinyrpc": (),
 }
 """The public modules and the names that they export. An empty tuple stands for `__all__`."""
+INTERNAL = {"libevrpc.clock", "libevrpc.errors", "libevrpc.native"}
+"""Modules directly below a public package that have an `__all__`, but are not for users."""
 
 
 @cache
@@ -75,15 +78,26 @@ def has_docstring(module: ModuleType, name: str) -> bool:
     )
 
 
+def exporting_children(package: ModuleType) -> Iterator[str]:
+    """Yield the modules directly below a package that define `__all__`, without importing them."""
+    for folder in map(Path, getattr(package, "__path__", ())):
+        for path in sorted([*folder.glob("[!_]*.py"), *folder.glob("*/__init__.py")]):
+            if re.search(r"^__all__\b", path.read_text(encoding="utf-8"), re.MULTILINE):
+                yield f"{package.__name__}.{path.relative_to(folder).parts[0].removesuffix('.py')}"
+
+
 def faults(modules: Mapping[str, tuple[str, ...]], pages: Path) -> Iterator[str]:
     """Yield a line for each missing entry, missing docstring and entry that names nothing."""
     entries = {
         entry: page.name
         for page in sorted(pages.glob("*.md"))
-        for entry in ENTRY.findall(page.read_text(encoding="utf-8"))
+        for entry in ENTRY.findall(COMMENT.sub("", page.read_text(encoding="utf-8")))
     }
     for path, names in modules.items():
         module = import_module(path)
+        for child in exporting_children(module):
+            if child not in modules and child not in INTERNAL:
+                yield f"{child}: exports names; add it to MODULES or INTERNAL in this check"
         for name in names or module.__all__:
             if f"{path}.{name}" not in entries:
                 yield f"{path}.{name}: no entry; add `::: {path}.{name}` to the API reference"

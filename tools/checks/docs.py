@@ -49,8 +49,8 @@ FOREIGN_VARIABLES = {"SERVICE_HOST"}
 """Set by Kubernetes beside a service that is called libevrpc-server."""
 EXAMPLES = {"get_count", "long_name"}
 """Names that pages make up outside their examples."""
-METRIC = re.compile(r"^libevrpc_(?:center_service_|server_connections_(\w+)_total)?")
-"""Matches the names of metrics, which the source puts together from parts."""
+MONITORS = ("center/monitor.py", "libevrpc/server/monitoring/monitor.py")
+"""The files that name the metrics, without their prefix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +108,17 @@ def names() -> set[str]:
     """Return every word of the shipped source."""
     files = (path for folder in SHIPPED for path in (ROOT / folder).rglob("*.p[yr]*"))
     return {word for path in files for word in re.findall(r"\w+", path.read_text(errors="ignore"))}
+
+
+@cache
+def metrics() -> set[str]:
+    """Return the names of metrics. A `{name}` in one stands for any string of the same file."""
+    found: set[str] = set()
+    for text in ((ROOT / path).read_text() for path in MONITORS):
+        strings = re.findall(r'"(\w+)"', text)
+        for pattern in re.findall(r'"((?:server|center)_[\w{}]+)"', text):
+            found |= {f"libevrpc_{pattern.format(name=each)}" for each in strings}
+    return found
 
 
 @cache
@@ -175,7 +186,7 @@ def wrong_in_page(page: Text) -> Iterator[str]:
             continue
         if MODULE.fullmatch(found[1]) and found[1] not in module_paths():
             yield f"{page.place(found.start())}: no file {found[1]}"
-        if NAME.fullmatch(found[1]) and names().isdisjoint({found[1], METRIC.sub(r"\1", found[1])}):
+        if NAME.fullmatch(found[1]) and found[1] not in names() and found[1] not in metrics():
             yield f"{page.place(found.start())}: nothing in the source is called {found[1]}"
     for block in INI.finditer(page.text):
         for given in re.finditer(r"^(\w+) =", block[1], re.MULTILINE):

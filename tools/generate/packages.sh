@@ -10,7 +10,6 @@ trap 'rm -r "$work"' EXIT
 # Shows a command's output only if the command fails.
 quietly() { "$@" >"$work/log" 2>&1 || { cat "$work/log" >&2; return 1; }; }
 
-rm -rf dist
 quietly "$bin/python" -m build --sdist --outdir "$work/dist"
 for python in "$bin/python" "$@"; do
   echo "building the wheel for $("$python" --version)" >&2
@@ -21,14 +20,19 @@ for python in "$bin/python" "$@"; do
     --no-cache-dir --wheel-dir "$work/wheel" "$work"/dist/*.tar.gz
   # The extension is optional, so a build succeeds without it.
   [[ $("$python" -m zipfile --list "$work"/wheel/*.whl) = *native/_native.*.so* ]] || {
-    grep -iE 'error|failed' "$work/log" >&2 || true
+    grep -iE 'error:|failed' "$work/log" >&2 || true
     echo "make dist: the data plane was not built; it needs a C compiler and the headers of $python" >&2
     exit 1
   }
   # auditwheel refuses an extension that needs more than glibc 2.17, and looks for patchelf in PATH.
   PATH=$bin:$PATH quietly auditwheel repair --plat "manylinux_2_17_$(uname -m)" \
-    --wheel-dir "$work/dist" "$work"/wheel/*.whl
+    --wheel-dir "$work/wheel/repaired" "$work"/wheel/*.whl
+  # Load the extension of the finished wheel, which needs no dependency.
+  quietly "$work/venv/bin/pip" install --no-deps --no-compile "$work"/wheel/repaired/*.whl
+  quietly "$work/venv/bin/python" -I -c 'import libevrpc.native._native'
+  mv "$work"/wheel/repaired/*.whl "$work/dist"
 done
 quietly "$bin/twine" check --strict "$work"/dist/*
+rm -rf dist
 mv "$work/dist" dist
 ls dist/*

@@ -17,8 +17,12 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(PATIENT_S)]
 
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text()
-    for path in sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
+    for path in sorted(
+        [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("samples/*/*.md")]
+    )
 }
+RUN = {"python", "console"}
+NOT_RUN = {"diff", "dockerfile", "haproxy", "ini", "json", "nginx", "proto", "sh", "text", "yaml"}
 OTHER_PROGRAMS = re.compile(r"^\$ (?:until )?(curl|openssl|prometheus) ", re.MULTILINE)
 
 
@@ -43,7 +47,7 @@ def follow(reader, page):
 
 
 @pytest.mark.parametrize(
-    "page", [x for x in PAGES if x not in TUTORIAL and code_of(PAGES[x], "python", "console")]
+    "page", [x for x in PAGES if x not in TUTORIAL and code_of(PAGES[x], *RUN)]
 )
 def test_a_page_works_as_it_stands(page, reader):
     follow(reader, page)
@@ -58,8 +62,12 @@ def test_the_tutorial_works_and_its_programs_pass_strict_mypy(reader):
 
 def test_no_program_of_a_page_escapes_these_tests():
     for page, text in PAGES.items():
-        assert not re.search(r"^(?:[ >]+```|```(?:py|python.+|pycon|console.+)$)", text, re.M), page
-        for block in blocks_of(text):
+        blocks = blocks_of(text)
+        fences = re.findall(r"^[ >]*(?:```|~~~)", text, re.M)
+        assert len(fences) == 2 * len(blocks), f"{page} has a block that the tests cannot read"
+        for block in blocks:
+            assert block.language in RUN | NOT_RUN, f"{page}: unknown language {block.language!r}"
+            assert block.language in RUN or not block.text.startswith("$ "), f"{page}: use console"
             if block.language == "python" and block.file_name:
                 name = block.file_name.removesuffix(".py")
                 started = re.search(rf"\b{name}(?:\.py|:\w)", code_of(text, "console"))

@@ -23,6 +23,8 @@ UNDOCUMENTED = "kiosk.Item: no docstring"
         ("Item: int = 1\n'An item.'", ENTRY, ""),
         ("class Ware:\n    'Holds an item.'\nItem = Ware", ENTRY, ""),
         (ITEM, "", "kiosk.Item: no entry"),
+        (ITEM, f"<!--\n{ENTRY}-->", "kiosk.Item: no entry"),
+        (f"{ITEM}\n__all__ = ['Item']", ENTRY, "kiosk.stock: exports names"),
         (ITEM, "::: kiosk.stock.Item", "kiosk.Item: no entry"),
         (ITEM, ENTRY + "::: kiosk.Gone", "page.md: the entry kiosk.Gone names nothing"),
         (ITEM, ENTRY + "::: no_kiosk.Item", "page.md: the entry no_kiosk.Item names nothing"),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import configparser
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -44,3 +46,5 @@ def test_the_demo_installs_no_tool_of_the_tests(tmp_path: Path) -> None:
     assert [line.split()[-1] for line in steps.splitlines() if "pip install" in line] == [
         "'.[demo]'"
     ]
+    (setup := configparser.ConfigParser()).read(ROOT / "setup.cfg")
+    assert re.findall(r"^[\w-]+", setup["options.extras_require"]["demo"], re.M) == ["rich"]

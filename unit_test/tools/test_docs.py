@@ -49,6 +49,7 @@ def test_what_exists_passes(text: str) -> None:
             "`libevrpc_server_tea_total`",
             "7: nothing in the source is called libevrpc_server_tea_total",
         ),
+        ("`libevrpc_drain_s`", "7: nothing in the source is called libevrpc_drain_s"),
         ("`make tea`", "7: no target `make tea`"),
     ],
 )
