@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import logging
 import math
+import sys
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -23,6 +25,13 @@ class Parser(argparse.ArgumentParser):
             UsageError: always.
         """
         raise UsageError(f"{message}; see {self.prog} --help")
+
+
+def start_logging(given: argparse.Namespace, form: str = logging.BASIC_FORMAT) -> None:
+    """Log to standard error at the level of `--log-level`, for a command that keeps running."""
+    logging.basicConfig(level=given.log_level.upper(), stream=sys.stderr, format=form)
+    # The handler that `main` has added would print each warning about settings a second time.
+    logging.getLogger("libevrpc.config.loading").handlers.clear()
 
 
 def add_client_arguments(parser: argparse.ArgumentParser) -> None:

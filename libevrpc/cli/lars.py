@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from libevrpc.cli.arguments import add_log_level
+from libevrpc.cli.arguments import add_log_level, start_logging
 from libevrpc.cli.output import ExitStatus
 from libevrpc.config.settings import KINDS, rules_of
 
@@ -62,7 +62,7 @@ class Serve:
             ConfigError: a setting is wrong, or the port is in use.
         """
         form = "%(asctime)s %(levelname)s %(message)s"
-        logging.basicConfig(level=given.log_level.upper(), stream=sys.stderr, format=form)
+        start_logging(given, form)
         kind = getattr(import_module("libevrpc.lars"), self.class_name)
         settings = {name: getattr(given, name) for name in self._settings().values()}
         service: Service = kind(config=given.config, **settings)

@@ -82,8 +82,8 @@ def parser(first_word: str = "") -> Parser:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command; return the exit status."""
     words = sys.argv[1:] if arguments is None else list(arguments)
-    # Errors are printed below, so the library's log stays silent; only the warning about a
-    # misspelled environment variable appears nowhere else.
+    # Errors are printed below, so the library's log stays silent; only the warnings about a
+    # misspelled environment variable or a missing ini section appear nowhere else.
     logging.getLogger("libevrpc").addHandler(logging.NullHandler())
     if logging.lastResort is not None:
         logging.getLogger("libevrpc.config.loading").addHandler(logging.lastResort)

@@ -8,7 +8,6 @@ import hashlib
 import logging
 import os
 import socket
-import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -18,7 +17,7 @@ from urllib.parse import quote, urlsplit
 
 from libevrpc import RpcClient
 from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
-from libevrpc.cli.arguments import add_log_level, seconds
+from libevrpc.cli.arguments import add_log_level, seconds, start_logging
 from libevrpc.cli.output import ExitStatus
 from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import ServerSettings
@@ -92,7 +91,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
     registration = Registration(settings, endpoint.address, None)
     offers, lock = dict.fromkeys(services), threading.Lock()
     form = "%(asctime)s %(levelname)s %(name)s: %(message)s"
-    logging.basicConfig(level=given.log_level.upper(), stream=sys.stderr, format=form)
+    start_logging(given, form)
 
     def announce() -> None:
         with lock:  # so that the last change is sent last, and none after the withdrawal

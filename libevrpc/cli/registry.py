@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import argparse
-import logging
-import sys
 
-from libevrpc.cli.arguments import add_log_level, positive_count
+from libevrpc.cli.arguments import add_log_level, positive_count, start_logging
 from libevrpc.cli.output import ExitStatus
 from libevrpc.server.http_registry import EXPIRY_S, SERVERS_MAX, HttpRegistry
 from libevrpc.server.server import RpcServer
@@ -61,7 +59,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
         ConfigError: an argument is wrong, the port is in use, or --state names a file of another
             program.
     """
-    logging.basicConfig(level=given.log_level.upper(), stream=sys.stderr)
+    start_logging(given)
     server = RpcServer(
         given.listen,
         token_file=given.token_file,

@@ -8,7 +8,6 @@ import fcntl
 import functools
 import importlib
 import inspect
-import logging
 import os
 import select
 import signal
@@ -19,7 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from libevrpc.cli.arguments import add_log_level
+from libevrpc.cli.arguments import add_log_level, start_logging
 from libevrpc.cli.output import ExitStatus, print_line
 from libevrpc.config.inifile import nearest
 from libevrpc.config.loading import load_settings, parse_value
@@ -89,8 +88,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
         found = [each for target in given.targets for each in _load(target)]
         # Only now, so that a program's own set-up of logging counts.
         form = "%(asctime)s %(levelname)s %(name)s: %(message)s"
-        logging.basicConfig(level=given.log_level.upper(), stream=sys.stderr, format=form)
-        logging.getLogger("libevrpc.config.loading").handlers.clear()
+        start_logging(given, form)
         server = _server_for(found, given.config, settings)
         server.run(started=lambda: print(f"listening on {server.address}", flush=True))
     except Exception as exc:

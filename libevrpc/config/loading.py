@@ -49,7 +49,7 @@ def load_settings(
     Args:
         kind: the class of the settings, such as `ServerSettings`.
         config: the path of an ini file. Its other sections are checked but not used. A file that
-            has only other sections is logged as a warning, unless this process has read it before.
+            has only other sections is logged once, as a warning.
         arguments: values by name. None means "not given". A list may be a comma-separated string.
         environ: environment variables; by default those of this process. Variables that name no
             setting are logged once, as warnings, and otherwise ignored.
@@ -168,21 +168,23 @@ def _from_ini(kind: type[Settings], path: str | Path) -> tuple[dict[str, object]
     return found.get(kind.SECTION, {}), places
 
 
-_checked_files: set[str] = set()
+_checked: set[tuple[str, str]] = set()
+"""The paths of the files that this process has read, each with the section that it used."""
 
 
 def _warn_of_missing_section(path: str, section: str, sections: Collection[str]) -> None:
     """Log that a file was written for another kind of program, such as a client's for a server.
 
-    Only a process's first use of the file is checked, because a server may pass its own file to
-    the clients that it creates.
+    A file that is already in use needs no `[client]` section, because servers pass their own file
+    to the clients that they create.
     """
-    if path in _checked_files or len(_checked_files) >= WARNINGS_MAX:
+    if (path, section) in _checked or len(_checked) >= WARNINGS_MAX:
         return
-    _checked_files.add(path)
-    if sections and section not in sections:
+    passed_on = section == "client" and any((path, each) in _checked for each in KINDS)
+    _checked.add((path, section))
+    if sections and section not in sections and not passed_on:
         others = ", ".join(f"[{each}]" for each in sections)
-        log.warning("%s has no section [%s], only %s, so it sets nothing", path, section, others)
+        log.warning("%s has no section [%s], only %s", path, section, others)
 
 
 def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySettings:

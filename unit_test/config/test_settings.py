@@ -55,20 +55,26 @@ def test_one_file_may_serve_client_and_server(ini: Path) -> None:
     assert load_settings(ClientSettings, config=ini, environ={}).timeout_s == 2.0
 
 
-def test_a_file_without_the_section_changes_nothing_and_is_logged_once(ini, caplog, monkeypatch):
-    monkeypatch.setattr(loading, "_checked_files", set())
-    for _ in range(2):
-        assert load_settings(CenterSettings, config=ini, environ={}) == CenterSettings()
-    (line,) = caplog.messages
-    assert "my.ini has no section [center], only [server], [client]" in line
+def test_a_file_without_the_section_changes_nothing(ini: Path) -> None:
+    assert load_settings(CenterSettings, config=ini, environ={}) == CenterSettings()
 
 
-def test_an_empty_file_and_a_file_in_use_need_not_have_the_section(ini, caplog, monkeypatch):
-    monkeypatch.setattr(loading, "_checked_files", set())
-    (empty := ini.with_name("empty.ini")).touch()
-    for kind, path in ((ServerSettings, ini), (CenterSettings, ini), (ServerSettings, empty)):
-        load_settings(kind, config=path, environ={})
-    assert caplog.messages == []
+@pytest.mark.parametrize(
+    ("text", "readers", "logged"),
+    [
+        ("[client]", "server server", ["[server], only [client]"]),
+        ("[client]", "client server", ["[server], only [client]"]),
+        ("[server]\n[center]", "client", ["[client], only [server], [center]"]),
+        ("[server]", "server client", []),
+        ("", "server", []),
+    ],
+)
+def test_a_missing_section_is_logged_once(text, readers, logged, ini, caplog, monkeypatch):
+    monkeypatch.setattr(loading, "_checked", set())
+    ini.write_text(text)
+    for section in readers.split():
+        load_settings(KINDS[section], config=ini, environ={})
+    assert caplog.messages == [f"{ini} has no section {each}" for each in logged]
 
 
 def test_the_environment_of_this_process_is_the_default(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 
 from libevrpc.config import loading
@@ -73,3 +76,12 @@ def test_the_number_of_warnings_is_limited(caplog: pytest.LogCaptureFixture) -> 
     names = [f"LIBEVRPC_NONSENSE_{number}" for number in range(WARNINGS_MAX + 5)]
     assert len(warned(caplog, *names)) == WARNINGS_MAX
     assert warned(caplog, "LIBEVRPC_TIMEOUT") == []
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("command", ["agent", "registry"])
+def test_a_command_with_a_log_prints_the_warning_once(command, monkeypatch):
+    monkeypatch.setenv("LIBEVRPC_QQQQ", "1")
+    words = [sys.executable, "-m", "libevrpc.cli", command, "--listen", "no-port"]
+    done = subprocess.run(words, capture_output=True, text=True, check=False)
+    assert done.stderr.count("LIBEVRPC_QQQQ is no setting") == 1
