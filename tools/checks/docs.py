@@ -51,6 +51,11 @@ EXAMPLES = {"get_count", "long_name"}
 """Names that pages make up outside their examples."""
 MONITORS = ("center/monitor.py", "libevrpc/server/monitoring/monitor.py")
 """The files that name the metrics, without their prefix."""
+COMPOSED_METRICS = (
+    *(f"center_service_{x}" for x in ("calls_per_second", "errors_per_second", "clients")),
+    *(f"server_connections_{x}_total" for x in ("accepted", "overflowed", "timed_out")),
+)
+"""The metrics whose names those files put together from parts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,13 +117,10 @@ def names() -> set[str]:
 
 @cache
 def metrics() -> set[str]:
-    """Return the names of metrics. A `{name}` in one stands for any string of the same file."""
-    found: set[str] = set()
-    for text in ((ROOT / path).read_text() for path in MONITORS):
-        strings = re.findall(r'"(\w+)"', text)
-        for pattern in re.findall(r'"((?:server|center)_[\w{}]+)"', text):
-            found |= {f"libevrpc_{pattern.format(name=each)}" for each in strings}
-    return found
+    """Return the full names of the metrics of servers and centers."""
+    source = "".join((ROOT / path).read_text() for path in MONITORS)
+    found = re.findall(r'"((?:server|center)_\w+)"', source)
+    return {f"libevrpc_{name}" for name in (*found, *COMPOSED_METRICS)}
 
 
 @cache

@@ -233,5 +233,5 @@ class Stage(CenterCluster):
                 self.report(at, address)
             return not missing
 
-        wait_until(seen, what=f"{address} at {seen_by}\n{self.logs()}")
+        wait_until(seen, what=f"{address} at {seen_by}\n{self.logs()}", timed=True)
         return monotonic_s()
