@@ -69,10 +69,11 @@ def test_every_server_gets_its_share(trio: Trio, balancer: str) -> None:
 
 
 def test_equal_keys_go_to_one_server(trio: Trio) -> None:
+    # The ring depends on the ports and is uneven: 30 keys miss a server in one of 2,000 runs.
     with RpcClient(target(trio)) as client:
         owners = {
             key: {client.call("Named.who", key=key) for _ in range(5)}
-            for key in map(str, range(30))
+            for key in map(str, range(200))
         }
     assert all(len(each) == 1 for each in owners.values())
     assert len(set.union(*owners.values())) == 3

@@ -220,7 +220,7 @@ def test_a_request_that_was_not_received_goes_to_another_server(wire: str, balan
     try:
         with RpcClient(target, wire=wire, balancer=balancer) as client:
             echo = client.stub(ECHO).Echo
-            for number in range(30):
+            for number in range(100):  # enough keys to reach both servers on an uneven ring
                 assert echo(request(str(number)), key=str(number)).response == str(number)
     finally:
         for server in servers:

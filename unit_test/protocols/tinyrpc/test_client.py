@@ -372,7 +372,7 @@ def test_every_balancer_works_with_this_protocol(balancer: str) -> None:
     target = f"list://{dead_address()}," + ",".join(each.address for each in servers)
     try:
         with RpcClient(target, wire="tinyrpc", balancer=balancer) as client:
-            for n in range(30):
+            for n in range(100):  # enough keys to reach both servers on an uneven ring
                 assert client.call("Foo.Sum", Args(n, 1), result=int, key=str(n)) == n + 1
     finally:
         for server in servers:
