@@ -1,4 +1,4 @@
-"""Measure the assignment of slots to servers: time, lookups per second, size of the map.
+"""Measure the assignment of slots to servers: time, lookups per second, size of the map, balance.
 
 python tools/bench/assignment.py [--json]
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import json
 import time
+from collections import Counter
 from collections.abc import Callable
 
 from center.core.assignment import Assigned, assign, slots_for
@@ -51,7 +52,16 @@ def measure(count: int) -> dict[str, float]:
         "remove_ms": best_ms(lambda: assign(first, weights_of(range(1, count))), forget),
         "lookups_per_s": lookups_per_s(first),
         "map_bytes": len(ClusterMap("c" * 32, 1, 1, entries, (table,)).encode()),
+        "peak_to_mean": peak_to_mean(first, first.owners),
+        "peak_to_mean_without_centers": peak_to_mean(first, None),
     }
+
+
+def peak_to_mean(assigned: Assigned, owners: bytes | None) -> float:
+    """Return the most slots that one server owns, divided by the mean."""
+    table = SlotTable([parse_endpoint(text) for text in assigned.addresses], owners)
+    counts = Counter(table.owner(slot).address for slot in range(len(table)))
+    return round(max(counts.values()) * len(table.members) / len(table), 2)
 
 
 def lookups_per_s(assigned: Assigned) -> int:
