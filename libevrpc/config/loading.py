@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar, get_type_hints
 
+from libevrpc import compat
 from libevrpc.config.inifile import nearest, plain_value, read_ini, unquoted
 from libevrpc.config.rules import KIB, MIB, MisfitError, require
 from libevrpc.config.settings import KINDS, Settings, rules_of
@@ -57,6 +58,7 @@ def load_settings(
     Raises:
         ConfigError: a value is invalid. The message says where it was set and what is expected.
     """
+    compat.like_0_1()  # a wrong value must stop the start, not a later call
     in_file, places = _from_ini(kind, config) if config is not None else ({}, {})
     environ = os.environ if environ is None else environ
     warn_of_unknown_variables(environ, {name: rules_of(each) for name, each in KINDS.items()})
@@ -349,7 +351,7 @@ def warn_of_unknown_variables(
         upper = variable.upper()
         if not upper.startswith(PREFIX) or variable.startswith((TEST_PREFIX, f"{PREFIX}PURE")):
             continue
-        if _PLATFORM.search(upper):
+        if variable == compat.VARIABLE or _PLATFORM.search(upper):
             continue
         section, _, name = variable.removeprefix(PREFIX).partition("_")
         if variable == upper and name.lower() in known.get(section.lower(), ()):
