@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from contextvars import ContextVar
+from threading import get_ident
 from typing import Any
 
 from libevrpc.errors import RpcError
@@ -33,6 +34,22 @@ class detached:  # noqa: N801 - used like a function, as `contextlib.suppress` i
         _detached.reset(self._token)
 
 
+def confined_to_thread(handler: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a handler from which other threads inherit only where they did in 0.1.0.
+
+    That was in async handlers and streams, and under interceptors, limits or access rules.
+    """
+
+    def confined(*arguments: Any) -> Any:
+        if (scope := current_scope()) is not None and (call := scope.call) is not None:
+            entry = call.entry
+            if entry.around is None and entry.limiter is None and entry.callers is None:
+                scope.thread = get_ident()
+        return handler(*arguments)
+
+    return confined
+
+
 class CallScope:
     """Connects the calls that a handler makes with the call that it serves. Thread-safe.
 
@@ -41,16 +58,18 @@ class CallScope:
 
     Attributes:
         call: the `ServerCall`; None once the handler has returned and no deferred reply is pending.
+        thread: the only thread whose calls inherit anything; 0: any. See `confined_to_thread`.
     """
 
     __slots__ = ("__dict__", "call")
 
     call: Any
+    thread = 0
     _cancelled: tuple[RpcError, bool] | None = None
 
     def inherited(self) -> tuple[float | None, Mapping[str, str]]:
         """Return the deadline for a call made now, None if it inherits none, and the metadata."""
-        if (call := self.call) is None:
+        if (call := self.call) is None or (self.thread and self.thread != get_ident()):
             return None, {}
         follows = _detached.get() is not self and call.awaited
         return call.deadline_s if follows else None, call.request.user_fields or {}

@@ -17,7 +17,7 @@ from typing import Any
 from google.protobuf import json_format
 from google.protobuf.descriptor import MethodDescriptor
 
-from libevrpc import CallFuture, ClientController, RpcClient, StreamCall, StubMethod
+from libevrpc import CallFuture, ClientController, RpcClient, StreamCall, StubMethod, compat
 from libevrpc.cli.arguments import add_method_arguments, open_client
 from libevrpc.cli.descriptions import (
     compiled_service,
@@ -76,7 +76,8 @@ def run(given: argparse.Namespace) -> ExitStatus:
             return ExitStatus.OK
         response = prepared.bind(client).wait(controller=controller)
     print_json(prepared.to_json(response), given.json)
-    if sys.stderr is not None and sys.stderr.isatty() and _has_bytes(response):
+    on_terminal = sys.stderr is not None and sys.stderr.isatty()
+    if on_terminal and _has_bytes(response) and not compat.like_0_1():
         print_line(_BYTES_NOTE, sys.stderr)
     return ExitStatus.OK
 
@@ -248,7 +249,7 @@ def _object_call(service: ServiceDescription, method: MethodDescription, data: A
             f"-d for {name}: an argument called {reserved[0]!r} cannot be given by name; write an"
             " array of all arguments"
         )
-    if method.takes_base64:
+    if method.takes_base64 and not compat.like_0_1():
         named[BASE64_KEY] = True
     content_type = ContentType.JSON if service.typed else ContentType.MSGPACK
     return ObjectCall(name, positional, named, method.streams_responses, content_type)

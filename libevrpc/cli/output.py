@@ -11,6 +11,7 @@ from enum import IntEnum
 from io import TextIOWrapper
 from typing import Any, TextIO
 
+from libevrpc import compat
 from libevrpc.encoding.byte_places import to_base64
 from libevrpc.errors import Errno, EvrpcError, RpcError, StatusCode, UsageError, errno_of
 from libevrpc.observe.oneline import visible
@@ -105,7 +106,7 @@ def _printable(found: re.Match[str]) -> str:
 
 
 def _as_text(value: object) -> str:
-    return str(to_base64(value))
+    return value.hex() if isinstance(value, bytes) and compat.like_0_1() else str(to_base64(value))
 
 
 def _with_text_keys(value: Any) -> Any:

@@ -12,6 +12,7 @@ from typing import Any, ClassVar, Generic, Never, Protocol, TypedDict, Unpack
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 
+from libevrpc import compat
 from libevrpc.client.broadcast import Mode, broadcast
 from libevrpc.client.controller import ClientController, unknown_argument
 from libevrpc.client.drivers import send_oneway
@@ -238,7 +239,8 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
         Raises:
             RpcError: the call failed.
         """
-        return waited(self._start(requests, type(requests) in (list, tuple), options))  # type: ignore[no-any-return]
+        here = type(requests) in (list, tuple) or compat.like_0_1()
+        return waited(self._start(requests, here, options))  # type: ignore[no-any-return]
 
     def future(
         self, requests: Iterable[Request], **options: Unpack[StreamArguments]

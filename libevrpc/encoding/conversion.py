@@ -3,7 +3,8 @@
 These calls follow Go, whose peers make them too: None is an empty list, bytes may be base64, and a
 field may have another name in its metadata "gob". msgspec has none of these rules, so it converts
 only the types that they do not concern, such as enums and dates. Names that a dataclass lacks are
-ignored. Fields that are not sent have their default; without one they are required.
+ignored. Fields that are not sent have their default; without one they are required, unless
+their type includes None.
 """
 
 from __future__ import annotations
@@ -135,8 +136,11 @@ class _Builder:
             except (UsageError, UnreadableHintError) as exc:
                 raise UsageError(f"{kind.__name__}.{each.name}: {exc}") from None
             required = each.default is each.default_factory is dataclasses.MISSING
+            make: Callable[[], Any] | None
             make, weight = None, 0 if required else _weight(hint)
-            if required and self._zero is not None:
+            if required and NoneType in _kinds(hint):
+                make, weight = NoneType, 1
+            elif required and self._zero is not None:
                 make, weight = self._zero(hint) or (None, 0)
             fields.append((each.metadata.get("gob", each.name), each.name, convert, make, weight))
         return partial(_record, kind, fields)

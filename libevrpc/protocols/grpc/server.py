@@ -8,7 +8,9 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
+from libevrpc import compat
 from libevrpc.encoding.compress import CompressType, compress
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.pieces import LONG_BYTES
 from libevrpc.protocols.detection import AdapterContext
@@ -256,6 +258,9 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         if exact := _path_instead(path, entry, request.head.name):
             text = f"over gRPC, the path of this method is exactly {exact}"
             return RpcError.from_errno(Errno.NO_METHOD, text)
+        if entry.shape is not None and "+" not in call.headers["content-type"].partition(";")[0]:
+            # grpcio cannot name its format. The response keeps the request's content type.
+            request.head = Head(*request.head.name, ContentType.JSON)
         if not USUAL.issuperset(call.headers):
             request.user_fields = read_metadata(fields)
             if not context.token_fits(b""):  # handlers may log or pass on their metadata
@@ -432,6 +437,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             encoding = self._encoding_for(request.state, extras.compress_type)
             body = marked(compress(encoding, body), encoding)
         trailers = _OK + encode_fields(write_metadata(extras.response_fields))
+        if error := self._unsendable(trailers):
+            raise error
         return Response(len(body), (body, trailers))
 
     def respond(self, request: Request, outcome: Outcome) -> None:
@@ -444,9 +451,6 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             self._send_error(call, outcome)
             return
         body, trailers = outcome.data if isinstance(outcome, Response) else (outcome, _OK)
-        if trailers is not _OK and (error := self._unsendable(trailers)):
-            self._send_error(call, error)
-            return
         if request.streams is not None and request.streams[1]:
             self._finish(call, trailers)
             return
@@ -598,4 +602,9 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         if keys and not (self._context.takes_http2_metadata and headers.keys().isdisjoint(keys)):
             return True
         entry, path = self._context.find_method(*name), headers[":path"].partition("?")[0]
-        return not isinstance(entry, MissingMethod) and bool(_path_instead(path, entry, name))
+        if isinstance(entry, MissingMethod) or not _path_instead(path, entry, name):
+            return False
+        # 0.1.0 chose HTTP/1.1 for clients that offer both versions, so their short names worked.
+        # It had no servers in place of grpcio's, which are the ones that take no metadata here.
+        is_short = path == f"/{entry.service.rpartition('.')[2]}/{entry.method}"
+        return not (is_short and self._context.takes_http2_metadata and compat.like_0_1())

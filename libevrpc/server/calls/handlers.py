@@ -9,20 +9,21 @@ import inspect
 import keyword
 import logging
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+import tokenize
+from collections.abc import Collection, Iterable, Mapping
 from types import MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 from google.protobuf.descriptor import MethodDescriptor
 
+from libevrpc import compat
 from libevrpc.call.hooks import hook_kind
 from libevrpc.config.inifile import nearest
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import UsageError, with_article
+from libevrpc.server.calls.decorated import DECORATORS_MAX, Function, served_method
 
 log = logging.getLogger(__name__)
-
-Function = Callable[..., Any]
 
 _CONTROLLER_NAME = re.compile(
     r"_*((rpc|grpc|call|servicer|unused)_)?(controller|context|ctx|cntl)_*"
@@ -32,13 +33,6 @@ _METHOD_MAKERS = (classmethod, functools.partialmethod, functools.singledispatch
 """Descriptors that give a method and are not callable themselves."""
 _UNIMPLEMENTED = frozenset({"NotImplementedError", "UNIMPLEMENTED", "NO_METHOD"})
 _CONSTANT_LOADS = ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT")
-_DECORATORS_MAX = 8
-INLINE_MARK = "__evrpc_inline__"
-
-
-def is_inline(handler: Function) -> bool:
-    """Return True for a handler that `libevrpc.inline` has marked."""
-    return getattr(handler, INLINE_MARK, False) is True
 
 
 # -- protobuf services -----------------------------------------------------------------------
@@ -58,6 +52,8 @@ def protobuf_handler(method: MethodDescriptor, implementation: object) -> Functi
     exact, other = (_callable_named(implementation, name) for name in names)
     if names[1] in service.methods_by_name:  # it serves another method
         other = None
+    if other and compat.like_0_1():
+        return other
     if exact and other and (depth := _depth(implementation, names[0])):
         nearer = _depth(implementation, names[1]) < depth
         # A class that has both spellings has switched the method off on purpose.
@@ -83,7 +79,7 @@ def _names_of(method: MethodDescriptor) -> tuple[str, str]:
 
 
 def _callable_named(owner: object, name: str) -> Function | None:
-    found = owner.get(name) if isinstance(owner, Mapping) else getattr(owner, name, None)
+    found = owner.get(name) if isinstance(owner, Mapping) else served_method(owner, name)
     return found if callable(found) else None
 
 
@@ -111,12 +107,21 @@ def _is_placeholder(function: Function) -> bool:
 
 
 def has_no_body(function: Function) -> bool:
-    """Return True for a declaration: it is a placeholder, and returns no constant but None."""
+    """Return True for a declaration: it is a placeholder, and has no `return` statement."""
     function = inspect.unwrap(function)
     if not _is_placeholder(function):
         return False
-    loads = (each for each in dis.get_instructions(function) if each.opname in _CONSTANT_LOADS)
-    return bool(function.__code__.co_names) or all(each.argval is None for each in loads)
+    if function.__code__.co_names:  # it raises "not implemented"
+        return True
+    for each in dis.get_instructions(function):
+        is_value = each.opname in _CONSTANT_LOADS and each.argval is not None
+        if is_value or each.opname.startswith("BUILD_"):
+            return False
+    try:  # `return None` compiles to the same instructions as `...`
+        lines = iter(inspect.getsourcelines(function)[0])
+        return all(each.string != "return" for each in tokenize.generate_tokens(lines.__next__))
+    except (OSError, SyntaxError, tokenize.TokenError):  # the source is absent, or has changed
+        return True
 
 
 def with_controller(handler: Function, method: MethodDescriptor) -> tuple[Function, bool]:
@@ -194,7 +199,7 @@ def signatures_behind(
     """
     found: list[Function] = []
     wrappers = [wrapper] if _is_open(signature_of(wrapper)) else []
-    for _ in range(_DECORATORS_MAX):
+    for _ in range(DECORATORS_MAX):
         held = {each for outer in wrappers for each in _held_functions(outer)}
         wrappers = [each for each in held if _is_open(signature_of(each))]
         found += held.difference(wrappers)
@@ -242,6 +247,7 @@ def public_methods(target: object, service: str, more: object) -> dict[str, Func
             f"{with_article(kind.__name__)} has no methods of yours: serve an object of a class"
         )
     names, skipped = [], []
+    with_stored = more is None and compat.like_0_1()
     for name in sorted(dir(target)):
         if name.startswith("_") or hook_kind(target, name):
             continue
@@ -257,7 +263,8 @@ def public_methods(target: object, service: str, more: object) -> dict[str, Func
             found = getattr(target, name, None)
         if isinstance(found, type | property | functools.cached_property):
             continue
-        if _is_method(target, name) and callable(getattr(target, name)):
+        is_served = _is_method(target, name) or (with_stored and _wraps_own_method(target, found))
+        if is_served and callable(getattr(target, name)):
             names.append(name)
         elif callable(found) or inspect.ismethoddescriptor(found):
             skipped.append(name)
@@ -269,7 +276,9 @@ def public_methods(target: object, service: str, more: object) -> dict[str, Func
         log.warning(text, service, ", ".join(skipped))
     if not names:
         raise UsageError(f"{kind.__name__} object has no public method to serve")
-    return {name: getattr(target, name) for name in sorted(names)}
+    return {
+        name: each for name in sorted(names) if (each := served_method(target, name)) is not None
+    }
 
 
 def _is_method(target: object, name: str) -> bool:
@@ -287,6 +296,26 @@ def _is_method(target: object, name: str) -> bool:
     return isinstance(found, _METHOD_MAKERS) or (
         callable(found) and hasattr(type(found), "__get__")
     )
+
+
+def _wraps_own_method(target: object, found: Any, depth: int = DECORATORS_MAX) -> bool:
+    """Return True if an attribute is a method of the object itself, or a wrapper around one."""
+    if not (depth and callable(found)):
+        return False
+    if inspect.ismethod(found):
+        return found.__self__ is target or found.__self__ is type(target)
+    if isinstance(found, functools.partial):
+        inner = [found.func]
+    elif (wrapped := inspect.getattr_static(found, "__wrapped__", None)) is not None:
+        inner = [wrapped]
+    elif inspect.isfunction(found):
+        member = inspect.getattr_static(type(target), found.__name__, None)
+        if member is found or (isinstance(member, staticmethod) and member.__func__ is found):
+            return True
+        inner = _held_functions(found)
+    else:
+        return False
+    return any(_wraps_own_method(target, each, depth - 1) for each in inner)
 
 
 def _further_names(target: object, service: str, methods: list[str], more: object) -> list[str]:

@@ -12,7 +12,9 @@ from typing import Any, TypeVar
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, EncodeError
 
+from libevrpc import compat
 from libevrpc.call.interception import is_async, is_generator
+from libevrpc.call.scope import confined_to_thread
 from libevrpc.call.service import services_in
 from libevrpc.config.inifile import nearest
 from libevrpc.encoding.hints import UnreadableHintError, hint_of, hint_or, is_record, signature_of
@@ -26,9 +28,8 @@ from libevrpc.encoding.protobufs import (
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode, UsageError, with_article
 from libevrpc.protocols.engine import ObjectShape
 from libevrpc.server.calls.chain import is_non_blocking, start_non_blocking
+from libevrpc.server.calls.decorated import INLINE_MARK, is_inline
 from libevrpc.server.calls.handlers import (
-    INLINE_MARK,
-    is_inline,
     protobuf_handler,
     public_methods,
     signatures_behind,
@@ -81,7 +82,7 @@ def service_entries(
             MethodEntry(
                 descriptor.full_name,
                 method.name,
-                called,
+                confined_to_thread(called) if compat.like_0_1() else called,
                 takes_controller=takes_controller,
                 inline=method.name in names or is_inline(handler),
                 decode=_protobuf_decoder(method, json),
@@ -224,7 +225,7 @@ def _plain_service(
             MethodEntry(
                 name,
                 attribute,
-                handler,
+                confined_to_thread(handler) if compat.like_0_1() else handler,
                 takes_controller=takes_controller,
                 inline=attribute in names or is_inline(function),
                 decode=_arguments_decoder(shape),
@@ -353,7 +354,7 @@ def _shape_of(function: Callable[..., Any]) -> ObjectShape:
         ) from None
     takes = names if len(names) == len(parameters) else (*names, "*")
     hinted = [(each, hint_or(function, each.name, None)) for each in parameters]
-    byte_arguments = None if is_record(argument) else ByteArguments(hinted)
+    byte_arguments = None if is_record(argument) or compat.like_0_1() else ByteArguments(hinted)
     return ObjectShape(takes, single, argument, hint_or(function, "return", None), byte_arguments)
 
 
@@ -382,9 +383,9 @@ def _arguments_decoder(
 
     if not is_record(shape.argument):
         return shape.byte_arguments.decode if shape.byte_arguments else decode_arguments
-    from libevrpc.encoding.conversion import converter
+    from libevrpc.call.plain_values import plain_converter
 
-    [name], convert = shape.names, converter(shape.argument, lenient=True)
+    [name], convert = shape.names, plain_converter(shape.argument, lenient=True)
 
     def decode(payload: bytes, content_type: int) -> tuple[list[Any], dict[str, Any]]:
         positional, keywords = decode_arguments(payload, content_type)

@@ -15,7 +15,8 @@ from libevrpc.encoding.hints import hint_or, shown, signature_of
 from libevrpc.encoding.typed.definitions import definition, definitions_in, example_of
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.protocols.engine import ObjectShape
-from libevrpc.server.calls.handlers import Function, has_no_body, is_inline
+from libevrpc.server.calls.decorated import Function, is_inline, served_method
+from libevrpc.server.calls.handlers import has_no_body
 from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.offers import ObjectOffer
 
@@ -77,12 +78,15 @@ def _offer(name: str, contract: Contract) -> ObjectOffer:
 
 def _implementation(target: object, contract: Contract, name: str) -> Function | None:
     """Return the object's method, unless it only inherits the declaration."""
-    function = getattr(target, name, None)
-    declared = contract.methods[name].function
-    inherited = (
-        getattr(function, "__func__", function) is declared and type(target) is not contract.kind
-    )
-    return None if not callable(function) or (inherited and has_no_body(declared)) else function
+    function, declared = served_method(target, name), contract.methods[name].function
+    if function is None or type(target) is contract.kind:
+        return function
+    found = getattr(target, name)
+    inherited = getattr(found, "__func__", found) is declared
+    if not inspect.isfunction(declared):  # a decorator's descriptor makes an object of its own
+        is_same = inspect.unwrap(function) is inspect.unwrap(declared)
+        inherited |= is_same and inspect.getattr_static(type(target), name, None) is declared
+    return None if inherited and has_no_body(declared) else function
 
 
 def _unimplemented(label: str, /, *positional: Any, **keywords: Any) -> Any:

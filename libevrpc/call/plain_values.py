@@ -1,0 +1,16 @@
+"""Chooses the conversion of a plain object's arguments and results."""
+
+from collections.abc import Callable
+from typing import Any
+
+from libevrpc import compat
+from libevrpc.encoding.conversion import converter
+
+
+def plain_converter(hint: Any, *, lenient: bool = False) -> Callable[[Any], Any]:
+    """Return a `converter`. For programs of 0.1.0, it makes a missing required field zero."""
+    if not compat.like_0_1():
+        return converter(hint, lenient=lenient)
+    from libevrpc.protocols.tinyrpc.bodies import converter_with_zeros  # loads that protocol
+
+    return converter_with_zeros(hint, lenient)
