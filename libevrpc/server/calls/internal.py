@@ -142,8 +142,10 @@ def types_of(method: MethodDescriptor) -> tuple[str, str]:
 
 def _describe(offers: dict[str, Offer], wanted: str) -> internal_pb2.DescribeResponse:
     names = list(offers)
-    if wanted:
-        names = [name for name in names if wanted in (name, name.rpartition(".")[2])]
+    if wanted in offers:
+        names = [wanted]
+    elif wanted:
+        names = [name for name in names if wanted == name.rpartition(".")[2]]
         if len(names) != 1:
             known = ", ".join(offers) or "none"
             raise RpcError.from_errno(

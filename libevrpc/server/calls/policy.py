@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
 from time import monotonic
 
+from libevrpc import compat
 from libevrpc.call.interception import Chain, Interceptor
 from libevrpc.config.inifile import nearest
 from libevrpc.config.settings import ServerSettings
@@ -26,6 +27,10 @@ log = logging.getLogger(__name__)
 
 ANY = "*"
 _NO_WILDCARDS = "a rule names one service, one method or *; it cannot name a package or a pattern"
+_SHARED_NAME = (
+    "%s: the rule that matches %s has the full name of another service, so it can only restrict"
+    " this method; give the method a rule under its own full name"
+)
 _SIMILARITY_MIN = 0.75
 """Of a misspelt name, by difflib: one wrong letter in four."""
 _CALLBACKS_WAITING_MAX = 65_536
@@ -71,6 +76,10 @@ class CallPolicy:
         for value in self._limits.values():
             if value.lower() not in ("auto", "") and not (value.isdecimal() and len(value) < 10):
                 raise ConfigError(f"concurrency_max = {value}: must be auto or a whole number")
+        patterns = self._allow.keys() | self._limits.keys()
+        self._named = patterns | {each.rpartition(".")[0] for each in patterns}
+        # The services that rules name in full. None is forgotten, so a removal opens nothing.
+        self._full_names: frozenset[str] = frozenset()
 
     def check_methods(self, entries: Iterable[MethodEntry]) -> None:
         """Raise ConfigError if a misspelt rule would leave a service's method to a wider one."""
@@ -95,6 +104,8 @@ class CallPolicy:
                 patterns = patterns_of(entry.service, entry.method)
                 wider = next(filter(self._allow.__contains__, patterns), None)
                 if wider in patterns[2:] and not entry.internal and _is_near(pattern, entry, wider):
+                    if compat.like_0_1() and _is_of_other_package(pattern, entry):
+                        continue
                     raise ConfigError(
                         f"allow: {pattern} matches nothing here, and {entry.label} is left to the"
                         f" rule {wider}. Write the exact name or, if it is for another"
@@ -102,7 +113,7 @@ class CallPolicy:
                     )
 
     def apply(self, entry: MethodEntry) -> None:
-        """Give a new method its rules.
+        """Give a new method its interceptors.
 
         Raises:
             UsageError: an interceptor is async, and the handler is not.
@@ -110,18 +121,60 @@ class CallPolicy:
         if self.chain.is_async and not entry.is_async:
             name = f"{entry.service}.{entry.method}"
             raise UsageError(f"an interceptor is async, so {name} must be `async def` too")
-        entry.callers = self._callers_of(entry)
-        limit = _rule_of(self._limits, entry).lower()
-        if limit == "auto":  # the duration of a stream shows nothing about the load
-            entry.limiter = AutoLimiter() if entry.streams == UNARY else None
-        elif int(limit or 0):
-            entry.limiter = Limiter(int(limit))
-        entry.screened |= bool(entry.limiter or entry.callers is not None or self.gate)
         entry.around = compose(entry, self.chain)
 
+    def assign_rules(
+        self, entries: Collection[MethodEntry], others: Iterable[MethodEntry], *, running: bool
+    ) -> None:
+        """Give new methods their rules, and restrict the `others` whose short name they take.
+
+        One thread at a time may call it.
+        """
+        taken = {each.service for each in entries} & self._named
+        self._full_names |= taken
+        namesakes = [
+            each
+            for each in (others if taken else ())
+            if not each.internal and taken & set(patterns_of(each.service, each.method))
+        ]
+        # A call in flight must release the limiter that has admitted it.
+        for entry in entries if running else (*entries, *namesakes):
+            self._set_limiter(entry)
+        for entry in (*entries, *namesakes):
+            entry.callers = self._callers_of(entry)
+            entry.screened |= bool(entry.limiter or entry.callers is not None or self.gate)
+            for setting, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
+                if len(self._rules_of(rules, entry)) > 1:
+                    log.warning(_SHARED_NAME, setting, entry.label)
+
+    def _rules_of(self, rules: Mapping[str, str], method: MethodEntry | Request) -> set[str]:
+        """Return the values of the rules that a call must all pass; an empty value means no rule.
+
+        Usually that is only the most specific rule. If its short name is another service's full
+        name, it may be meant for that service alone, so the next rule must agree.
+        """
+        patterns = patterns_of(method.service, method.method)
+        full_method, short_method, service, short, _ = patterns
+        certain = patterns
+        if short in self._full_names:
+            certain = full_method, service, ANY
+        elif short_method in self._full_names:  # `a.shop` has a method Orders, beside `shop.Orders`
+            certain = full_method, service, short, ANY
+        return {_first_rule(rules, patterns), _first_rule(rules, certain)}
+
     def _callers_of(self, method: MethodEntry | Request) -> frozenset[str] | None:
-        callers = _rule_of(self._allow, method).split()
-        return frozenset(callers) if self._allow and ANY not in callers else None
+        if not self._allow:
+            return None
+        lists = [frozenset(each.split()) for each in self._rules_of(self._allow, method)]
+        closed = [each for each in lists if ANY not in each]
+        return frozenset.intersection(*closed) if closed else None
+
+    def _set_limiter(self, entry: MethodEntry) -> None:
+        limits = {each.lower() for each in self._rules_of(self._limits, entry)}
+        if numbers := [int(each) for each in limits if each.isdecimal() and int(each)]:
+            entry.limiter = Limiter(min(numbers))
+        elif "auto" in limits:  # the duration of a stream shows nothing about the load
+            entry.limiter = AutoLimiter() if entry.streams == UNARY else None
 
     def admit(
         self,
@@ -218,10 +271,18 @@ def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:
     )
 
 
-def _rule_of(rules: Mapping[str, str], entry: MethodEntry | Request) -> str:
-    return next(
-        (rules[each] for each in patterns_of(entry.service, entry.method) if each in rules), ""
-    )
+def _is_of_other_package(pattern: str, entry: MethodEntry) -> bool:
+    """Return True if `pattern` has a package, which is not that of the entry's service."""
+    package, _, short = entry.service.rpartition(".")
+    if pattern.lower() in map(str.lower, patterns_of(entry.service, entry.method)):
+        return False
+    # In front of another name than the entry's, only its lower case marks a package.
+    found = re.match(rf"(.+)\.{re.escape(short)}\b|([a-z0-9_.]+)\.[A-Z]", pattern)
+    return found is not None and (found[1] or found[2]) != package
+
+
+def _first_rule(rules: Mapping[str, str], patterns: Iterable[str]) -> str:
+    return next((rules[each] for each in patterns if each in rules), "")
 
 
 def _by_pattern(name: str, items: Iterable[str], example: str) -> dict[str, str]:
