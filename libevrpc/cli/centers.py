@@ -11,7 +11,7 @@ from libevrpc import RpcClient, Stub
 from libevrpc.cli.arguments import client_settings, open_client
 from libevrpc.cli.output import ExitStatus, status_of_error
 from libevrpc.cluster.clustermap import ClusterMap
-from libevrpc.config.settings import ClientSettings, tls_mode
+from libevrpc.config.settings import registry_tls_mode
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.gen import center_pb2
 from libevrpc.registry.center_link import hint_of
@@ -110,14 +110,9 @@ def unknown_service(target: Target, service: str, known: Sequence[str]) -> RpcEr
     return RpcError(StatusCode.UNIMPLEMENTED, text, errno=Errno.NO_SERVICE)
 
 
-def tls_to_centers(settings: ClientSettings) -> str:
-    """Return the setting `tls` for connections to centers, about which `registry_tls` decides."""
-    return tls_mode(settings) if settings.registry_tls == "auto" else settings.registry_tls
-
-
 def _open_center(address: str, given: argparse.Namespace, timeout_s: float | None) -> RpcClient:
     """Return a client of one center."""
-    tls = tls_to_centers(client_settings(given))
+    tls = registry_tls_mode(client_settings(given))
     # `tls_server_name` is the name of the servers; a center's certificate names its host.
     return open_client(address, given, timeout_s=timeout_s, tls=tls, tls_server_name="")
 

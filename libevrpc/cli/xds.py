@@ -14,9 +14,9 @@ from typing import Any
 
 from libevrpc.balancing.endpoints import Endpoint, format_address, parse_endpoint
 from libevrpc.cli.arguments import add_client_arguments, client_settings
-from libevrpc.cli.centers import OTHERS_S, ask_centers, tls_to_centers
+from libevrpc.cli.centers import OTHERS_S, ask_centers
 from libevrpc.cli.output import ExitStatus, print_line, status_of_error
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.settings import ClientSettings, registry_tls_mode
 from libevrpc.errors import ConfigError, Errno, RpcError, UsageError
 from libevrpc.net.dialer import resolve
 from libevrpc.registry.targets import Target, parse_target
@@ -149,7 +149,7 @@ def _addresses(center: Endpoint) -> dict[str, socket.AddressFamily]:
 
 def _credentials(settings: ClientSettings) -> dict[str, Any]:
     """Return the credentials of gRFC A65 with the client's files, if it uses TLS to centers."""
-    if tls_to_centers(settings) != "required":
+    if registry_tls_mode(settings) != "required":
         return {"type": "insecure"}
     files = {
         "ca_certificate_file": settings.tls_ca_file,

@@ -102,7 +102,8 @@ class ClientBase:
                 f"target is {with_article(type(target).__name__)}: write it as text, host:port"
             )
         self._target = parse_target(target)
-        require_adapter(self._target)
+        with self.settings.located():
+            require_adapter(self._target, self.settings)
         if self._target.scheme == "lars":
             if balancer not in (None, "lars"):
                 raise ConfigError(f"target {target}: the agent chooses; leave balancer out")

@@ -149,7 +149,8 @@ def registry_tls() -> Any:
     """Declare whether centers are reached by TLS."""
     about = (
         "whether connections to the centers use TLS, with the same files as calls. `auto` uses"
-        " TLS if calls require it"
+        " TLS if calls require it. `required` also refuses ZooKeeper, etcd, Consul, HTTP"
+        " registries and Lars, which libevrpc can reach only in plaintext"
     )
     return setting("auto", about, choices=("auto", "off", "required"))
 

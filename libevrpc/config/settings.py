@@ -768,6 +768,12 @@ def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:
     return "required" if any((*files, getattr(settings, "tls_server_name", ""), asks)) else "off"
 
 
+def registry_tls_mode(settings: ServerSettings | ClientSettings) -> str:
+    """Return `required` or `off`: the setting `tls` for the connections to centers."""
+    mode = tls_mode(settings) if settings.registry_tls == "auto" else settings.registry_tls
+    return "required" if mode == "required" else "off"
+
+
 def spelled_tags(text: str) -> str:
     """Return tags in their normal spelling: "zone = a region=eu" becomes "zone=a, region=eu"."""
     return ", ".join(re.sub(r"\s*=\s*", "=", text).replace(",", " ").split())

@@ -79,7 +79,7 @@ class ServerArguments(TypedDict, total=False):
     tls_client_cert: str | None
     """Whether clients need a certificate. `auto` requires one once `tls_ca_file` is set."""
     registry_tls: str | None
-    """Whether connections to the centers use TLS, with the same files as calls. `auto` uses TLS if calls require it."""
+    """Whether connections to the centers use TLS, with the same files as calls. `auto` uses TLS if calls require it. `required` also refuses ZooKeeper, etcd, Consul, HTTP registries and Lars, which libevrpc can reach only in plaintext."""
     allow: str | Sequence[str] | int | Mapping[str, object] | None
     """Access rules, which name the identities that may call a method or service, as in `Stock.count=billing shop, Stock=*, *=admin`. Once there is a rule, every call that no rule allows is denied."""
     security: str | None
@@ -170,7 +170,7 @@ class ClientArguments(TypedDict, total=False):
     tls_server_name: str | None
     """Name expected in the servers' certificates. If empty, it is the host that the client connects to."""
     registry_tls: str | None
-    """Whether connections to the centers use TLS, with the same files as calls. `auto` uses TLS if calls require it."""
+    """Whether connections to the centers use TLS, with the same files as calls. `auto` uses TLS if calls require it. `required` also refuses ZooKeeper, etcd, Consul, HTTP registries and Lars, which libevrpc can reach only in plaintext."""
     stream_buffer_bytes_max: int | None
     """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc)."""
     tls_dns_identity: str | None

@@ -37,7 +37,7 @@ class TaggedServers:
         counters: for tags and addresses that cannot be used.
 
     Raises:
-        ConfigError: the registry has no tags, or a library is missing.
+        ConfigError: the registry has no tags; see also `require_adapter`.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class TaggedServers:
         if target.scheme not in (*ANNOUNCING, "file"):
             schemes = "center://, zk://, etcd://, consul://, http:// or file://"
             raise ConfigError(f"registry = {target.text}: it has no tags; write {schemes}")
-        require_adapter(target)
+        require_adapter(target, settings)
         self._target = target
         self._settings = settings
         self._poll_s = poll_s

@@ -18,7 +18,7 @@ from types import MappingProxyType, ModuleType
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
-from libevrpc.config.settings import ClientSettings, ServerSettings, tls_mode
+from libevrpc.config.settings import ClientSettings, ServerSettings, registry_tls_mode
 from libevrpc.errors import ConfigError, Errno, RpcError
 from libevrpc.net.inbox import Inbox
 from libevrpc.registry.targets import Target
@@ -44,6 +44,9 @@ _ADAPTERS: Mapping[str, str] = MappingProxyType(
 """Scheme -> module of this package."""
 _LISTS = ("direct", "list")
 """Schemes that need no registry."""
+_WITHOUT_PLAINTEXT = ("center", "file", "dns")
+"""Schemes that fit `registry_tls = required`. Centers have TLS. The other two open no connection:
+`dns://` asks the system's resolver, as any target with a host name does."""
 ANNOUNCING = ("center", "zk", "etcd", "consul", "http")
 """Schemes of registries that servers can announce themselves at."""
 _SERVICES_NAMED_MAX = 20
@@ -186,15 +189,14 @@ def open_registrar(target: Target, settings: ServerSettings) -> Registrar:
     """Return the server's end of the registry that `target` names.
 
     Raises:
-        ConfigError: servers cannot be announced there, or a library is missing.
+        ConfigError: servers cannot be announced there; see also `require_adapter`.
     """
     if target.scheme not in ANNOUNCING:
         raise ConfigError(
             f"registry = {target.text}: servers cannot be announced there; write"
             " center://host:port,host:port (or zk://, etcd://, consul://, http://)"
         )
-    _warn_of_plaintext(target, settings)
-    registrar: Registrar = _adapter(target).registrar(target, settings)
+    registrar: Registrar = _adapter(target, settings).registrar(target, settings)
     return registrar
 
 
@@ -207,12 +209,14 @@ def open_resolver(target: Target, service: str, settings: ClientSettings) -> Res
         settings: pull times and state folder.
 
     Raises:
-        ConfigError: a library is missing.
+        ConfigError: see `require_adapter`.
     """
     if target.scheme in _LISTS:
         return FixedResolver(target.endpoints)
-    _warn_of_plaintext(target, settings)
-    resolver: Resolver = _adapter(target).resolver(target, service, settings)
+    if target.scheme == "dns" and settings.registry_tls == "required":
+        text = "registry_tls = required holds for centers only: the system's resolver looks up %s"
+        logging.getLogger(__name__).warning(text, target.text)
+    resolver: Resolver = _adapter(target, settings).resolver(target, service, settings)
     return resolver
 
 
@@ -241,14 +245,14 @@ def look_up(
 
 def client_settings_of(settings: ServerSettings) -> ClientSettings:
     """Return the settings with which a server reads its registries, as it writes to them."""
-    tls = tls_mode(settings) if settings.registry_tls == "auto" else settings.registry_tls
     return ClientSettings(
         state_dir=settings.state_dir,
         token_file=settings.token_file,
         tls_cert_file=settings.tls_cert_file,
         tls_key_file=settings.tls_key_file,
         tls_ca_file=settings.tls_ca_file,
-        tls="required" if tls == "required" else "off",
+        tls=registry_tls_mode(settings),
+        registry_tls=settings.registry_tls,
         long_poll=False,
     )
 
@@ -257,31 +261,33 @@ def why_no_weights(target: Target, settings: ClientSettings) -> str:
     """Return why a registry cannot carry weights and tags; empty: it can. May block."""
     if (layout := target.query.get("layout", "libevrpc")) != "libevrpc":
         return f"the layout {layout} has only addresses"
-    return str(_adapter(target).why_no_weights(target, settings)) if target.scheme == "http" else ""
+    if target.scheme != "http":
+        return ""
+    return str(_adapter(target, settings).why_no_weights(target, settings))
 
 
-def _warn_of_plaintext(target: Target, settings: ServerSettings | ClientSettings) -> None:
-    if settings.registry_tls == "required" and target.scheme not in ("center", "file"):
-        text = "registry_tls = required holds for centers only: %s is reached without TLS"
-        logging.getLogger(__name__).warning(text, target.text)
-
-
-def require_adapter(target: Target) -> None:
-    """Check that the libraries for a target are installed, before the first call needs them.
+def require_adapter(target: Target, settings: ClientSettings) -> None:
+    """Check that a target can be used, before the first call needs it.
 
     Raises:
-        ConfigError: a library is missing.
+        ConfigError: a library is missing, or the registry lacks the required TLS.
     """
     if target.scheme not in _LISTS:
-        _adapter(target)
+        _adapter(target, settings)
 
 
-def _adapter(target: Target) -> ModuleType:
+def _adapter(target: Target, settings: ServerSettings | ClientSettings) -> ModuleType:
     """Import the module for a target's scheme.
 
     Raises:
-        ConfigError: it needs a library that is not installed; the text names the extra to install.
+        ConfigError: it would send plaintext although TLS is required, or it needs a library that is
+            not installed; the text then names the extra to install.
     """
+    if settings.registry_tls == "required" and target.scheme not in _WITHOUT_PLAINTEXT:
+        raise ConfigError(
+            f"registry_tls = required: libevrpc can reach {target.text} only in plaintext. Use"
+            " center://, or remove the setting if plaintext is acceptable"
+        )
     try:
         return importlib.import_module(_PACKAGE + _ADAPTERS[target.scheme])
     except ModuleNotFoundError as exc:

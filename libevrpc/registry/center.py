@@ -51,7 +51,7 @@ from libevrpc.cluster.reporting import (
     report_answer,
 )
 from libevrpc.config.credentials import ShownToken
-from libevrpc.config.settings import ClientSettings, ServerSettings, tls_mode
+from libevrpc.config.settings import ClientSettings, ServerSettings, registry_tls_mode
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.gen import center_pb2
 from libevrpc.observe.failures import get_logger
@@ -88,9 +88,7 @@ class _CenterThread:
     def __init__(self, name: str, settings: ServerSettings | ClientSettings) -> None:
         self._token = ShownToken(settings.token_file)
         self._secure = None
-        if (
-            tls_mode(settings) if settings.registry_tls == "auto" else settings.registry_tls
-        ) == "required":
+        if registry_tls_mode(settings) == "required":
             from libevrpc.net.tls import ClientTls
 
             self._secure = ClientTls(settings)
