@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import threading
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Executor
@@ -20,7 +21,11 @@ from libevrpc.grpc.server_options import beneath, translate
 from libevrpc.grpc.server_ports import AddedPorts
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.server.calls.limiter import Limiter
+from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.calls.offers import Offer
 from libevrpc.server.server import RpcServer
+
+log = logging.getLogger(__name__)
 
 _REFUSING_WAIT_S = 0.1
 """How long a stop with a grace period waits for the ports to close. That takes longer only if the
@@ -57,8 +62,12 @@ class Host(RpcServer):
         calls, defaults = translate(pool, options, compression, on_loop)
         if theirs:  # they may authenticate callers, and would not guard addresses and error texts
             defaults["monitor_pages"] = False
+        self._has_their_interceptors = bool(theirs)
         self._receive_bytes_max = calls.receive_bytes_max
         super().__init__(interceptors=ours, **beneath(defaults, settings))
+        # The handlers may authenticate callers too, so error texts are shown only on request.
+        if beneath({"monitor_pages": False}, settings).get("monitor_pages") is False:
+            self._own_pages.shows_error_texts = False
         tls = self._threads.tls
         authenticates = bool(self.settings.token_file or (tls and tls.authenticates))
         self._ports = AddedPorts(self.settings, authenticates)
@@ -74,6 +83,14 @@ class Host(RpcServer):
         # A proxy that was set up for grpcio does not know that `x-meta-NAME` stands for NAME.
         context = replace(super()._adapter_context(), takes_http2_metadata=False)
         return replace(context, grpc_request_bytes_max=self._receive_bytes_max)
+
+    def _add_with_hooks(
+        self, target: object, services: list[tuple[str, Offer, list[MethodEntry]]]
+    ) -> None:
+        super()._add_with_hooks(target, services)
+        if self._has_their_interceptors:
+            text = "grpcio's interceptors do not see the calls of %s, which was added to rpc_server"
+            log.warning(text, ", ".join(name for name, _, _ in services))
 
     def remove_service(self, name: str) -> None:
         """See `RpcServer.remove_service`; its generic handlers are not asked any more either."""

@@ -237,6 +237,36 @@ def test_grpcios_interceptors_guard_all_protocols(site):
     assert "no page" not in over_http(site.address, "GET", "/rpcz")
 
 
+@pytest.mark.parametrize("aio", [False, True])
+@pytest.mark.parametrize("asked_by", ["nobody", "keyword", "variable", "file"])
+def test_pages_show_error_texts_only_on_request(site, aio, asked_by, tmp_path, monkeypatch):
+    pay = handler("unary_unary", lambda _, context: context.abort(grpc.StatusCode.ABORTED, "card7"))
+    (config := tmp_path / "ini").write_text("[server]\nmonitor_pages = true\n")
+    if asked_by == "variable":
+        monkeypatch.setenv("LIBEVRPC_SERVER_MONITOR_PAGES", "true")
+    settings = {"keyword": {"monitor_pages": True}, "file": {"config": config}}.get(asked_by, {})
+    site.serve(fixed(M=pay), aio=aio, **settings)
+    assert site.status() == ("ABORTED", "card7")
+    pages = site.server.rpc_server.pages
+    for kind in ("text/plain", "text/html", "application/json"):
+        paths = (*pages.monitors, *pages.routes, *pages.probes, "/rpcz?filter=card")
+        texts = {path: over_http(site.address, "GET", path, Accept=kind) for path in paths}
+        assert "ABORTED" in texts["/rpcz"]
+        assert ("ABORTED" in texts["/rpcz?filter=card"]) == (asked_by != "nobody")
+        assert ("card7" in "".join(texts.values())) == (asked_by != "nobody")
+
+
+def test_a_service_that_bypasses_the_interceptors_is_logged(site, caplog):
+    class Stock:
+        def count(self):
+            return 3
+
+    site.make().rpc_server.add_object(Stock())
+    assert "interceptors" not in caplog.text
+    site.make(interceptors=[Checking()]).rpc_server.add_object(Stock())
+    assert "interceptors do not see the calls of Stock" in caplog.text
+
+
 def test_tokens_and_access_rules_hold_for_generic_handlers(site, tmp_path):
     (tokens := tmp_path / "tokens").write_text(f"# name: shop\n{'s' * 16}\n")
     tokens.chmod(0o600)

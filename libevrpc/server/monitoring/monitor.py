@@ -34,6 +34,7 @@ class Monitor:
 
     Args:
         address: names this process in the titles.
+        shows_error_texts: /rpcz has the texts of errors, and not only their codes.
     """
 
     def __init__(
@@ -42,8 +43,9 @@ class Monitor:
         pool: Sequence[PoolThread],
         counts: ServerStatistics,
         standing: Standing,
+        shows_error_texts: bool,
     ) -> None:
-        self._address = address
+        self._address, self._shows_error_texts = address, shows_error_texts
         self._pool, self._counts, self._standing = pool, counts, standing
         self._settings = pool[0].calls.settings
         self._sessions = [
@@ -145,8 +147,7 @@ class Monitor:
     def _past_calls(self) -> Report:
         def row(call: PastCall) -> tuple[Any, ...]:
             stages_ms = (each * 1000.0 for each in call.stages_s)
-            # The text of an error may hold what `allow` keeps from other callers.
-            outcome = call.code, "" if self._settings.allow else call.text
+            outcome = call.code, call.text if self._shows_error_texts else ""
             return (
                 round(monotonic() - call.ended_s),
                 call.method,

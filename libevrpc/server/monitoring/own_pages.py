@@ -37,6 +37,7 @@ class OwnPages:
 
     Attributes:
         child: set in a child process before it serves.
+        shows_error_texts: see `Monitor`.
     """
 
     def __init__(
@@ -47,6 +48,8 @@ class OwnPages:
     ) -> None:
         self._read, self._offers, self._needs_token = read, offers, bool(settings.token_file)
         self.child: ChildPlace | None = None
+        # The text of an error may hold what `allow` keeps from other callers.
+        self.shows_error_texts = not settings.allow
         self.pages = pages = Pages()
         if settings.monitor_pages:
             pages.monitors = {f"/{name}": MonitorPage(self._page) for name in ("", *pages.menu)}
@@ -66,7 +69,7 @@ class OwnPages:
 
         (address, pool, counts, standing), child = self._read(), self.child
         name = address if child is None else f"{child.address} (process {child.number})"
-        return address, Monitor(name, pool, counts, standing)
+        return address, Monitor(name, pool, counts, standing, self.shows_error_texts)
 
     def _page(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.monitor import Whole
