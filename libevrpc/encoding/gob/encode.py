@@ -380,6 +380,7 @@ def _put_struct(output: _Output, schema: Schema, value: Any) -> None:
 
 def _put_field(output: _Output, schema: Schema, step: int, value: Any) -> bool:
     """Append the distance from the last field, and the field; False: it is zero and left out."""
+    may_be_left_out = schema.kind not in _NEVER_LEFT_OUT
     while schema.kind is Kind.POINTER:
         if value is None:
             return False
@@ -392,7 +393,7 @@ def _put_field(output: _Output, schema: Schema, step: int, value: Any) -> bool:
     put_uint(out, step)
     start = len(out)
     _PUT[schema.kind](output, schema, value)
-    if schema.kind not in _NEVER_LEFT_OUT and out.count(0, start) == len(out) - start <= _ZERO_MAX:
+    if may_be_left_out and out.count(0, start) == len(out) - start <= _ZERO_MAX:
         del out[before:]
         return False
     return True
@@ -472,6 +473,7 @@ _PUT: dict[Kind, _Put] = {
     Kind.STRUCT: _put_struct,
     Kind.INTERFACE: _put_interface,
 }
-_NEVER_LEFT_OUT = frozenset({Kind.STRUCT, Kind.ARRAY, Kind.INTERFACE})
+_NEVER_LEFT_OUT = frozenset({Kind.STRUCT, Kind.ARRAY, Kind.INTERFACE, Kind.POINTER})
+"""Go's encoder omits a pointer to zero, which then arrives as nil. Its decoder accepts the zero."""
 _ZERO_MAX = 2
 """Bytes of a zero: one, and two for a complex number."""

@@ -68,6 +68,12 @@ def test_interface_values_come_back_as_they_are(values: list[Any]) -> None:
     assert back(values, list[Any]) == values
 
 
+@pytest.mark.parametrize("hint", [bool, int, float, complex, str, bytes, list[int], dict[str, int]])
+def test_zero_in_an_optional_field_does_not_become_none(hint: Any) -> None:
+    holder = make_dataclass("Holder", [("Zero", hint | None), ("Nothing", hint | None)])
+    assert back(holder(hint(), None), holder) == holder(hint(), None)
+
+
 def test_unsigned_numbers_are_read_as_int() -> None:
     [raw] = values_of(GobWriter().message(SimpleNamespace(F=-0.0)))
     assert math.copysign(1.0, raw.decode()["F"]) == -1.0
