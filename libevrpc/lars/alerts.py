@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import re
+from collections import OrderedDict
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from libevrpc.config.settings import ReporterSettings
 from libevrpc.errors import ConfigError
-from libevrpc.protocols.lars.codec import Module, parse_module
+from libevrpc.protocols.lars.codec import CallCounts, Module, parse_module
 
 MODULES_MAX = 100_000
 """Modules of one window, and episodes; further modules raise no alert."""
+TOTALS_MAX = 100_000
+"""Most running totals that are remembered; the least recently reported one is forgotten first."""
 _THRESHOLDS = re.compile(r"([0-9.]+):(0?\.[0-9]+|0|1(?:\.0*)?):([0-9]{1,9})")
 
 
@@ -35,9 +39,27 @@ class Alerts:
         self._own = dict(map(_parse_thresholds, settings.alert_modules))
         self._windows: dict[Module, _Window] = {}
         self._episodes: set[tuple[Module, str]] = set()
+        self._totals: OrderedDict[tuple[int, ...], tuple[int, int]] = OrderedDict()
+
+    def add_report(self, module: Module, rows: Sequence[CallCounts]) -> None:
+        """Count the calls of a report that no earlier report has included."""
+        new = [self._new_calls(row) for row in rows]
+        successes, errors = sum(each[0] for each in new), sum(each[1] for each in new)
+        self.add(module, successes, errors, sum(row.overload for row in rows))
+
+    def _new_calls(self, row: CallCounts) -> tuple[int, int]:
+        counts = row.succ_cnt, row.err_cnt
+        if row.incremental:
+            return counts
+        successes, errors = self._totals.pop(row.key, (0, 0))
+        self._totals[row.key] = counts
+        if len(self._totals) > TOTALS_MAX:
+            self._totals.popitem(last=False)
+        growth = row.succ_cnt - successes, row.err_cnt - errors
+        return growth if min(growth) >= 0 else counts  # a total that fell has started again at 0
 
     def add(self, module: Module, successes: int, errors: int, overloaded: int) -> None:
-        """Count one report."""
+        """Count new calls, and the overloaded hosts of one report."""
         if module in self._windows or len(self._windows) < MODULES_MAX:
             window = self._windows.setdefault(module, _Window())
             window.calls += successes + errors

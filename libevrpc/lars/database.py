@@ -36,6 +36,8 @@ STATEMENT_S = 30
 NAME_CHARS_MAX = 255
 CHANGED_MAX = 100
 PRUNED_S = 600
+_SAMPLE_ROWS = 20
+"""Rows that show whether a batch was added. One might not, because its counts may be full."""
 _LIST_CHARS_MAX = 1_000_000
 """Of the hosts of one module as text: over 60,000 hosts. MySQL's group_concat_max_len is 1024."""
 
@@ -140,6 +142,8 @@ class Database:
         self._lock = threading.Lock()
         self._prepared = False
         self._missing: set[str] = set()
+        # By batch id, at most one for each writer: a sample of the counts before and after it.
+        self._unconfirmed: dict[str, tuple[object, object]] = {}
 
     def close(self) -> None:
         """Close the connections."""
@@ -240,30 +244,57 @@ class Database:
     # -- the reporter -------------------------------------------------------------------
 
     def store_counts(self, batch_id: str, batch: Sequence[CallCounts]) -> None:
-        """Add rows to the status and the history; do nothing if the history has `batch_id`.
+        """Add rows to the status and the history; do nothing if this batch is stored already.
 
         After a commit whose answer was lost, only the id shows whether the rows were added. If that
         commit is still under way, the history's primary key fails this transaction. Without a
-        history, a repeated batch is added again.
+        history, the counts themselves show it, unless another program has changed them since.
         """
         with self._transaction() as connection:
-            has_history = self._has(connection, HISTORY)
-            stored = HISTORY.select().filter_by(batch=batch_id, line=0)
-            if has_history and connection.execute(stored).first():
-                return
-            most = self._widest_count(connection)  # each time: a restore may replace the table
-            history, now_s = [], unix_s()
-            status: dict[bool, list[Row]] = {}
-            for line, each in enumerate(batch):
-                row = each._asdict() | {"overload": str(int(each.overload))}
-                del row["incremental"]
-                history.append(row | {"batch": batch_id, "line": line, "ts": now_s})
-                row |= {"succ_cnt": min(each.succ_cnt, most), "err_cnt": min(each.err_cnt, most)}
-                status.setdefault(each.incremental, []).append(row)
-            if has_history:
-                connection.execute(HISTORY.insert(), history)
-            for incremental, rows in status.items():
-                connection.execute(self._upsert(incremental, most), rows)
+            if batch_id not in self._unconfirmed or not self._was_added(
+                connection, batch_id, batch
+            ):
+                self._add_counts(connection, batch_id, batch)
+        self._unconfirmed.pop(batch_id, None)
+
+    def _was_added(
+        self, connection: sa.Connection, batch_id: str, batch: Sequence[CallCounts]
+    ) -> bool:
+        """Return whether an unconfirmed commit took effect; refuse the batch if that is unknown."""
+        before, after = self._unconfirmed[batch_id]
+        # The lock waits for a commit that is still under way.
+        found = connection.execute(_sample_of(batch).with_for_update()).all()
+        if found not in (before, after):
+            del self._unconfirmed[batch_id]
+            text = f"database {self.name}: a commit was not confirmed, and without the table"
+            text += f" {HISTORY.name} repeating it could count its calls twice"
+            raise DatabaseError(StatusCode.INVALID_ARGUMENT, text)
+        return found != before
+
+    def _add_counts(
+        self, connection: sa.Connection, batch_id: str, batch: Sequence[CallCounts]
+    ) -> None:
+        has_history = self._has(connection, HISTORY)
+        stored = HISTORY.select().filter_by(batch=batch_id, line=0)
+        if has_history and connection.execute(stored).first():
+            return
+        most = self._widest_count(connection)  # each time: a restore may replace the table
+        history, now_s = [], unix_s()
+        status: dict[bool, list[Row]] = {}
+        for line, each in enumerate(batch):
+            row = each._asdict() | {"overload": str(int(each.overload))}
+            del row["incremental"]
+            history.append(row | {"batch": batch_id, "line": line, "ts": now_s})
+            row |= {"succ_cnt": min(each.succ_cnt, most), "err_cnt": min(each.err_cnt, most)}
+            status.setdefault(each.incremental, []).append(row)
+        if has_history:
+            connection.execute(HISTORY.insert(), history)
+        needs_sample = not has_history and True in status  # totals can be repeated safely
+        before = connection.execute(_sample_of(batch)).all() if needs_sample else None
+        for incremental, rows in status.items():
+            connection.execute(self._upsert(incremental, most), rows)
+        if needs_sample:
+            self._unconfirmed[batch_id] = before, connection.execute(_sample_of(batch)).all()
 
     def _widest_count(self, connection: sa.Connection) -> int:
         """Return where counts stop: a table that Lars has made has 32 bits for them."""
@@ -373,6 +404,13 @@ class Database:
 
 def _of(table: sa.Table, ids: Sequence[int]) -> list[sa.ColumnElement[bool]]:
     return [table.c[name] == value for name, value in zip(NAMES, ids, strict=False)]
+
+
+def _sample_of(batch: Sequence[CallCounts]) -> sa.Select[Any]:
+    """Return the query for the stored counts of some rows to which a batch adds calls."""
+    keys = [each.key for each in batch if each.incremental and each.succ_cnt + each.err_cnt]
+    chosen = sa.tuple_(*STATUS.primary_key).in_(keys[:_SAMPLE_ROWS])
+    return STATUS.select().where(chosen).order_by(*STATUS.primary_key)
 
 
 def _next_version(connection: sa.Connection) -> int:

@@ -51,7 +51,7 @@ class _Queue:
 
     def add(self, row: CallCounts) -> bool:
         """Merge a row with the one that waits; return False if there is no room. Any thread."""
-        key = row.modid, row.cmdid, row.ip, row.port, row.caller
+        key = row.key
         with self._lock:
             old = self._rows.get(key)
             if old is None and len(self._rows) >= self._rows_max:
@@ -146,8 +146,7 @@ class Reporter(Service):
         queue = self._queues[codec.murmur_hash(b"%d.%d" % module) % len(self._queues)]
         if lost := [row for row in rows if not queue.add(row)]:
             self._lose("dropped_rows", "the queue of a writer is full; see queue_max", lost)
-        successes, errors = sum(row.succ_cnt for row in rows), sum(row.err_cnt for row in rows)
-        self._alerts.add(module, successes, errors, sum(row.overload for row in rows))
+        self._alerts.add_report(module, rows)
 
     def _end_window(self) -> None:
         for line in self._alerts.end_window():

@@ -183,6 +183,25 @@ def test_one_alert_for_each_episode(monkeypatch):
     assert not lines(0, 99, 9, module=(3, 3))
 
 
+def test_alerts_count_each_call_of_running_totals_once(monkeypatch):
+    watch = alerts.Alerts(ReporterSettings())
+
+    def window(*counts, port=1, incremental=False):
+        for each in counts:
+            row = codec.CallCounts(1, 1, 1, port, 1, *each, 0, False, incremental)
+            watch.add_report((1, 1), [row])
+        return "".join(watch.end_window())
+
+    assert not window((9000, 0))
+    assert "20 of 30 calls" in window((9005, 10), (9010, 20))
+    assert not window((9100, 20))
+    assert "30 of 40 calls" in window((10, 30))  # the agent has restarted
+    assert not window((50, 0), incremental=True)
+    monkeypatch.setattr(alerts, "TOTALS_MAX", 1)
+    assert not window((50, 0), port=2)
+    assert "30 of 40 calls" in window((10, 30))
+
+
 @pytest.mark.parametrize("text", ["1.1", "1:0.1:1", "1.1:2:1", "1.1:nan:1", "2147483648.1:1:1"])
 def test_wrong_thresholds(text):
     with pytest.raises(ConfigError, match="MODID.CMDID:ERR_RATE"):

@@ -4,6 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import sqlalchemy as sa
 
 from libevrpc import StatusCode
 from libevrpc.gen import lars_pb2
@@ -53,6 +54,31 @@ def test_a_commit_whose_answer_is_lost_counts_once(each_site, monkeypatch):
     send(each_site.connect(reporter), 1)
     wait_until(lambda: reporter.statistics()["written_rows"])
     assert each_site.counts() == {1: (2, 1)}
+
+
+@pytest.mark.parametrize("fate", ["committed", "rolled back", "changed by another program"])
+def test_an_unconfirmed_commit_counts_once_without_a_history(each_site, monkeypatch, fate):
+    store, commit = each_site.database.store_counts, sa.Connection.commit
+    batch = [codec.CallCounts(1, 0, 0x7F000001, 1, 1, 2, 1, 0, False, True)]
+    store("first", batch)
+    each_site.sql("DROP TABLE ServerCallHistory")
+
+    def lose_the_answer(connection):
+        if fate != "rolled back":
+            commit(connection)
+        raise sa.exc.SQLAlchemyError("lost")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(sa.Connection, "commit", lose_the_answer)
+        with pytest.raises(DatabaseError, match="lost"):
+            store("second", batch)
+    if fate == "changed by another program":
+        each_site.sql("UPDATE ServerCallStatus SET ts = 5")
+        with pytest.raises(DatabaseError, match="twice"):
+            store("second", batch)
+    else:
+        store("second", batch)
+    assert each_site.counts() == {1: (4, 2)}
 
 
 def test_loss_is_counted_and_alerts_need_no_database(site, caplog):

@@ -58,6 +58,11 @@ class CallCounts(NamedTuple):
     overload: bool
     incremental: bool
 
+    @property
+    def key(self) -> tuple[int, ...]:
+        """The module, host and caller, which are the primary key of that table."""
+        return self.modid, self.cmdid, self.ip, self.port, self.caller
+
 
 def encode_frame(message_id: int, body: bytes) -> bytes:
     """Return a message as it is sent.
