@@ -17,12 +17,15 @@ CREATE TABLE IF NOT EXISTS orders (number INTEGER PRIMARY KEY, total TEXT, due T
 INSERT OR IGNORE INTO stock VALUES ('bolt', '0.25', 100), ('nut', '0.10', 100);
 """
 TAKE = "UPDATE stock SET pieces = pieces - ? WHERE item = ? RETURNING price, pieces"
+FOLLOWERS_MAX = 24
+"""Each stream occupies one of the 32 workers, and some must remain for placing orders."""
 
 
 class Shop(Orders):
     def __init__(self, path: str = os.environ.get("SHOP_DATABASE", "shop.db")) -> None:
         self._path = path
         self._lock = threading.Lock()  # handlers run on many threads
+        self._followers = threading.Semaphore(FOLLOWERS_MAX)
 
     @libevrpc.on_start
     def open(self) -> None:
@@ -32,7 +35,8 @@ class Shop(Orders):
 
     @libevrpc.on_stop
     def close(self) -> None:
-        self._db.close()
+        with self._lock:
+            self._db.close()
 
     def place(self, lines: list[Line], due: datetime) -> Receipt:
         total = Decimal(0)
@@ -47,6 +51,14 @@ class Shop(Orders):
         return Receipt(number, total, due)
 
     def follow(self, after: int = 0) -> Iterator[Receipt]:
+        if not self._followers.acquire(blocking=False):
+            raise libevrpc.RpcError(libevrpc.StatusCode.RESOURCE_EXHAUSTED, "too many followers")
+        try:
+            yield from self._orders_after(after)
+        finally:
+            self._followers.release()
+
+    def _orders_after(self, after: int) -> Iterator[Receipt]:
         while True:
             with self._lock:
                 select = "SELECT * FROM orders WHERE number > ? ORDER BY number"
