@@ -1,4 +1,4 @@
-"""A test of the shop through a real server and its hooks: `pytest samples/shop`."""
+"""A test of the shop through a real server and its hooks: `python -m pytest` in this folder."""
 
 from datetime import UTC, datetime
 from decimal import Decimal
