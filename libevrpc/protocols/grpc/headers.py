@@ -41,6 +41,7 @@ USUAL = frozenset(
     (":method", ":scheme", ":path", ":authority", ":status", "te", "content-type", "user-agent")
 ) | {"grpc-timeout", "grpc-accept-encoding", "grpc-status"}
 """Headers of most calls, which are known without `_KEY` not to be metadata."""
+_NAME = re.compile(r"[0-9a-z_.-]+")
 _BASE64 = re.compile(r"[A-Za-z0-9+/]*={0,2}")
 _PRINTABLE = bytes(range(0x20, 0x7F)).decode()
 _CODES = {str(int(code)): code for code in StatusCode}
@@ -75,6 +76,14 @@ def read_metadata(fields: Iterable[Field]) -> dict[str, str]:
     return fields_by_key if len(fields_by_key) == len(found) else joined(found)
 
 
+def unreadable_key(fields: Iterable[Field]) -> str:
+    """Return a -bin key whose value `read_metadata` would omit; empty if there is none."""
+    for name, value in fields:
+        if name.endswith("-bin") and not all(_is_base64(each.strip()) for each in value.split(",")):
+            return name
+    return ""
+
+
 def header_value(text: str) -> str:
     """Return a text as printable ASCII without outer spaces; all else is percent-encoded."""
     plain = text.isascii() and text.isprintable()
@@ -94,6 +103,27 @@ def write_metadata(fields: Mapping[str, str]) -> list[Field]:
                 headers.append((name, header_value(each)))
             elif _is_base64(each):
                 headers.append((name, each))
+    return headers
+
+
+def write_reply_metadata(fields: Mapping[str, str]) -> list[Field]:
+    """Return a handler's metadata as headers, without the reserved keys, which it may forward.
+
+    Raises:
+        ValueError: an entry would be lost or changed. The text omits the value, a possible secret.
+    """
+    headers = write_metadata(fields)
+    for key, value in fields.items():
+        name = key.lower()
+        if name.endswith("-bin"):
+            fits = all(map(_is_base64, values_of(name, value)))
+        else:
+            fits = value.isascii() and value.isprintable()
+        if not (fits and _NAME.fullmatch(name)):
+            raise ValueError(
+                f"metadata {key!r}: gRPC takes keys of [0-9a-z_.-] with printable ASCII, or with"
+                " base64 if the key ends with -bin"
+            )
     return headers
 
 

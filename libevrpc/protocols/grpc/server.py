@@ -43,7 +43,8 @@ from libevrpc.protocols.grpc.headers import (
     MEDIA_TYPES,
     USUAL,
     read_metadata,
-    write_metadata,
+    unreadable_key,
+    write_reply_metadata,
     write_status,
 )
 from libevrpc.protocols.grpc.messages import (
@@ -262,6 +263,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             # grpcio cannot name its format. The response keeps the request's content type.
             request.head = Head(*request.head.name, ContentType.JSON)
         if not USUAL.issuperset(call.headers):
+            if key := unreadable_key(fields):
+                return RpcError(StatusCode.INTERNAL, f"metadata {key!r} is not base64")
             request.user_fields = read_metadata(fields)
             if not context.token_fits(b""):  # handlers may log or pass on their metadata
                 request.user_fields.pop("authorization", None)
@@ -436,7 +439,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         if extras.compress_type and not entry.streams[1]:
             encoding = self._encoding_for(request.state, extras.compress_type)
             body = marked(compress(encoding, body), encoding)
-        trailers = _OK + encode_fields(write_metadata(extras.response_fields))
+        trailers = _OK + encode_fields(write_reply_metadata(extras.response_fields))
         if error := self._unsendable(trailers):
             raise error
         return Response(len(body), (body, trailers))
@@ -460,7 +463,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine`."""
-        call, block = request.state, encode_fields(write_metadata(fields))
+        call, block = request.state, encode_fields(write_reply_metadata(fields))
         if call.id and call.ending is None and not call.responded:
             if error := self._unsendable(block):
                 self._send_error(call, error)
