@@ -395,7 +395,9 @@ def test_metadata_beyond_the_peers_limit_fails_its_call_here(wire, where):
     else:
         entry = SimpleNamespace(encode=lambda *_: b"")
         extras = SimpleNamespace(response_fields=fields, compress_type=0)
-        wire.step(engine.respond, request, engine.encode(entry, request, None, extras))
+        with pytest.raises(RpcError) as caught:
+            engine.encode(entry, request, None, extras)
+        wire.step(engine.respond, request, caught.value)
     assert (wire.headers(1)["grpc-status"], len(wire.sent)) == ("8", 1)
 
 
