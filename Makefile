@@ -35,8 +35,8 @@ unexport PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
-.PHONY: help demo test test-full test-plane test-faults test-dist test-all test-old check fmt docs dist \
-	ladder bench sim services install clean python
+.PHONY: help demo test test-full test-plane test-faults test-dist test-all test-old test-released check fmt \
+	docs dist ladder bench sim services install clean python
 
 help:
 	@echo 'make demo         run a cluster under load, and kill its centers and servers'
@@ -47,6 +47,7 @@ help:
 	@echo 'make test-dist    install the wheel, the sdist and the last commit, and run the tutorial with each'
 	@echo 'make test-all     run the tests without sockets on each other supported Python (or PYTHONS=...)'
 	@echo 'make test-old     run quick tests with the oldest allowed releases of the dependencies'
+	@echo 'make test-released  run the contract suite and the samples of the last release on this source'
 	@echo 'make check        check format, lint, types, imports, generated files and the names in the manual'
 	@echo 'make fmt          format the code'
 	@echo 'make docs         build the manual in site/'
@@ -119,6 +120,9 @@ test-old: $(STAMP)
 	  "$$python" -m pytest -q -n "$$(nproc)" --dist loadgroup --no-loadscope-reorder -m 'not sim and not slow' \
 	  $(or $(ARGS),$(addprefix unit_test/,balancing call center channel cli client cluster config \
 	    encoding lars observe protocols registry server net/test_tls.py net/test_tls_identities.py))
+
+test-released: $(STAMP)
+	@JOBS=$(JOBS) tools/checks/test_released.sh $(ARGS)
 
 # mypy needs MkDocs, for the hook in tools/generate.
 check: $(STAMP) $(VENV)/.for-docs

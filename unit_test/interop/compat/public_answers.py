@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 Entry = dict[str, Any]
 
@@ -69,6 +70,7 @@ def answers() -> Iterator[tuple[str, Entry]]:
         )
         yield from from_server(echo)
         yield from from_registry(registry)
+        yield from from_steering(registry, folder)
 
 
 @contextlib.contextmanager
@@ -108,6 +110,7 @@ def from_commands(
         "call of an unknown method": ("call", echo, "echo.EchoService/Nope"),
         "call of nobody": ("call", nowhere, method),
         "call without arguments": ("call",),
+        "health": ("health", echo),
         "keygen center": ("keygen", "center", key),
         "keygen public": ("keygen", "public", key),
         "keygen token": ("keygen", "token", token),
@@ -118,6 +121,19 @@ def from_commands(
     }
     for name, words in commands.items():
         yield f"libevrpc {name} prints", asked(*words)
+
+
+def from_steering(registry: str, folder: Path) -> Iterator[tuple[str, Entry]]:
+    """Yield what the commands of an operator print."""
+    token, target = str(folder / "ops.token"), f"http://{registry}/_tinyrpc_/registry"
+    asked("keygen", "token", token, "--name", "ops")
+    server = ("samples/echo/server.py", "--listen", "127.0.0.1:0", "--registry", target)
+    variables = {"LIBEVRPC_SERVER_TOKEN_FILE": token, "LIBEVRPC_SERVER_ADMINS": "ops"}
+    with mock.patch.dict(os.environ, variables), started(*server) as line:
+        for command in ("weight 2", "share 30", "drain", "drain --force", "resume --reset"):
+            name, *rest = command.split()
+            printed = asked(name, line.split()[-1], *rest, "--token-file", token)
+            yield f"libevrpc {command} prints", printed
 
 
 def asked(*words: str) -> Entry:

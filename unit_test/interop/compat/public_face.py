@@ -3,8 +3,9 @@
 python unit_test/interop/compat/public_face.py [FOLDER]
 
 One line of JSON for each thing. Names are those that users import, wherever the code behind them
-lives. `promised.json` was made so of commit 6495a93, and `promised_e0184ad.json` of that commit;
-what they name keeps working. For 6495a93, which lacks some modules, use the script of e0184ad.
+lives. `promised.json` was made so of commit 6495a93, and each `promised_COMMIT.json` of its commit;
+what they name keeps working. Releases lack later modules and commands, so use the version of this
+script that came with the file.
 """
 
 from __future__ import annotations
@@ -35,12 +36,7 @@ Entry = dict[str, Any]
 
 # Not imported: the package `tools` must come from the checkout that is examined.
 API_CHECK = runpy.run_path(str(Path(__file__).resolve().parents[3] / "tools/checks/api.py"))
-MODULES = {
-    module: names
-    for module, names in API_CHECK["MODULES"].items()
-    if not module.startswith(("libevrpc.grpc", "libevrpc.pytest_plugin"))
-}
-"""The public modules, except for those that need grpcio or pytest."""
+MODULES = API_CHECK["MODULES"]
 
 REACHED = {
     "center.embed.CenterNode.status": "return",
@@ -56,6 +52,9 @@ MADE_BY_US = {
     " MethodStatistics Stream StreamCall",
     "libevrpc.aio": "BidiStreamingMethod ClientStreamingMethod ServerStreamingMethod StreamCall"
     " Stub StubMethod",
+    "libevrpc.grpc": "CallCredentials ChannelCredentials Server ServerCertificateConfiguration"
+    " ServerCredentials ServicerContext",
+    "libevrpc.grpc.aio": "Server ServicerContext",
     "libevrpc.lars": "Connection Peer",
     "libevrpc.core.gob": "EncodedValue RawValue Schema",
     "libevrpc.logqueue": "LogSink",
@@ -70,27 +69,37 @@ INTERNAL = {
     " probe_by_calls probed set_aside started states update all_fail aside_share_max compare"
     " counts_every_call eject_outliers faults prefer_tags",
     "libevrpc.Call": "passed",
-    "libevrpc.CallFuture": "avoid_servers_of run run_after servers set_exception set_result start",
-    "libevrpc.ClientController": "note_error note_reply take_outcome",
-    "libevrpc.EndpointState": "add_latency add_wait breaker forget_latency results tier update",
+    "libevrpc.CallFuture": "avoid_servers_of run run_after servers set_exception set_result start"
+    " on_cancel",
+    "libevrpc.ClientController": "note_end note_error note_reply take_outcome",
+    "libevrpc.EndpointState": "add_latency add_wait breaker forget_latency peak_s results tier"
+    " share update",
     "libevrpc.HttpRegistry": "answer",
     "libevrpc.RpcClient": "after_fork call_options client_protocol new_call new_future"
-    " new_oneway route",
+    " new_oneway route default_options typed_spec",
+    "libevrpc.RpcError": "grpc_code over_grpc",
+    "libevrpc.HttpReply": "sent_body sent_headers",
     "libevrpc.RpcServer": "after_fork",
     "libevrpc.RpcServer.pages": "add_upgrade menu metrics monitors probes routes stopping upgrades",
-    "libevrpc.ServerController": "code_is_set deferred run_cancel_hooks tell_cancelled",
-    "libevrpc.Stream": "accept end notify on_end streams",
+    "libevrpc.ServerController": "code_is_set deferred run_cancel_hooks tell_cancelled"
+    " aborted drop_cancel_hooks",
+    "libevrpc.Stream": "accept after_fork end notify on_end on_event push streams",
     **{
-        f"{module}.{kind}Method": "encode options spec"
+        f"{module}.{kind}Method": "client encode options spec"
         for module in ("libevrpc", "libevrpc.aio")
         for kind in ("Stub", "BidiStreaming", "ClientStreaming", "ServerStreaming")
     },
-    "libevrpc.aio.RpcClient": "after_fork call_options client_protocol route",
+    "libevrpc.aio.RpcClient": "after_fork call_options client_protocol route"
+    " default_options typed_spec",
     "libevrpc.core.gob.GobReader": "table",
     "libevrpc.core.gob.EncodedValue": "data inner",
     "libevrpc.core.gob.RawValue": "data pos table type_id",
     "libevrpc.core.gob.Schema": "definition elem fields head is_struct key kind length make name"
     " needs shown type_id weight zero",
+    "libevrpc.grpc.ChannelCredentials": "ssl_context",
+    "libevrpc.grpc.ServerCertificateConfiguration": "load",
+    "libevrpc.grpc.ServerCredentials": "local renewed tls",
+    "libevrpc.grpc.aio.ServicerContext": "dump load",
     "libevrpc.lars.Connection": "on_bytes on_eof on_shut",
     "libevrpc.lars.LarsClient": "after_fork",
     "libevrpc.lars.TcpClient": "dispatch loops",
@@ -98,7 +107,8 @@ INTERNAL = {
     "libevrpc.lars.UdpServer": "dispatch loops",
     "libevrpc.logqueue.LogQueue": "after_fork",
     "libevrpc.mprpc.MprpcController": "set_call",
-    "libevrpc.testing.Controller": "code_is_set deferred run_cancel_hooks",
+    "libevrpc.testing.Controller": "code_is_set deferred run_cancel_hooks"
+    " aborted drop_cancel_hooks",
     "libevrpc.testing.Faults": "take",
     "libevrpc.tinyrpc.MultiServersDiscovery": "add_client remove_client",
     "libevrpc.tinyrpc.XClient": "set_servers",

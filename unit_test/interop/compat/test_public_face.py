@@ -1,4 +1,4 @@
-"""What programs could use of commits 6495a93 and e0184ad is still there, and is used alike."""
+"""What programs could use of the released commits is still there, and is used alike."""
 
 from __future__ import annotations
 
@@ -18,6 +18,11 @@ ROOT = HERE.parents[2]
 
 Entry = Mapping[str, Any]
 
+PROMISES = {
+    "6495a93": "promised.json",
+    "e0184ad": "promised_e0184ad.json",
+    "34c4a97c": "promised_34c4a97c.json",
+}
 SETS = ("is", "keys", "headers", "variables")
 """Of these something may be added, and nothing taken away."""
 VARIABLE = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -132,7 +137,7 @@ def test_programs_of_earlier_commits_miss_nothing() -> None:
         check=True,
     )
     lines = []
-    for commit, name in (("6495a93", "promised.json"), ("e0184ad", "promised_e0184ad.json")):
+    for commit, name in PROMISES.items():
         promised = json.loads((HERE / name).read_text())
         assert len(promised) > 600
         lines += [f"{commit}: {line}" for line in broken(promised, json.loads(done.stdout))]

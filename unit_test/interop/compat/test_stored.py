@@ -1,4 +1,4 @@
-"""Data that commits 6495a93 and e0184ad stored still opens; `write_stored.py` wrote it."""
+"""Data that the released commits stored still opens; `write_stored.py` wrote it."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import pytest
 from center.embed import CenterNode
 from libevrpc import HttpRegistry, RpcClient, RpcServer
 from libevrpc.cli.main import main
+from libevrpc.gen import internal_pb2
 from unit_test.interop.compat.write_stored import (
     CENTERS,
     REGISTRY,
@@ -23,6 +24,7 @@ from unit_test.interop.compat.write_stored import (
     SERVER,
     Foo,
     call_through_lars,
+    steered_server,
 )
 from unit_test.registry.fake_center import FakeCenter
 from unit_test.support.rpc import WAIT_S, wait_until
@@ -33,7 +35,7 @@ HERE = Path(__file__).resolve().parent
 CENTERS_TARGET = f"center://{CENTERS[0]}"
 
 
-@pytest.fixture(params=["stored", "stored_e0184ad"])
+@pytest.fixture(params=["stored", "stored_e0184ad", "stored_34c4a97c"])
 def stored(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
     """Give a copy of what is stored, while its addresses belong to this test alone."""
     shutil.copytree(HERE / request.param, tmp_path, dirs_exist_ok=True)
@@ -118,8 +120,26 @@ def test_an_http_registry_lists_the_servers_that_it_kept(stored: Path, server: R
         assert_found(client)
 
 
-def test_lars_goes_on_with_its_database(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    database = str(shutil.copy(HERE / "stored_e0184ad/lars.db", tmp_path))
+@pytest.mark.parametrize("stored", ["stored_34c4a97c"], indirect=True)
+def test_a_server_keeps_its_steering(stored: Path) -> None:
+    token = str(stored / "ops.token")
+    assert main(["keygen", "token", token, "--name", "ops"]) == 0
+    with (
+        RpcServer(REGISTRY, wires=["http"]) as pages,
+        HttpRegistry(pages),
+        steered_server(stored, token_file=token, admins="ops"),
+        RpcClient(SERVER, token_file=token, timeout_s=WAIT_S) as client,
+    ):
+        internal = client.stub(internal_pb2.DESCRIPTOR.services_by_name["Internal"])
+        state = internal.Steer(internal_pb2.SteerRequest())  # no command: it only reads
+    assert (state.drained, state.weight, state.share_percent) == (True, 3.0, 25.0)
+
+
+@pytest.mark.parametrize("folder", ["stored_e0184ad", "stored_34c4a97c"])
+def test_lars_goes_on_with_its_database(
+    folder: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    database = str(shutil.copy(HERE / folder / "lars.db", tmp_path))
 
     def shown(line: str, *columns: str) -> list[object]:
         assert main(["routes", *line.split(), "--json", "--database", database]) == 0

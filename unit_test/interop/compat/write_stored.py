@@ -2,9 +2,9 @@
 
 python unit_test/interop/compat/write_stored.py FOLDER
 
-`stored/` was written so by the packages of commit 6495a93, which had no Lars, and `stored_e0184ad/`
-by those of that commit (`PYTHONPATH` at its checkout). The addresses are part of what is stored;
-they are loopback addresses that no other test uses.
+`stored/` was written so by the packages of commit 6495a93, which had no Lars, and each
+`stored_COMMIT/` by those of its commit (`PYTHONPATH` at its checkout); e0184ad had no steering. The
+addresses are part of what is stored; they are loopback addresses that no other test uses.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import sys
 import tempfile
 import threading
 from pathlib import Path
+from typing import Any
 
 from center.embed import CenterNode
 from libevrpc import HttpRegistry, RpcClient, RpcServer, lars
@@ -79,6 +80,26 @@ def write(folder: Path) -> dict[str, object]:
     return {"cluster_id": status.cluster_id, "epoch": status.epoch, "version": status.version}
 
 
+def steered_server(folder: Path, **settings: Any) -> RpcServer:
+    """Return the server that keeps its drain, weight and share in the folder."""
+    server = RpcServer(
+        SERVER, registry=REGISTRY_TARGET, state_dir=str(folder / "steered"), **settings
+    )
+    server.add_object(Foo())
+    return server
+
+
+def write_steering(folder: Path) -> None:
+    with (
+        RpcServer(REGISTRY, wires=["http"]) as pages,
+        HttpRegistry(pages),
+        steered_server(folder) as server,
+    ):
+        server.set_weight(3.0)
+        server.set_share(25.0)
+        server.drain(force=True)
+
+
 def call_through_lars(database: str) -> None:
     """Ask for a host of module 1.2, and wait until one successful call to it is stored."""
     free, pause = "127.0.0.1:0", threading.Event()
@@ -106,6 +127,7 @@ if __name__ == "__main__":
     made = Path(sys.argv[1])
     made.mkdir()
     facts = write(made)
+    write_steering(made)
     names = ["--mod-name", "Foo", "--cmd-name", "add", "--author", "ann"]
     assert main(["routes", "add", "1.2", SERVER, *names, "--database", str(made / "lars.db")]) == 0
     call_through_lars(str(made / "lars.db"))
