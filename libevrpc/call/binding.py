@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Sized
 from typing import Any, Generic, Protocol, TypeVar
 
+from libevrpc.errors import RpcError
+from libevrpc.net.pieces import Frame
 from libevrpc.net.transport import Transport
-from libevrpc.protocols.engine import ClientEngine, Engine, Sender
-from libevrpc.protocols.events import Event, Later, StreamEvent, Writable
+from libevrpc.protocols.engine import ClientEngine, Engine, Outcome, Sender, ServerEngine
+from libevrpc.protocols.events import Event, Later, Request, StreamEvent, Writable
 
 CROWDED_BYTES = 2**20
 """While more bytes than this wait for the kernel, streams pause, so that calls get through."""
@@ -18,7 +21,7 @@ SPARE_BYTES = 8 * 2**20
 shortest requests can cause. Closing the connection instead would lose the replies of calls that
 ran, and brpc's clients repeat a call whose connection broke."""
 STREAM_SPARE_BYTES = 2**30
-"""The same while there are streams: each may add one message at the same moment."""
+"""The same while there are streams, whose engine may send messages that it has held back."""
 
 AnyEngine = TypeVar("AnyEngine", bound=Engine, covariant=True)
 _Result = TypeVar("_Result")
@@ -48,12 +51,22 @@ class Binding(Generic[AnyEngine]):
         streams: by their ids.
     """
 
-    __slots__ = ("_lock", "_posted", "_watching", "engine", "owner", "streams", "transport")
+    __slots__ = (
+        "_excess_bytes",
+        "_lock",
+        "_posted",
+        "_watching",
+        "engine",
+        "owner",
+        "streams",
+        "transport",
+    )
 
     def __init__(self, engine: AnyEngine, transport: Transport, owner: BindingOwner) -> None:
         self.engine, self.transport, self.owner = engine, transport, owner
         self.streams: dict[int, Any] = {}
         self._lock = threading.RLock()  # an HTTP page is made under it, and may answer calls
+        self._excess_bytes = 0  # by which the last admitted message passed `unsent_bytes_max`
         self._posted = 0  # jobs of `poster`
         self._watching = False
 
@@ -83,11 +96,15 @@ class Binding(Generic[AnyEngine]):
             self.post(lambda: self.act(event.step))
         return True
 
-    def act(self, step: Callable[..., _Result], *arguments: Any) -> _Result:
-        """Run a step of the engine, send its bytes, pass on its events, and return its result."""
+    def act(self, step: Callable[..., _Result], *arguments: Any, admitted: bool = False) -> _Result:
+        """Run a step of the engine, send its bytes, pass on its events, and return its result.
+
+        The message of an `admitted` step has been found to have room. It is sent whatever other
+        threads have added since.
+        """
         with self._lock:
             result = step(*arguments)
-            self._flush()
+            self._flush(admitted)
             events = self.engine.take_events()
         if events and (others := [event for event in events if not self._take_after_step(event)]):
             self.owner.on_events(self, others)
@@ -114,9 +131,24 @@ class Binding(Generic[AnyEngine]):
                 frame = self.engine.ping(call)
             else:
                 frame = self.engine.request(call, prepared)
-            return not frame or self.transport.send(frame, call, SPARE_BYTES)
+            return not frame or self._send(frame, call, prepared is not None)
 
         return self.act(step)
+
+    def respond(self, request: Request, outcome: Outcome) -> bool:
+        """Send the answer to a request; return False if there is no room for it."""
+        engine: ServerEngine = request.engine
+        own_bytes = engine.features.call_buffer_bytes
+        if isinstance(outcome, RpcError) or request.oneway or len(outcome) <= own_bytes:
+            self.act(engine.respond, request, outcome)
+            return True
+
+        def step() -> bool:  # under the lock, or several replies would take the same room
+            if has_room := self.has_room_for(len(outcome), own_bytes):
+                engine.respond(request, outcome)
+            return has_room
+
+        return self.act(step, admitted=True)
 
     def post(self, job: Callable[[], object]) -> None:
         """Run `job` on the loop; the binding `is_busy` until then."""
@@ -151,15 +183,24 @@ class Binding(Generic[AnyEngine]):
         """Return whether a stream may send a message; if not, it gets an event when it may."""
         return self.engine.has_room(stream_id) and not self._is_crowded()
 
-    def _flush(self) -> None:
+    def _flush(self, admitted: bool = False) -> None:
         transport, engine = self.transport, self.engine
         while frames := engine.data_to_send(bool(engine.unsent_bytes) and self._is_crowded()):
-            spare_bytes = STREAM_SPARE_BYTES if self.streams else SPARE_BYTES
             for frame in frames:
-                if not transport.send(frame, None, spare_bytes) and not transport.closed:
+                if not self._send(frame, None, admitted) and not transport.closed:
                     transport.close("too much waits for the peer to read")
             if not engine.unsent_bytes:
                 return
+
+    def _send(self, frame: Frame, sender: Sender | None, admitted: bool) -> bool:
+        transport = self.transport
+        if not admitted:  # a message that is longer than the limit must not use up the spare room
+            spare_bytes = STREAM_SPARE_BYTES if self.streams else SPARE_BYTES
+            return transport.send(frame, sender, spare_bytes + self._excess_bytes)
+        sent = transport.send(frame, sender, sys.maxsize)
+        excess_bytes = transport.unsent_bytes - transport.unsent_bytes_max
+        self._excess_bytes = excess_bytes if excess_bytes > 0 else 0
+        return sent
 
     def _is_crowded(self) -> bool:
         if self.transport.unsent_bytes <= CROWDED_BYTES:

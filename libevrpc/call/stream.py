@@ -158,6 +158,13 @@ class Stream:
         with self._lock:
             self._put(data)
 
+    def check_length(self, data: bytes) -> None:
+        """Raise RpcError if a message is too long. Not for users."""
+        if len(data) > self._message_bytes_max:
+            text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
+            error = RpcError(StatusCode.INVALID_ARGUMENT, text)
+            raise error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)
+
     def end(self, error: RpcError | None, *, drop: bool = False) -> None:
         """End the stream; the reader gets `error` after the messages, unless these are dropped.
 
@@ -227,14 +234,11 @@ class Stream:
             self._raise_error()
             raise RpcError(StatusCode.FAILED_PRECONDITION, "the stream takes no more messages")
         data = b"".join((data,))  # copies what its owner could change, and refuses text
-        if len(data) > self._message_bytes_max:
-            text = f"message of {len(data)} bytes, limit {self._message_bytes_max} (body_bytes_max)"
-            error = RpcError(StatusCode.INVALID_ARGUMENT, text)
-            raise error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)
+        self.check_length(data)
         assert self._binding is not None
         if self.compress_type:
             data = self._binding.engine.deflated(self._id, data, self.compress_type)
-        self._binding.act(self._binding.engine.send_message, self._id, data)
+        self._binding.act(self._binding.engine.send_message, self._id, data, admitted=True)
 
     def _take(self) -> bytes | None:
         if not self._inbox:

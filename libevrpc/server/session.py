@@ -259,16 +259,12 @@ class Session(SessionCore):
     def respond_by_engine(self, request: Request, outcome: Outcome) -> bool:
         """Do `respond` for any request and outcome."""
         engine: ServerEngine = request.engine
-        binding, own_bytes = self._engines.binding_of(engine), engine.features.call_buffer_bytes
+        binding = self._engines.binding_of(engine)
         if self.transport.closed:
             return True
-        size = 0 if isinstance(outcome, RpcError) or request.oneway else len(outcome)
-        if size > own_bytes and not binding.has_room_for(size, own_bytes):
-            return False
         if not engine.features.heartbeats:
             self.timers.last_read_s = monotonic()  # the connection is idle from the reply on
-        binding.act(engine.respond, request, outcome)
-        return True
+        return binding.respond(request, outcome)
 
     def open_stream(self, request: Request) -> ServerStream:
         """See `TableOwner`."""

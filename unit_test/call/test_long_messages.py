@@ -1,0 +1,61 @@
+"""A long message without room fails its own call, and leaves the connection to the others."""
+
+import threading
+
+import pytest
+
+from libevrpc import RpcClient
+from libevrpc.call import binding
+from libevrpc.call.binding import Binding
+from libevrpc.net.transport import Transport
+from unit_test.support.rpc import WAIT_S
+
+pytestmark = pytest.mark.live
+BLOB = bytes(12 * 2**20)  # more than the kernel's buffers take
+
+
+class Files:
+    def read(self):
+        return BLOB
+
+    def stream(self):
+        yield BLOB
+
+
+@pytest.fixture
+def race(monkeypatch):
+    """Let three threads reach a binding's lock together, while the socket takes no long message."""
+    act, together, sent = Binding.act, threading.Barrier(3), threading.Event()
+    left = threading.Barrier(3, sent.set)
+    on_writable = Transport.on_writable
+
+    def racing(self, step, *arguments, **options):
+        on_worker = "work" in threading.current_thread().name and not sent.is_set()
+        if not on_worker or step.__name__ == "accept_stream":
+            return act(self, step, *arguments, **options)
+        together.wait(WAIT_S)
+        try:
+            return act(self, step, *arguments, **options)
+        finally:
+            left.wait(WAIT_S)
+
+    monkeypatch.setattr(Binding, "act", racing)
+    monkeypatch.setattr(Transport, "on_writable", lambda self: sent.is_set() and on_writable(self))
+    monkeypatch.setattr(binding, "SPARE_BYTES", 4096)
+    monkeypatch.setattr(binding, "STREAM_SPARE_BYTES", 4096)
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
+@pytest.mark.parametrize("limit", [len(BLOB) + 1024, 65536], ids=["one fits", "none fits"])
+def test_replies_that_race_for_room_fail_only_their_own_calls(race, rpc_serve, wire, limit):
+    served = rpc_serve(Files(), unsent_bytes_max=limit, unsent_pause_bytes=limit)
+    with RpcClient(served.address, wire=wire, codec="msgpack", timeout_s=WAIT_S) as client:
+        futures = [client.future("Files.read") for _ in range(3)]
+        errors = [error for each in futures if (error := each.exception())]
+    assert ["reply dropped" in each.text for each in errors] == [True, True]
+
+
+def test_messages_of_streams_that_race_for_room_all_arrive(race, rpc_serve):
+    served = rpc_serve(Files(), unsent_bytes_max=65536, unsent_pause_bytes=65536)
+    streams = [served.client.stream("Files.stream") for _ in range(3)]
+    assert [list(map(len, each)) for each in streams] == [[len(BLOB)]] * 3
