@@ -5,22 +5,46 @@ from __future__ import annotations
 import contextlib
 import inspect
 import json
-import math
 from collections.abc import Iterable, Mapping
 from typing import Any, ClassVar, get_origin
 
 import msgspec
 
+from libevrpc.call.exceptions.classes import (
+    aliases_of,
+    attributes_of,
+    blank,
+    carried_attributes,
+    passes_args,
+)
+from libevrpc.call.exceptions.corrections import (
+    CORRECTIONS,
+    MISSING,
+    correctable,
+    differences,
+    is_same,
+)
+from libevrpc.call.exceptions.state import ErrorState, FieldValue, is_plain, resolved
+from libevrpc.call.exceptions.wording import Wording, names_in
 from libevrpc.encoding.hints import UnreadableHintError, annotations_of, hint_of, signature_of
 from libevrpc.encoding.typed.codec import JSON, Codec
 from libevrpc.encoding.typed.parts import IMPORT_IT, check_hint
-from libevrpc.errors import Errno, EvrpcError, RpcError, StatusCode, UsageError
+from libevrpc.errors import (
+    ERROR_TEXT_BYTES_MAX,
+    Errno,
+    EvrpcError,
+    RpcError,
+    StatusCode,
+    UsageError,
+)
 from libevrpc.observe.failures import get_logger
 
 log = get_logger(__name__)
 
 NAME_KEY, FIELDS_KEY = "error-type", "error-fields"
 """The keys in `RpcError.details`. The fields are a JSON object in ASCII, as gRPC's trailers are."""
+STATE_KEY = "error-state"
+"""Has an `ErrorState` where the fields do not suffice. Peers of 0.2.0 neither send nor read it."""
 FIELDS_BYTES_MAX = 32 * 1024
 """Half of the default of `header_bytes_max`, above which a client ends the connection."""
 _CODES = (
@@ -66,57 +90,117 @@ class DeclaredError:
             raise UsageError(f"errors: {self.name}: {exc}") from None
         fields = [(*each, msgspec.UNSET) for each in ({"args": list[Any]} | self.hints).items()]
         self.codec = Codec(msgspec.defstruct(self.name, fields), self.name, Errno.BAD_RESPONSE)
+        self._aliases, self._carried = aliases_of(kind), carried_attributes(kind, self.hints)
 
     def sent(self, exception: BaseException) -> RpcError:
         """Return the error that carries an exception."""
-        fields = {name: getattr(exception, name) for name in self.hints if hasattr(exception, name)}
-        shown = str(exception)
-        # The `args` of a dataclass, or of a subclass with its own constructor, may hold values that
-        # the declared class does not name. They are not sent; the client's constructor makes them.
-        extends = self._parameters and type(exception).__init__ is not self.kind.__init__
-        if extends or hasattr(exception, "__dataclass_fields__"):
-            if type(exception).__str__ is BaseException.__str__:
-                shown = ", ".join(f"{name}={value!r}" for name, value in fields.items())
-        elif all(map(_is_scalar, exception.args)):
-            fields["args"] = exception.args
-        elif not self._parameters:
-            fields["args"] = [shown]
-        text = self.codec.encode_checked(fields, JSON).decode()
+        fields = self._fields_of(exception)
+        arrived = self._decode(text := self._encode(fields))
+        wording = Wording(self.kind, exception, fields, arrived)
+        if (args := wording.scalar_args(bool(self._parameters))) is not None:
+            text, arrived["args"] = self._encode(fields | {"args": args}), args
         if len(text) > FIELDS_BYTES_MAX:
             text = f"the fields of {self.name} have {len(text)} bytes, limit {FIELDS_BYTES_MAX}"
             raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
+        state = ErrorState(message=wording.explicit_message())
+        # Without `args`, the receiver takes those of the constructor; see `_construct`.
+        usual = [FieldValue(each) for each in self._parameters] if args is None else args
+        if wording.args != usual or (args is None and passes_args(self.kind)):
+            state.args = wording.args
+        self._add_attributes(exception, arrived, state)
         details = {NAME_KEY: json.dumps(self.name)[1:-1], FIELDS_KEY: text}
-        return RpcError(self.code, f"{self.name}: {shown}".removesuffix(": "), details=details)
+        if written := state.write(FIELDS_BYTES_MAX - len(text), wording.message):
+            details[STATE_KEY] = written
+        text = f"{self.name}: {wording.summary}".removesuffix(": ")
+        return RpcError(self.code, text, details=details)
 
-    def received(self, text: str) -> Exception:
-        """Return the exception with the fields of an error.
+    def _encode(self, fields: dict[str, Any]) -> str:
+        return self.codec.encode_checked(fields, JSON).decode()
+
+    def _decode(self, text: str) -> dict[str, Any]:
+        sent = msgspec.structs.asdict(self.codec.decode(text.encode(errors="replace"), JSON))
+        return {name: value for name, value in sent.items() if value is not msgspec.UNSET}
+
+    def _fields_of(self, exception: BaseException) -> dict[str, Any]:
+        """Return the values of the fields, also those that are kept under another name."""
+        fields = {}
+        for name, hint in self.hints.items():
+            if hasattr(exception, name):
+                fields[name] = getattr(exception, name)
+                continue
+            # The parameter may be something like a connection, which was never meant to be sent.
+            with contextlib.suppress(AttributeError, RpcError, ValueError):
+                if name in self._aliases:
+                    value = getattr(exception, self._aliases[name])
+                else:
+                    [value] = (a for a in exception.args if hint in type(a).__mro__ and names_in(a))
+                if len(self._encode({name: value})) <= ERROR_TEXT_BYTES_MAX:
+                    fields[name] = value
+        return fields
+
+    def _add_attributes(
+        self, exception: BaseException, arrived: dict[str, Any], state: ErrorState
+    ) -> None:
+        """Add each other attribute that the receiver would get wrong: its value, or its name."""
+        others = {
+            name: each for name, each in attributes_of(exception).items() if name not in arrived
+        }
+        if not others:
+            return
+        trial = self._construct(self.kind, arrived, state)
+        for name, value in others.items():
+            if is_same(made := getattr(trial, name, MISSING), value):
+                continue
+            if name in self._carried and is_plain(value):
+                state.attributes[name] = value
+            elif made is not MISSING:
+                state.missing.append(name)
+
+    def received(self, details: Mapping[str, str]) -> Exception:
+        """Return the exception that the details of an error describe.
 
         Raises:
             RpcError: 2002, they do not fit.
         """
-        sent = msgspec.structs.asdict(self.codec.decode(text.encode(errors="replace"), JSON))
-        fields = {name: value for name, value in sent.items() if value is not msgspec.UNSET}
-        try:  # the constructor may compute further attributes
-            if self._parameters:
-                given = {key: fields[key] for key in self._parameters if key in fields}
-                made = self.kind(**given)
-                fields.setdefault("args", made.args or given.values())  # as a dataclass has them
-            else:
-                made = self.kind(*fields.get("args", ()))
-        except Exception:  # noqa: BLE001 - it needs what the exception does not keep
-            made = self.kind.__new__(self.kind)
-        for name, value in fields.items():
-            with contextlib.suppress(AttributeError):  # a property
-                object.__setattr__(made, name, value)  # a dataclass may be frozen
+        fields = self._decode(details.get(FIELDS_KEY, "{}"))
+        state = ErrorState.read(details.get(STATE_KEY, "{}"), self._carried)
+        made = self._construct(self.kind, fields, state)
+        wanted = fields | state.attributes | dict.fromkeys(state.missing, MISSING)
+        wanted.pop("args", None)
+        if not (wrong := differences(made, wanted, state.message)):
+            return made
+        try:
+            made = self._construct(correctable(type(made)), fields, state)
+        except Exception:  # noqa: BLE001 - its `__init_subclass__` may refuse
+            log.warning("%s differs from the server's in %s", self.name, ", ".join(wrong))
+        else:
+            vars(made)[CORRECTIONS] = wrong
         return made
 
-
-def _is_scalar(value: object) -> bool:
-    return (
-        math.isfinite(value)
-        if type(value) is float
-        else type(value) in (str, int, bool, type(None))
-    )
+    def _construct(
+        self, kind: type[Exception], fields: dict[str, Any], state: ErrorState
+    ) -> Exception:
+        values = fields | state.attributes
+        if state.args is not None:
+            values["args"] = resolved(state.args, fields)
+        given = {key: fields[key] for key in self._parameters if key in fields}
+        try:  # the constructor may compute further attributes
+            made = kind(**given) if self._parameters else kind(*values.get("args", ()))
+        except Exception:  # noqa: BLE001 - it needs what the exception does not keep
+            made = blank(kind)
+        values.setdefault("args", made.args or given.values())  # as a dataclass has them
+        values |= {
+            alias: fields[name]
+            for name, alias in self._aliases.items()
+            if name in fields and not hasattr(made, alias)
+        }
+        for name, value in values.items():
+            with contextlib.suppress(Exception):  # a property; `received` corrects it
+                object.__setattr__(made, name, value)  # a dataclass may be frozen
+        for name in attributes_of(made).keys() & state.missing:
+            with contextlib.suppress(AttributeError, TypeError):
+                object.__delattr__(made, name)
+        return made
 
 
 def _parameters_of(kind: type) -> list[str]:
@@ -179,4 +263,4 @@ class DeclaredErrors:
             RpcError: 2002, its fields do not fit the class.
         """
         if (declared := self._by_name.get(error.details.get(NAME_KEY, ""))) is not None:
-            raise declared.received(error.details.get(FIELDS_KEY, "{}")) from error
+            raise declared.received(error.details) from error

@@ -1,0 +1,1 @@
+"""How `declared_errors` takes an exception apart, and makes an equal one for the caller."""

@@ -1,0 +1,182 @@
+"""`Wording`: the message and `args` of an exception, without what only a subclass holds."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+from libevrpc.call.exceptions.classes import attributes_of, blank, passes_args
+from libevrpc.call.exceptions.state import FieldValue, cut, is_plain, is_scalar, resolved
+
+_MESSAGE_BYTES_MAX = 16 * 1024
+"""Of a message that takes the place of `args`. It leaves room for the fields."""
+
+
+class Wording:
+    """What a caller may see of an exception.
+
+    Args:
+        kind: the declared class.
+        fields: the values of its fields.
+        arrived: the same as the caller gets them, which is without the fields of subclasses.
+
+    Attributes:
+        args: plain values and `FieldValue`s; None if the caller's constructor is to make them.
+        message: what `str` is to return.
+        summary: for the text of the error.
+    """
+
+    def __init__(
+        self, kind: Any, exception: BaseException, fields: dict[str, Any], arrived: dict[str, Any]
+    ) -> None:
+        self._kind, self._exception, self._fields, self._arrived = kind, exception, fields, arrived
+        raised: Any = type(exception)
+        self._passes, self._has_own_str = passes_args(raised), raised.__str__ is not kind.__str__
+        self._is_record = bool(names_in(exception))
+        listed = ", ".join(f"{name}={value!r}" for name, value in arrived.items())
+        self._replacements = [
+            pair for name in arrived for pair in _narrowed(fields[name], arrived[name])
+        ]
+        if self._is_record and raised is not kind:
+            self._replacements.insert(0, (repr(exception), f"{kind.__name__}({listed})"))
+        public = self._public_args()
+        is_whole = len(public) == len(exception.args)
+        self.message = self._cleaned(str(exception) if is_whole else self._shown_with(public))
+        self.args: list[Any] | None = [self._sent(each, len(public)) for each in public]
+        if not public and self.message and kind.__str__ is BaseException.__str__:
+            self.message = cut(self.message, _MESSAGE_BYTES_MAX)
+            self.args = [self.message]
+        elif not (public or is_whole):
+            self.args = None
+        unworded = not self._passes and raised.__str__ is BaseException.__str__
+        self.summary = listed if unworded and (self._is_record or not is_whole) else self.message
+
+    def scalar_args(self, has_parameters: bool) -> list[Any] | None:
+        """Return the `args` for the JSON of the fields, which are all that 0.2.0 reads."""
+        if self.args is None or (self._is_record and has_parameters and not self._passes):
+            return None
+        if all(map(is_scalar, self.args)):
+            return [_valid(each) if type(each) is str else each for each in self.args]
+        return None if has_parameters else [_valid(cut(self.message, _MESSAGE_BYTES_MAX))]
+
+    def explicit_message(self) -> str | None:
+        """Return the message, unless it follows from `args`."""
+        if self.args is None:
+            return self.message or None
+        for builtin in (Exception, KeyError, OSError):
+            if self._kind.__str__ is builtin.__str__ and self.message == str(
+                builtin(*resolved(self.args, self._arrived))
+            ):
+                return None
+        return self.message
+
+    def _public_args(self) -> list[Any]:
+        exception, args = self._exception, list(self._exception.args)
+        extends = type(exception).__init__ is not self._kind.__init__
+        if not self._passes and (extends or self._is_record):
+            # Python has kept all arguments of the constructor, whatever they were meant for.
+            return [each for each in args if self._field_of(each)]
+        if not extends:
+            return args
+        attributes = attributes_of(exception)
+        own = [each for name, each in attributes.items() if not hasattr(self._kind, name)]
+        # The first one is the message, even if the subclass keeps it as an attribute too.
+        first = 0 if self._has_own_str or self._is_record else 1
+        return args[:first] + [
+            each for each in args[first:] if self._field_of(each) or not _is_among(each, own)
+        ]
+
+    def _field_of(self, value: object) -> str:
+        return next((name for name, each in self._fields.items() if each is value), "")
+
+    def _shown_with(self, args: list[Any]) -> str:
+        """Return the message that the exception would have with these `args`."""
+        exception = self._exception
+        if self._has_own_str:
+            return str(exception)
+        with contextlib.suppress(Exception):  # its `__str__` may need the other arguments
+            twin = blank(type(exception))
+            for name, value in (attributes_of(exception) | {"args": args}).items():
+                if getattr(twin, name, ...) is not value:  # OSError shows a None that was set
+                    object.__setattr__(twin, name, value)
+            return str(twin)
+        return ""
+
+    def _sent(self, value: Any, count: int) -> Any:
+        """Return one of `count` items of `args` as it is sent."""
+        name = self._field_of(value)
+        if name and (
+            (self._is_record and not self._passes)
+            or not is_plain(value)
+            or any(_narrowed(value, self._arrived[name]))
+        ):
+            return FieldValue(name)
+        if is_scalar(value):
+            return self._cleaned(value) if type(value) is str else value
+        shown = self._cleaned(repr(value))
+        if is_plain(value) and (name or self._passes or shown in self.message):
+            return value
+        # Of any other object, nothing is sent that the message does not show.
+        if count == 1 and self._cleaned(str(value)) == self.message:
+            shown = self.message
+        return (
+            cut(shown, _MESSAGE_BYTES_MAX // count)
+            if shown in self.message
+            else f"<{type(value).__name__}>"
+        )
+
+    def _cleaned(self, text: str) -> str:
+        for private, public in self._replacements:
+            # In the text of a tuple or a KeyError, a string has been quoted once more.
+            text = text.replace(private, public).replace(_quoted(private), _quoted(public))
+        return text
+
+
+def names_in(value: object) -> list[str]:
+    """Return the fields of a dataclass, a Struct, a model or an object of attrs; else nothing."""
+    kind = type(value)
+    for place in ("__dataclass_fields__", "__struct_fields__", "model_fields"):
+        if hasattr(kind, place):
+            return list(getattr(kind, place))
+    return [each.name for each in getattr(kind, "__attrs_attrs__", ())]
+
+
+def _narrowed(value: Any, arrived: Any) -> Iterator[tuple[str, str]]:
+    """Yield the text of each part of a value that arrives with fewer fields, and its text then."""
+    parts: list[tuple[Any, Any]] = []
+    if names := names_in(arrived):
+        if type(value) is not type(arrived):
+            yield repr(value), repr(arrived)
+            if type(value).__str__ is type(arrived).__str__ and str(value) != repr(value):
+                yield str(value), str(arrived)
+        parts = [(getattr(value, name, None), getattr(arrived, name, None)) for name in names]
+    elif isinstance(value, dict) and isinstance(arrived, dict):
+        if len(value) > len(arrived):  # a TypedDict
+            yield repr(value), repr(arrived)
+        parts = [(value.get(key), each) for key, each in arrived.items()]
+    elif isinstance(arrived, set | frozenset):  # its order does not pair the items
+        kinds = set(map(type, arrived))
+        yield from (
+            (repr(each), "...") for each in value if names_in(each) and type(each) not in kinds
+        )
+    elif isinstance(arrived, list | tuple) and hasattr(value, "__len__"):
+        parts = list(zip(value, arrived, strict=False))
+    for part, arrived_part in parts:
+        if not is_scalar(part):
+            yield from _narrowed(part, arrived_part)
+
+
+def _is_among(value: object, others: list[Any]) -> bool:
+    return any(
+        each is value or (type(each) is type(value) is int and each == value) for each in others
+    )
+
+
+def _quoted(text: str) -> str:
+    return repr(f'"{text}')[2:-1]
+
+
+def _valid(text: str) -> str:
+    """Return a text without the surrogates that a file's name may have, which msgspec refuses."""
+    return text.encode(errors="replace").decode()
