@@ -27,6 +27,7 @@ from libevrpc.errors import UsageError
 Interceptor = Callable[["Call"], object]
 REPEATS_MAX = 16
 """How often the interceptors may repeat one call."""
+_Check = Callable[[], None] | None
 _DONE = object()
 _GENERATORS = GeneratorType, AsyncGeneratorType
 
@@ -56,7 +57,6 @@ class Call:
         "_entered",
         "_holder",
         "_repeats_left",
-        "_replaced",
         "_response",
         "answered",
         "deadline_s",
@@ -92,7 +92,6 @@ class Call:
         self.on_request: list[Callable[[Any], object]] = []
         self.on_response: list[Callable[[Any], object]] = []
         self._response: Any = None
-        self._replaced: BaseException | None = None
         self._entered: list[Any] = []  # what each interceptor has returned, while it is entered
         self._repeats_left = REPEATS_MAX if repeatable else 0
 
@@ -113,13 +112,6 @@ class Call:
     @response.setter
     def response(self, value: Any) -> None:
         self._response, self.answered = value, True
-        if self.side == "server":
-            self._replaced = self.controller.failure
-
-
-def has_replaced(call: Call, failure: BaseException) -> bool:
-    """Return True if an interceptor has caught a controller's failure, and then set a response."""
-    return call._replaced is failure and failure.__traceback__ is not None
 
 
 def is_async(function: Callable[..., Any]) -> bool:
@@ -176,8 +168,10 @@ class Chain:
                 _check_answered(call)
         return not call.answered
 
-    def leave(self, call: Call, error: BaseException | None) -> bool:
+    def leave(self, call: Call, error: BaseException | None, check: _Check = None) -> bool:
         """Run the rest of the interceptors; return True if one repeats the call from `enter` on.
+
+        `check` runs before each one that would see a success, and may raise an error in its place.
 
         Raises:
             BaseException: `error`, or what the interceptors have made of it.
@@ -185,6 +179,11 @@ class Chain:
         entered = call._entered
         while entered:
             made = entered[-1]
+            if check is not None and error is None:
+                try:
+                    check()
+                except BaseException as exc:  # noqa: BLE001 - it goes to the interceptor
+                    error = exc
             try:
                 if error is None and type(made) is GeneratorType:
                     if next(made, _DONE) is not _DONE:
@@ -226,11 +225,18 @@ class Chain:
                 entered.append(_enter(made))
         return not call.answered
 
-    async def leave_async(self, call: Call, error: BaseException | None) -> bool:
+    async def leave_async(
+        self, call: Call, error: BaseException | None, check: _Check = None
+    ) -> bool:
         """See `leave`."""
         entered = call._entered
         while entered:
             made = entered[-1]
+            if check is not None and error is None:
+                try:
+                    check()
+                except BaseException as exc:  # noqa: BLE001 - it goes to the interceptor
+                    error = exc
             try:
                 waits = type(made) is AsyncGeneratorType or type(made) is _AsyncExit
                 if await _leave_async(made, error) if waits else _leave(made, error):

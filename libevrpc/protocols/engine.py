@@ -141,6 +141,10 @@ class Engine(ABC):
         """Return how many streams may have no call: open ones, and unconfirmed closed ones."""
         return 0, 0
 
+    def metadata_error(self, fields: Mapping[str, str]) -> RpcError | None:
+        """Return the error of a call whose initial metadata the peer would refuse. Needs no lock."""
+        return None
+
     def has_room(self, stream_id: int) -> bool:
         """Return whether a message may be sent; if not, an event follows. Needs no lock."""
         return False

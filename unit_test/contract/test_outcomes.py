@@ -8,7 +8,7 @@ import threading
 import grpc
 import pytest
 
-from libevrpc import RpcError, StatusCode
+from libevrpc import Errno, RpcError, StatusCode
 from unit_test.contract.ways import (
     MESSAGES,
     OFF_THE_LOOP,
@@ -73,10 +73,14 @@ def test_no_exception_of_a_handler_stops_the_server(way):
 
 
 @over()
-def test_a_result_that_cannot_be_sent_fails_its_call(way):
+def test_a_result_that_cannot_be_sent_fails_its_call(way, setup_name, caplog):
     way.behave(lambda *_: object())
+    way.site.intercepted_errors.clear()
     with way.site.counting(calls=1, failed=1):
         way.fails(StatusCode.INTERNAL)
+    assert caplog.text.count("reply cannot be sent") == 1
+    if setup_name == "interceptor":
+        wait_until(lambda: ("server", Errno.BAD_RESPONSE) in way.site.intercepted_errors)
 
 
 @over(handlers=WITH_CONTROLLER)

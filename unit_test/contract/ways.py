@@ -102,7 +102,7 @@ class Site(contextlib.ExitStack):
     def __init__(self, setup, certificates):
         super().__init__()
         self.behaviour = echo
-        self.intercepted = []
+        self.intercepted, self.intercepted_errors = [], []
         issuer, own = certificates
         self.trust = ssl.create_default_context(cafile=issuer) if setup == "tls" else None
         settings = {"interceptors": [self._intercept]} if setup == "interceptor" else {}
@@ -127,7 +127,11 @@ class Site(contextlib.ExitStack):
 
     def _intercept(self, call):
         self.intercepted.append(call.side)
-        yield
+        try:
+            yield
+        except RpcError as error:
+            self.intercepted_errors.append((call.side, error.errno))
+            raise
 
     def _run_message(self, message, controller):
         result = self.behaviour(message.request, controller)

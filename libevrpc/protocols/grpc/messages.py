@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from abc import abstractmethod
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from io import BytesIO
 from typing import TypeVar
 
@@ -13,8 +13,9 @@ from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.errors import STATUS_ERRNO_BASE, RpcError, StatusCode
 from libevrpc.protocols.engine import Features, Oneway
 from libevrpc.protocols.events import Message, MessageLimits, Writable
+from libevrpc.protocols.grpc.headers import write_metadata
 from libevrpc.protocols.http2.connection import Http2Engine
-from libevrpc.protocols.http2.hpack import Field, decoded_size
+from libevrpc.protocols.http2.hpack import Field, decoded_size, encode_fields
 from libevrpc.protocols.http2.sending import WINDOW_BYTES, Http2Stream
 
 PREFIX = struct.Struct(">BI")
@@ -122,6 +123,10 @@ class GrpcEngine(Http2Engine[CallT]):
         size += 32 * sum(value.count(",") for name, value in fields if name.endswith("-bin"))
         limit = min(self.limits.header_bytes_max, self._decoder.plausible_bytes)
         return exhausted(f"metadata of {size} bytes, limit {limit}") if size > limit else None
+
+    def metadata_error(self, fields: Mapping[str, str]) -> RpcError | None:
+        """See `Engine`."""
+        return self._unsendable(encode_fields(write_metadata(fields)))
 
     def _unsendable(self, block: bytes) -> RpcError | None:
         """Return the error of a call for whose header block the peer might end the connection."""

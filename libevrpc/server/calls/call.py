@@ -23,7 +23,7 @@ from libevrpc.errors import (
 from libevrpc.native import replaceable
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
-from libevrpc.protocols.engine import EXPIRED, Outcome, ServerEngine
+from libevrpc.protocols.engine import EXPIRED, Callee, Outcome, ServerEngine
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls.controller import EndHooks, ServerController
 from libevrpc.server.calls.methods import MethodEntry
@@ -82,6 +82,9 @@ class CallOwner(Protocol):
 
     def fail_connection(self, error: BaseException) -> None:
         """See `TableCore`."""
+
+    def within_limit(self, request: Request, outcome: Outcome) -> Outcome:
+        """Return the outcome, or an error in place of a reply that is longer than peers accept."""
 
     def identities(self, call: Any) -> tuple[str, ...]:
         """Return the names of a call's caller."""
@@ -292,6 +295,9 @@ class ServerCall(CallCore):
                 return False
         if error is not None:
             return self.owner.finish(self, self.error_of(error, controller, False))
+        if controller is not None and (reply := controller.encoded_reply) is not None:
+            controller.encoded_reply = None  # a program may keep the controller
+            return self.owner.finish(self, reply)
         return self.owner.finish(self, self.outcome_of(result, controller))
 
     def after_run(self, context: Context | None) -> None:
@@ -354,11 +360,20 @@ class ServerCall(CallCore):
             raise controller.failure or self.cancel_error()
         for hook in () if (seen := self.seen) is None else seen.on_response:
             hook(message)
-        return self.entry.encode(message, self.request.head.content_type)
+        assert self.stream is not None
+        try:
+            data = self.entry.encode(message, self.request.head.content_type)
+            self.stream.check_length(data)
+        except RpcError as error:  # any other exception is logged as one of the handler
+            self.log_unsendable(error)
+            raise
+        return data
 
     # -- outcomes -----------------------------------------------------------------------
 
-    def outcome_of(self, result: Any, controller: ServerController | None) -> Outcome:
+    def outcome_of(
+        self, result: Any, controller: ServerController | None, callee: Callee | None = None
+    ) -> Outcome:
         """Encode a result, with what the controller adds; one that cannot be sent is an error."""
         request = self.request
         engine: ServerEngine = request.engine
@@ -370,16 +385,29 @@ class ServerCall(CallCore):
             extras: Any = controller
             if not (extras and (attachment or extras.response_fields or extras.compress_type)):
                 extras = None
-            return engine.encode(self.entry, request, result, extras)
+            reply = engine.encode(callee or self.entry, request, result, extras)
         except BaseException as exc:  # noqa: BLE001 - it is logged
             return self.error_of(exc, controller, True)
+        return self.within_limit(reply)
+
+    def within_limit(self, outcome: Outcome) -> Outcome:
+        """Return the outcome, or log and return the error of a reply that is too long."""
+        if (checked := self.owner.within_limit(self.request, outcome)) is not outcome:
+            self.log_unsendable(cast(RpcError, checked))
+        return checked
+
+    def log_unsendable(self, error: RpcError) -> None:
+        """Log why a reply cannot be sent, unless the call is one-way and so needs none."""
+        if not self.request.oneway:
+            with contextlib.suppress(Exception):  # logging runs the program's filters
+                log.error("reply cannot be sent method=%s: %s", self.entry.label, error.text)
 
     def error_of(
         self, exc: BaseException, controller: ServerController | None, in_reply: bool
     ) -> RpcError:
         """Return the error to send for an exception of the handler, or of encoding its reply.
 
-        An exception that is no `RpcError` is logged.
+        It is logged, unless it is an `RpcError` of the handler.
         """
         if self.owner.abandoned:
             end_child(None if in_reply else exc)
@@ -389,6 +417,8 @@ class ServerCall(CallCore):
                 self.stream.on_handler_error()
             if isinstance(sent := exc if in_reply else self.entry.sent_for(exc), RpcError):
                 error = sent
+                if in_reply:
+                    self.log_unsendable(error)
             elif failure is not None and controller and controller.code_is_set:
                 error = failure  # as with grpcio's base classes, which set a code and then raise
             elif in_reply and isinstance(exc, Exception):
@@ -420,6 +450,7 @@ class ServerCall(CallCore):
             return False
         if error is None:
             outcome = self.outcome_of(result, controller)
+            error = outcome if isinstance(outcome, RpcError) and not self.request.oneway else None
         else:
             outcome = self.error_of(error, controller, False)
         if sent := self.owner.finish(self, outcome):

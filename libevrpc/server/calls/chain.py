@@ -9,14 +9,15 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
 from functools import partial
-from types import SimpleNamespace
 from typing import Any
 
-from libevrpc.call.interception import Call, Chain, has_replaced
+from libevrpc.call.interception import Call, Chain
 from libevrpc.errors import RpcError
 from libevrpc.server.calls.call import DEFERRED, ServerCall, call_of
 from libevrpc.server.calls.controller import ServerController
+from libevrpc.server.calls.intercepted import InterceptedCall
 from libevrpc.server.calls.methods import END_OF_STREAM, MethodEntry
+from libevrpc.server.calls.response_changes import assigns_response
 from libevrpc.server.calls.stream import ServerStream
 
 _Dump = Callable[[Any], Any] | None
@@ -25,7 +26,8 @@ _Dump = Callable[[Any], Any] | None
 def compose(entry: MethodEntry, chain: Chain) -> Callable[[ServerCall, Any], Any] | None:
     """Return what runs around the handler of a method; None if that is nothing."""
     if chain.interceptors:
-        return partial(_intercept_async if entry.is_async else _intercept, chain)
+        observers = [*map(assigns_response, chain.interceptors), True].index(True)
+        return partial(_intercept_async if entry.is_async else _intercept, chain, observers)
     if entry.is_async:
         return _serve_async
     return _serve if any(entry.streams) else None
@@ -34,8 +36,8 @@ def compose(entry: MethodEntry, chain: Chain) -> Callable[[ServerCall, Any], Any
 # -- interceptors ---------------------------------------------------------------------------
 
 
-def _intercept(chain: Chain, call: ServerCall, arguments: Any) -> Any:
-    seen = _as_seen(call, arguments)
+def _intercept(chain: Chain, observers: int, call: ServerCall, arguments: Any) -> Any:
+    seen = InterceptedCall(call, arguments, observers)
     try:
         chain.enter(seen)
         if _goes_on(call, seen):
@@ -45,32 +47,24 @@ def _intercept(chain: Chain, call: ServerCall, arguments: Any) -> Any:
                 return result
             seen.response = None if seen.streams_responses else result
     except BaseException as exc:  # noqa: BLE001 - raised again, unless an interceptor catches it
-        chain.leave(seen, _cause(call, seen, exc))
+        chain.leave(seen, _cause(call, seen, exc), seen.check)
     else:
-        chain.leave(seen, None)
-    return _response(call, seen)
+        chain.leave(seen, None, seen.check)
+    return seen.conclude()
 
 
-async def _intercept_async(chain: Chain, call: ServerCall, arguments: Any) -> Any:
-    seen = _as_seen(call, arguments)
+async def _intercept_async(chain: Chain, observers: int, call: ServerCall, arguments: Any) -> Any:
+    seen = InterceptedCall(call, arguments, observers)
     try:
         await chain.enter_async(seen)
         if _goes_on(call, seen):
             result = await _serve_async(call, seen.request)
             seen.response = None if seen.streams_responses else result
     except BaseException as exc:  # noqa: BLE001 - raised again, unless an interceptor catches it
-        await chain.leave_async(seen, _cause(call, seen, exc))
+        await chain.leave_async(seen, _cause(call, seen, exc), seen.check)
     else:
-        await chain.leave_async(seen, None)
-    return _response(call, seen)
-
-
-def _as_seen(call: ServerCall, arguments: Any) -> Call:
-    entry, request = call.entry, call.request
-    # The interceptors may change the metadata, and the handler gets what they leave.
-    metadata = request.user_fields = request.user_fields or {}
-    holder = SimpleNamespace(controller=call.new_controller())  # the call drops it when it ends
-    return Call("server", entry, arguments, metadata, call.deadline_s, holder)
+        await chain.leave_async(seen, None, seen.check)
+    return seen.conclude()
 
 
 def _goes_on(call: ServerCall, seen: Call) -> bool:
@@ -87,16 +81,6 @@ def _cause(call: ServerCall, seen: Call, exc: BaseException) -> BaseException:
     """Return the error that is sent for a declared exception, or for an abort of grpcio's."""
     hides_abort = seen.controller.aborted and not isinstance(exc, RpcError)
     return seen.controller.failure if hides_abort else call.entry.sent_for(exc)
-
-
-def _response(call: ServerCall, seen: Call) -> Any:
-    if (failure := seen.controller.failure) is not None:
-        call.failure_replaced = has_replaced(seen, failure)
-    if call.stream is not None and any(call.entry.streams):
-        if failure is None or call.failure_replaced:
-            call.stream.accept()  # if an interceptor has answered
-        return END_OF_STREAM if seen.streams_responses else seen.response
-    return seen.response
 
 
 def _leave_deferred(chain: Chain, call: ServerCall, seen: Call) -> None:

@@ -12,6 +12,7 @@ from typing import Any, NoReturn, Protocol
 from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import Stream
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
+from libevrpc.protocols.engine import Outcome
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.metadata import Pairs
 from libevrpc.server.calls.grpcio_context import GrpcioContext, isolated
@@ -51,6 +52,7 @@ class ServerController(GrpcioContext):
     _cancel_event: threading.Event | None = None  # made when needed: it is expensive
     _stop_event: threading.Event | None = None
     deferred = False  # not the `Deferred` itself, which would make a cycle
+    encoded_reply: Outcome | None = None  # set if it was made for the interceptors
     response_attachment = b""
     """Raw bytes to send with the reply."""
     compress_type = 0

@@ -99,7 +99,10 @@ class GrpcioContext:
 
         Awaiting the result is optional.
         """
-        fields = fields_of(metadata)
+        fields, engine = fields_of(metadata), self._call.request.engine
+        if engine is not None and (error := engine.metadata_error(fields)):
+            self._call.log_unsendable(error)
+            self._fail(error)  # the engine ends the call with it, but interceptors must see it too
         if not self._call.owner.send_headers(self._call.request, fields, self.compress_type):
             self.response_fields.update(fields)
         return _Done()

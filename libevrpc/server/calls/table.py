@@ -319,7 +319,7 @@ class CallTable(TableCore):
                 self.refuse(request, result)
             else:
                 body = entry.encode(result, request.head.content_type)
-                self.owner.respond(request, self._within_limit(request, body))
+                self.owner.respond(request, self.within_limit(request, body))
 
         try:
             check_internal(request)
@@ -362,7 +362,7 @@ class CallTable(TableCore):
         history, entry, now_s = self.host.history, call.entry, monotonic()
         started_s, returned_s = call.started_s or now_s, call.returned_s or now_s
         stages_s = started_s - call.arrived_s, returned_s - started_s, now_s - returned_s
-        outcome = self._within_limit(call.request, outcome)
+        outcome = call.within_limit(outcome)
         if isinstance(outcome, Interruption):
             outcome.on_ended()
             reason = call.cancel_error()
@@ -391,8 +391,8 @@ class CallTable(TableCore):
             call.run_end_hooks()
         return None if unanswered else outcome
 
-    def _within_limit(self, request: Request, outcome: Outcome) -> Outcome:
-        """Return the outcome, or an error in place of a reply that is longer than peers accept."""
+    def within_limit(self, request: Request, outcome: Outcome) -> Outcome:
+        """See `CallOwner`."""
         limit = self.settings.body_bytes_max - request.engine.features.reply_room_bytes
         if isinstance(outcome, RpcError) or len(outcome) <= limit:
             return outcome

@@ -1,0 +1,260 @@
+"""When a server encodes a reply, and what its interceptors see and may change of it."""
+
+import contextlib
+import functools
+import queue
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from decimal import Decimal
+from types import SimpleNamespace
+
+import msgspec
+import numpy as np
+import pydantic
+import pytest
+import sqlalchemy
+from sqlalchemy import orm
+
+import libevrpc
+from libevrpc import ClientController, RpcClient, RpcError, StatusCode
+from libevrpc.interceptors import log_call
+from libevrpc.server.calls.response_changes import Snapshot, assigns_response
+from unit_test.support.rpc import WAIT_S
+from unit_test.support.streams import KINDS, Kinds, message
+
+pytestmark = pytest.mark.live
+
+
+class Outcomes(queue.SimpleQueue):
+    def __call__(self, call):
+        try:
+            yield
+        except RpcError as error:
+            self.put(error.text)
+            raise
+        self.put(call.response)
+
+    def take(self):
+        return self.get(timeout=WAIT_S)
+
+
+def after(action):
+    def interceptor(call):
+        yield
+        action(call)
+
+    return interceptor
+
+
+def typed(hint, make):
+    @libevrpc.service
+    class Source:
+        def get(self) -> hint:
+            return make()
+
+        async def wait(self) -> hint:
+            return make()
+
+        async def later(self) -> hint:
+            libevrpc.current_controller().defer().reply(make())
+
+        def each(self) -> Iterator[hint]:
+            yield make()
+
+    return Source()
+
+
+def long_metadata():
+    libevrpc.current_controller().response_fields["a"] = "x" * 100_000
+    return ""
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc"])
+@pytest.mark.parametrize("make", [lambda: None, lambda: "x" * 300_000, long_metadata])
+def test_interceptors_and_the_log_get_the_callers_error(rpc_serve, caplog, wire, make):
+    for interceptors in ([], [seen := Outcomes(), log_call]):
+        served = rpc_serve(
+            source := typed(str, make), interceptors=interceptors, body_bytes_max=200_000
+        )
+        with RpcClient(served.address, wire=wire) as client:
+            for method in ("get", "wait", "later", "each"):
+                caplog.clear()
+                with pytest.raises(RpcError) as caught:
+                    list(getattr(client.proxy(type(source)), method)())
+                if interceptors:
+                    assert seen.take() == caught.value.text
+                    assert caplog.messages[-1].endswith(caught.value.code.name)
+                assert caplog.text.count(f"reply cannot be sent method=Source.{method}") == 1
+
+
+def test_initial_metadata_that_is_too_long_is_no_success(rpc_serve, caplog):
+    def make():
+        libevrpc.current_controller().send_initial_metadata([("a", "x" * 100_000)])
+
+    served = rpc_serve(typed(None, make), interceptors=[seen := Outcomes()])
+    with RpcClient(served.address, wire="grpc") as client, pytest.raises(RpcError, match="limit"):
+        client.call("Source.get")
+    assert seen.take() is not None
+    assert "reply cannot be sent" in caplog.text
+
+
+def test_the_result_of_a_one_way_call_fails_nothing(rpc_serve):
+    served = rpc_serve(typed(int, lambda: "unread"), interceptors=[seen := Outcomes()])
+    for method in ("get", "later"):
+        served.client.oneway(f"Source.{method}")
+        assert seen.take() == "unread"
+
+
+@pytest.mark.parametrize("method", ["get", "wait"])
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda call: call.response.append("text"),
+        lambda call: setattr(call, "response", None),
+        lambda call: long_metadata(),
+        lambda call: call.controller.set_failed("refused", StatusCode.ABORTED),
+    ],
+)
+def test_an_outer_interceptor_sees_what_an_inner_one_has_spoilt(rpc_serve, spoil, method):
+    served = rpc_serve(typed(list[int], list), interceptors=[seen := Outcomes(), after(spoil)])
+    assert served.client.future(f"Source.{method}").exception().text == seen.take()
+
+
+def test_the_error_stands_until_an_interceptor_sets_a_response(rpc_serve):
+    def repair(call):
+        try:
+            yield
+        except RpcError:
+            call.response = int(call.response)
+
+    inner = [seen := Outcomes(), lambda call: contextlib.suppress(RpcError)]
+    served = rpc_serve(typed(int, lambda: "7"), interceptors=[repair, *inner])
+    assert served.client.call("Source.get") == 7
+    assert "Expected `int`" in seen.take()
+    assert not assigns_response(repair)
+
+
+def replace(call):
+    yield
+    call.response = {"price": str(call.response["price"])}
+
+
+class Amend:
+    def __call__(self, call):
+        with contextlib.nullcontext():
+            yield
+        for key in call.response:
+            call.response[key] = str(call.response[key])
+
+
+@pytest.mark.parametrize(
+    "convert", [replace, Amend(), functools.partial(contextlib.contextmanager(replace))]
+)
+def test_an_interceptor_may_convert_a_result_that_cannot_be_sent(rpc_serve, caplog, convert):
+    class Prices:
+        def get(self):
+            return {"price": Decimal("1.5")}
+
+    served = rpc_serve(Prices(), interceptors=[seen := Outcomes(), convert, log_call])
+    assert served.client.call("Prices.get") == seen.take() == {"price": "1.5"}
+    assert "cannot be sent" not in caplog.text
+
+
+def test_a_cache_is_not_taken_for_a_conversion():
+    async def cached(call, cache):
+        if await cache.has(call.method):
+            call.response = cache[call.method]
+            return
+        yield
+        cache[call.method] = call.response
+
+    assert not assigns_response(cached)
+
+
+def test_a_change_in_place_is_sent(rpc_serve):
+    served = rpc_serve(
+        typed(list[int], list), interceptors=[after(lambda call: call.response.append(1))] * 2
+    )
+    assert served.client.call("Source.get") == [1, 1]
+    served = rpc_serve(Kinds(), interceptors=[after(lambda call: call.response.Clear())])
+    assert served.client.stub(KINDS).One(message(b"private")).value == b""
+
+
+class Page(pydantic.BaseModel):
+    title: str = ""
+    items: Iterable[int]
+
+
+@pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
+def test_reading_a_response_and_adding_metadata_do_not_serialise_it_again(rpc_serve, wire):
+    stamps = [
+        after(lambda call, key=key: call.controller.response_fields.update({key: "1"}))
+        for key in "ab"
+    ]
+    served = rpc_serve(
+        typed(Page, lambda: Page(items=iter([1, 2]))), interceptors=[Outcomes(), *stamps]
+    )
+    with RpcClient(served.address, wire=wire, codec="json") as client:
+        assert client.call("Source.get", controller=(own := ClientController()))["items"] == [1, 2]
+    assert wire == "tinyrpc" or own.response_metadata == {"a": "1", "b": "1"}
+
+
+def test_an_exhausted_iterator_is_not_sent_as_empty(rpc_serve):
+    rename = after(lambda call: setattr(call.response, "title", "new"))
+    served = rpc_serve(typed(Page, lambda: Page(items=iter([1]))), interceptors=[rename])
+    assert "already consumed" in served.client.future("Source.get").exception().text
+
+
+def test_a_row_is_read_before_an_interceptor_closes_its_session(rpc_serve):
+    class Base(orm.DeclarativeBase): ...
+
+    class Row(Base):
+        __tablename__ = "rows"
+        id: orm.Mapped[int] = orm.mapped_column(primary_key=True)
+
+    class Shown(pydantic.BaseModel, from_attributes=True):
+        id: int
+
+    session = orm.Session(sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool))
+
+    def transaction(call):
+        with session, session.begin():
+            yield
+
+    def add():
+        Base.metadata.create_all(session.connection())
+        session.add(row := Row())
+        session.flush()
+        return [row]
+
+    served = rpc_serve(typed(list[Shown], add), interceptors=[Outcomes(), transaction, Outcomes()])
+    assert served.client.call("Source.get") == [{"id": 1}]
+
+
+@dataclass(slots=True)
+class Slotted:
+    value: object
+
+
+class Packed(msgspec.Struct):
+    value: object
+
+
+class Open(pydantic.BaseModel, extra="allow"): ...
+
+
+@pytest.mark.parametrize("kind", [Slotted, Packed, Open, SimpleNamespace, dict])
+def test_a_snapshot_finds_each_change(kind):
+    value = [kind(value=(inner := {"a": [1], "b": []}))]
+    value.append(value)
+    for change in (
+        lambda: inner["b"].append(inner["a"].pop()),
+        lambda: inner.update(c=inner.pop("b")),
+        lambda: inner["c"].__setitem__(0, True),
+        value.reverse,
+    ):
+        assert (snapshot := Snapshot(value)).matches(value)
+        change()
+        assert not snapshot.matches(value)
+    for hidden in (np.zeros(1), bytearray(1), {}.values(), SimpleNamespace(_items=[])):
+        assert not Snapshot(value := kind(value=hidden)).matches(value)
