@@ -47,14 +47,19 @@ def fields_of(pairs: Pairs) -> dict[str, str]:
     """Return metadata that is given as to grpcio, where keys and values may be bytes.
 
     Bytes become base64 if their key ends with -bin. A text under such a key is base64 already.
+
+    Raises:
+        ValueError: the bytes under another key are no UTF-8.
     """
 
     def texts(key: str | bytes, value: str | bytes) -> tuple[str, str]:
         name = key.decode("latin-1") if isinstance(key, bytes) else key
         if not isinstance(value, bytes):
             return name, value
-        binary = name.endswith("-bin")
-        return name, b64encode(value).decode() if binary else value.decode(errors="replace")
+        try:
+            return name, (b64encode(value) if name.endswith("-bin") else value).decode()
+        except UnicodeDecodeError:
+            raise ValueError(f"metadata {name!r} is no text; end the key with -bin") from None
 
     return joined(texts(*pair) for pair in (pairs.items() if isinstance(pairs, Mapping) else pairs))
 

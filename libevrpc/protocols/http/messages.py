@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import unquote
 
+_TOKEN_SIGNS = str.maketrans("", "", "!#$%&'*+-.^_`|~")
+"""What a header's name may have beside letters and digits (RFC 9110, 5.6.2)."""
 _ENGINE_HEADERS: Final = frozenset({"connection", "content-length", "host", "transfer-encoding"})
 """Headers that a page cannot set: they decide where a message ends."""
 BARE_STATUSES: Final = (204, 304)
@@ -138,7 +140,7 @@ class HttpReply:
 
 
 def _is_allowed(name: str) -> bool:
-    is_valid = name.isascii() and name.replace("-", "").replace("_", "").isalnum()
+    is_valid = name.isascii() and name.translate(_TOKEN_SIGNS).isalnum()
     return is_valid and name.lower() not in _ENGINE_HEADERS
 
 

@@ -234,6 +234,13 @@ class _AsyncRequests(AsyncIterator[Any]):
 
     def __init__(self, stream: ServerStream, decode: Callable[[bytes], Any]) -> None:
         self._stream, self._decode = stream, decode
+        self._closed = False
+
+    async def aclose(self) -> None:
+        """End the iteration, as that of an async generator; the call goes on."""
+        self._closed = True
 
     async def __anext__(self) -> Any:
+        if self._closed:
+            raise StopAsyncIteration
         return self._decode(await anext(self._stream))

@@ -156,6 +156,7 @@ class MethodTable:
     _services: dict[str, list[str]] = field(default_factory=dict)
     _short: dict[str, str | None] = field(default_factory=dict)
     _withdrawn: dict[str, float] = field(default_factory=dict)  # see `without`
+    _shadowed: frozenset[str] = frozenset()  # see `without`
 
     def find(
         self, service: str, method: str, streams: Streams | None = FALLBACK_STREAMS
@@ -176,7 +177,7 @@ class MethodTable:
         full = service
         if service not in self._services:
             resolved = self._short.get(service)
-            if resolved is None:
+            if resolved is None or service in self._shadowed:
                 if monotonic() < self._withdrawn.get(service, 0.0):
                     return MissingMethod(
                         Errno.STOPPING, f"service {service!r} has left this server"
@@ -244,7 +245,11 @@ class MethodTable:
             short[name] = None if name in short else service  # None: ambiguous
         # Merged, since building them anew for each of a thousand services took seconds.
         return MethodTable(
-            self.by_name | by_name, self._services | services, short, self._withdrawn
+            self.by_name | by_name,
+            self._services | services,
+            short,
+            self._withdrawn,
+            self._shadowed,
         )
 
     def without(self, service: str, redirect_s: float = 0.0) -> MethodTable:
@@ -257,4 +262,6 @@ class MethodTable:
         withdrawn = {name: until_s for name, until_s in self._withdrawn.items() if until_s > now_s}
         withdrawn[service] = withdrawn[service.rpartition(".")[2]] = now_s + redirect_s
         kept = (entry for entry in self.by_name.values() if entry.service != service)
-        return MethodTable(_withdrawn=withdrawn).with_entries(kept)
+        # The calls of a removed `Orders` must not reach `admin.Orders` by its short name.
+        shadowed = self._shadowed | ({service} if self._short.get(service, "") is None else set())
+        return MethodTable(_withdrawn=withdrawn, _shadowed=shadowed).with_entries(kept)
