@@ -194,7 +194,7 @@ class Binding(Generic[AnyEngine]):
 
     def _send(self, frame: Frame, sender: Sender | None, admitted: bool) -> bool:
         transport = self.transport
-        if not admitted:  # a message that is longer than the limit must not use up the spare room
+        if not admitted:  # messages that streams have left above the limit take no spare room
             spare_bytes = STREAM_SPARE_BYTES if self.streams else SPARE_BYTES
             return transport.send(frame, sender, spare_bytes + self._excess_bytes)
         sent = transport.send(frame, sender, sys.maxsize)

@@ -169,8 +169,9 @@ class DeclaredError:
         wanted.pop("args", None)
         if not (wrong := differences(made, wanted, state.message)):
             return made
+        kind: Any = type(made)  # OSError chooses a subclass by the number
         try:
-            made = self._construct(correctable(type(made)), fields, state)
+            made = self._construct(correctable(kind), fields, state)
         except Exception:  # noqa: BLE001 - its `__init_subclass__` may refuse
             log.warning("%s differs from the server's in %s", self.name, ", ".join(wrong))
         else:

@@ -142,7 +142,7 @@ class Engine(ABC):
         return 0, 0
 
     def metadata_error(self, fields: Mapping[str, str]) -> RpcError | None:
-        """Return the error of a call whose initial metadata the peer would refuse. Needs no lock."""
+        """Return the error of a call whose initial metadata the peer refuses. Needs no lock."""
         return None
 
     def has_room(self, stream_id: int) -> bool:

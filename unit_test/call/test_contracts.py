@@ -365,7 +365,7 @@ def test_an_exception_keeps_its_class_text_and_fields(exception):
 def test_a_subclass_arrives_as_the_declared_class():
     assert type(carried(VeryShortError(Line("a"), 0), ShortError, LookupError)) is ShortError
     found = carried(KeyError(Path("a")), LookupError)
-    assert (type(found), "'a'" in str(found)) == (LookupError, True)
+    assert (type(found), found.args) == (LookupError, (Path("a"),))
     assert DeclaredErrors([[KeyError]]).sent(other := ValueError()) is other
 
 

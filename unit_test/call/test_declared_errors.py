@@ -181,7 +181,7 @@ class OwnTextError(ShopError):
 class PassingError(ShopError):
     def __init__(self, message, password):
         ValueError.__init__(self, message, password)
-        self.message, self.password = message, password
+        self.text, self.password = message, password
 
 
 @pytest.mark.parametrize("kind", [ShopError, ValueError])

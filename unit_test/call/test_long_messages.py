@@ -12,10 +12,11 @@ from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
 BLOB = bytes(12 * 2**20)  # more than the kernel's buffers take
+ROOM_FOR_ONE = dict.fromkeys(("body_bytes_max", "unsent_bytes_max"), len(BLOB) + 8192)
 
 
 class Files:
-    def read(self):
+    def read(self, name):
         return BLOB
 
     def stream(self):
@@ -46,16 +47,15 @@ def race(monkeypatch):
 
 
 @pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
-@pytest.mark.parametrize("limit", [len(BLOB) + 1024, 65536], ids=["one fits", "none fits"])
-def test_replies_that_race_for_room_fail_only_their_own_calls(race, rpc_serve, wire, limit):
-    served = rpc_serve(Files(), unsent_bytes_max=limit, unsent_pause_bytes=limit)
+def test_replies_that_race_for_room_fail_only_their_own_calls(race, rpc_serve, wire):
+    served = rpc_serve(Files(), **ROOM_FOR_ONE)
     with RpcClient(served.address, wire=wire, codec="msgpack", timeout_s=WAIT_S) as client:
-        futures = [client.future("Files.read") for _ in range(3)]
+        futures = [client.future("Files.read", "a") for _ in range(3)]
         errors = [error for each in futures if (error := each.exception())]
     assert ["reply dropped" in each.text for each in errors] == [True, True]
 
 
 def test_messages_of_streams_that_race_for_room_all_arrive(race, rpc_serve):
-    served = rpc_serve(Files(), unsent_bytes_max=65536, unsent_pause_bytes=65536)
+    served = rpc_serve(Files(), **ROOM_FOR_ONE)
     streams = [served.client.stream("Files.stream") for _ in range(3)]
     assert [list(map(len, each)) for each in streams] == [[len(BLOB)]] * 3

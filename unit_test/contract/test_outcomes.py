@@ -16,6 +16,7 @@ from unit_test.contract.ways import (
     WITH_STATUS,
     WITH_STREAMS,
     WORKERS,
+    Handlers,
     echo,
     over,
     user,
@@ -240,3 +241,31 @@ def test_a_stream_that_is_called_one_way_ends_with_its_connection(site):
         client.oneway("Values.Stream", "hi", timeout_s=10 * WAIT_S)  # a deadline would cancel too
         assert entered.wait(WAIT_S)
     assert seen.get(timeout=2 * WAIT_S) is True
+
+
+@pytest.mark.parametrize("protocol", WITH_STREAMS)
+def test_an_async_handler_may_close_its_requests_and_still_reply(site, protocol):
+    async def behaviour(requests, _):
+        async with contextlib.aclosing(requests):
+            first = await anext(requests)
+        return f"{first.request} {await anext(requests, 'end')}"
+
+    site.behaviour = behaviour
+    upload = site.client(protocol).stub(MESSAGES).AsyncUpload
+    assert upload([request("a"), request("b")]).response == "a end"
+
+
+@over(WITH_STATUS, ["Worker"])
+def test_metadata_that_is_no_text_needs_a_binary_key(way):
+    way.behave(lambda text, context: context.set_trailing_metadata([("id", b"\xff")]) or text)
+    way.fails(StatusCode.UNKNOWN, "end the key with -bin")
+
+
+def test_the_calls_of_a_removed_service_do_not_reach_its_namesake(site):
+    for name in ("Orders", "admin.Orders", "Other"):
+        site.server.add_object(Handlers(echo), name)
+    for name in ("Orders", "Other"):
+        site.server.remove_service(name)
+        with pytest.raises(RpcError, match="UNIMPLEMENTED"):
+            site.client("prpc").call("Orders.Worker", "hi")
+    site.server.remove_service("admin.Orders")

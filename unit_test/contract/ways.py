@@ -130,7 +130,7 @@ class Site(contextlib.ExitStack):
         try:
             yield
         except RpcError as error:
-            self.intercepted_errors.append((call.side, error.errno))
+            self.intercepted_errors.append((call.side, getattr(error, "errno", None)))
             raise
 
     def _run_message(self, message, controller):

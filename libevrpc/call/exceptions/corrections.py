@@ -17,8 +17,9 @@ _MESSAGE = "str()"
 
 def is_same(one: Any, other: Any) -> bool:
     """Return True for equal values, and for two objects of a class that cannot compare them."""
+    kind: Any = type(one)
     try:
-        if one is other or (type(one) is type(other) and type(one).__eq__ is object.__eq__):
+        if one is other or (kind.__eq__ is object.__eq__ and kind is type(other)):
             return one is other or not isinstance(one, Enum | type)
         return bool(one == other)
     except Exception:  # noqa: BLE001 - such as numpy's arrays

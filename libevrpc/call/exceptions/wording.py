@@ -64,6 +64,9 @@ class Wording:
         """Return the message, unless it follows from `args`."""
         if self.args is None:
             return self.message or None
+        raised: Any = type(self._exception)
+        if raised.__str__ is KeyError.__str__ and self._has_own_str:
+            return None  # as a LookupError, it only lacks the quotes around the key
         for builtin in (Exception, KeyError, OSError):
             if self._kind.__str__ is builtin.__str__ and self.message == str(
                 builtin(*resolved(self.args, self._arrived))

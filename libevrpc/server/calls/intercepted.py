@@ -70,7 +70,7 @@ class InterceptedCall(Call):
         if controller.__dict__:
             if (failure := controller.failure) is not None:
                 # It is replaced if an interceptor has caught it, and then set a response.
-                if failure is not self._replaced or failure.__traceback__ is None:
+                if failure.__traceback__ is None or failure is not self._replaced:
                     raise failure
                 call.failure_replaced = True
             elif controller.deferred:

@@ -133,7 +133,7 @@ class Snapshot:
 
 @lru_cache(maxsize=1024)
 def _slots_of(kind: type) -> tuple[str, ...] | None:
-    """Return the slots of a class; None if its objects may have other state that only C can read."""
+    """Return the slots of a class; None if its objects may have state that only C can read."""
     if hasattr(kind, "__struct_fields__"):
         return tuple(kind.__struct_fields__)
     bases = [each for each in kind.__mro__ if each not in (object, SimpleNamespace, *_COLLECTIONS)]
