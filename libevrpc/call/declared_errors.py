@@ -107,7 +107,8 @@ class DeclaredError:
         usual = [FieldValue(each) for each in self._parameters] if args is None else args
         if wording.args != usual or (args is None and passes_args(self.kind)):
             state.args = wording.args
-        self._add_attributes(exception, arrived, state)
+        with contextlib.suppress(RpcError):  # a caller without a proxy does not make the exception
+            self._add_attributes(exception, arrived, state)
         details = {NAME_KEY: json.dumps(self.name)[1:-1], FIELDS_KEY: text}
         if written := state.write(FIELDS_BYTES_MAX - len(text), wording.message):
             details[STATE_KEY] = written

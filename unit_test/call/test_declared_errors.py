@@ -198,6 +198,23 @@ def test_only_the_message_of_a_subclass_arrives(kind, exception, message):
         assert (type(found), found.args, vars(found)) == (kind, (message,), {})
 
 
+def test_the_message_arrives_although_a_subclass_does_not_call_its_base():
+    class BareError(ValueError):
+        def __init__(self, text, password=None):
+            self.message = text if password else None
+
+    for exception in (BareError("closed"), BareError("closed", SECRET)):
+        assert carry(exception, ValueError).args == ("closed",)
+
+
+def test_an_exception_that_cannot_be_made_fails_only_at_a_proxy():
+    errors = DeclaredErrors([[ExceptionGroup]])
+    sent = errors.sent(ExceptionGroup("several", [ValueError()]))
+    assert "several" in sent.text
+    with pytest.raises(RpcError, match="cannot be made"):
+        errors.reraise(sent)
+
+
 def test_the_message_of_a_librarys_subclass_arrives():
     for exception in (
         raised(pydantic.TypeAdapter(int).validate_python, "x"),

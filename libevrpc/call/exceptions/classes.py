@@ -35,7 +35,7 @@ def blank(kind: type[_Exception]) -> _Exception:
     try:
         made: _Exception = base.__new__(kind)
     except TypeError:
-        text = f"{kind.__name__} cannot be made from its fields; declare a base class of it"
+        text = f"{kind.__name__} cannot be made from its fields; declare another class"
         raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
     return made
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 from collections.abc import Iterator
 from typing import Any
 
@@ -79,7 +80,7 @@ class Wording:
         extends = type(exception).__init__ is not self._kind.__init__
         if not self._passes and (extends or self._is_record):
             # Python has kept all arguments of the constructor, whatever they were meant for.
-            return [each for each in args if self._field_of(each)]
+            return [each for each in args if self._field_of(each) or self._is_message(each)]
         if not extends:
             return args
         attributes = attributes_of(exception)
@@ -89,6 +90,15 @@ class Wording:
         return args[:first] + [
             each for each in args[first:] if self._field_of(each) or not _is_among(each, own)
         ]
+
+    def _is_message(self, argument: object) -> bool:
+        """Return True if an argument that a subclass has not passed on serves as its message."""
+        exception = self._exception
+        if self._has_own_str or self._is_record:
+            return False
+        if len(exception.args) == 1 and not inspect.isfunction(self._kind.__init__):
+            return True
+        return any(getattr(exception, name, ...) is argument for name in ("message", "msg"))
 
     def _field_of(self, value: object) -> str:
         return next((name for name, each in self._fields.items() if each is value), "")
