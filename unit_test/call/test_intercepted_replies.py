@@ -18,8 +18,9 @@ from sqlalchemy import orm
 
 import libevrpc
 from libevrpc import ClientController, RpcClient, RpcError, StatusCode
-from libevrpc.interceptors import log_call
-from libevrpc.server.calls.response_changes import Snapshot, assigns_response
+from libevrpc.interceptors import Tracing, log_call
+from libevrpc.server.calls.check_points import CheckPoints
+from libevrpc.server.calls.snapshot import Snapshot
 from unit_test.support.rpc import WAIT_S
 from unit_test.support.streams import KINDS, Kinds, message
 
@@ -41,7 +42,8 @@ class Outcomes(queue.SimpleQueue):
 
 def after(action):
     def interceptor(call):
-        yield
+        with contextlib.nullcontext():  # as in a transaction, so the reply is checked first
+            yield
         action(call)
 
     return interceptor
@@ -132,7 +134,7 @@ def test_the_error_stands_until_an_interceptor_sets_a_response(rpc_serve):
     served = rpc_serve(typed(int, lambda: "7"), interceptors=[repair, *inner])
     assert served.client.call("Source.get") == 7
     assert "Expected `int`" in seen.take()
-    assert not assigns_response(repair)
+    assert CheckPoints([repair]).indexes == {0}
 
 
 def replace(call):
@@ -169,7 +171,7 @@ def test_a_cache_is_not_taken_for_a_conversion():
         yield
         cache[call.method] = call.response
 
-    assert not assigns_response(cached)
+    assert 1 in CheckPoints([cached, log_call]).indexes
 
 
 def test_a_change_in_place_is_sent(rpc_serve):
@@ -205,11 +207,12 @@ def test_reading_a_response_and_adding_metadata_do_not_serialise_it_again(rpc_se
 
 def test_an_exhausted_iterator_is_not_sent_as_empty(rpc_serve):
     rename = after(lambda call: setattr(call.response, "title", "new"))
-    served = rpc_serve(typed(Page, lambda: Page(items=iter([1]))), interceptors=[rename])
+    served = rpc_serve(typed(Page, lambda: Page(items=iter([1]))), interceptors=[rename, log_call])
     assert "already consumed" in served.client.future("Source.get").exception().text
 
 
-def test_a_row_is_read_before_an_interceptor_closes_its_session(rpc_serve):
+@pytest.mark.parametrize("closes", [True, False])
+def test_a_row_arrives_with_the_last_values_that_its_session_had(rpc_serve, closes):
     class Base(orm.MappedAsDataclass, orm.DeclarativeBase): ...
 
     class Row(Base):
@@ -217,22 +220,29 @@ def test_a_row_is_read_before_an_interceptor_closes_its_session(rpc_serve):
         id: orm.Mapped[int] = orm.mapped_column(primary_key=True, init=False)
 
     class Shown(pydantic.BaseModel, from_attributes=True):
-        id: int
+        id: int | None
 
-    session = orm.Session(sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool))
+    engine = sqlalchemy.create_engine(
+        "sqlite://", poolclass=sqlalchemy.StaticPool, connect_args={"check_same_thread": False}
+    )
+    session = orm.Session(engine)
 
     def transaction(call):
-        with session, session.begin():
+        with session if closes else contextlib.nullcontext(), session.begin():
             yield
+            assert call.response
 
     def add():
         Base.metadata.create_all(session.connection())
         session.add(row := Row())
-        session.flush()
+        if closes:
+            session.flush()
         return [row]
 
     served = rpc_serve(typed(list[Shown], add), interceptors=[Outcomes(), transaction, Outcomes()])
     assert served.client.call("Source.get") == [{"id": 1}]
+    session.close()
+    engine.dispose()
 
 
 @dataclass(slots=True)
@@ -258,12 +268,13 @@ def test_a_snapshot_finds_each_change(kind):
         value.reverse,
     ):
         snapshot = Snapshot(value)
-        assert snapshot.matches(value)
+        assert not snapshot.has_changed()
+        assert not snapshot.has_hidden_state
         change()
-        assert not snapshot.matches(value)
+        assert snapshot.has_changed()
     for hidden in (np.zeros(1), bytearray(1), {}.values(), SimpleNamespace(_items=[])):
         value = kind(value=hidden)
-        assert not Snapshot(value).matches(value)
+        assert Snapshot(value).has_hidden_state
 
 
 def test_metadata_of_an_interceptor_reaches_an_http_caller(rpc_serve):
@@ -273,3 +284,87 @@ def test_metadata_of_an_interceptor_reaches_an_http_caller(rpc_serve):
         link.request("POST", "/Source/get", "{}", {"content-type": "application/json"})
         answer = link.getresponse()
         assert (answer.headers["x-meta-app.version"], b"[1]" in answer.read()) == ("2", True)
+
+
+@dataclass
+class Order:
+    id: int
+
+
+class OrderModel(pydantic.BaseModel):
+    id: int
+
+
+@pytest.mark.parametrize("method", ["get", "wait"])
+@pytest.mark.parametrize("kind", [Order, OrderModel, dict])
+def test_an_id_that_a_commit_assigns_is_sent(rpc_serve, kind, method):
+    order = kind(id=0)
+    commit = after(lambda _: getattr(order, "__dict__", order).update(id=7))
+    served = rpc_serve(typed(list[kind], lambda: [order]), interceptors=[log_call, commit])
+    assert served.client.call(f"Source.{method}") == [{"id": 7}]
+
+
+def test_a_commit_may_change_a_protobuf_message(rpc_serve):
+    reply = message(b"pending")
+    service = Kinds()
+    service.One = lambda request: reply
+    served = rpc_serve(service, interceptors=[after(lambda _: setattr(reply, "value", b"stored"))])
+    assert served.client.stub(KINDS).One(message(b"")).value == b"stored"
+
+
+@pytest.mark.parametrize("release", ["", "0.1", "0.2"])
+def test_a_result_that_only_a_commit_makes_valid_needs_the_switch(rpc_serve, monkeypatch, release):
+    monkeypatch.setenv("LIBEVRPC_COMPAT", release)
+    order = Order(None)
+    commit = after(lambda _: setattr(order, "id", 7))
+    served = rpc_serve(typed(Order, lambda: order), interceptors=[commit])
+    succeeded = served.client.future("Source.get").exception() is None
+    assert (succeeded, order.id) == ((True, 7) if release else (False, None))
+
+
+def test_an_interceptor_may_repair_a_result_through_a_helper(rpc_serve):
+    def fill(call):
+        call.response = Order(7)
+
+    def by_call(call):
+        yield
+        fill(call)
+
+    def in_place(call):
+        yield
+        vars(call.response).update(id=7)
+
+    for repair in (by_call, in_place):
+        interceptors = [Outcomes(), repair, lambda call: None]
+        served = rpc_serve(typed(Order, lambda: Order(None)), interceptors=interceptors)
+        assert served.client.call("Source.get") == {"id": 7}
+
+
+def test_an_interceptor_that_ignores_the_response_gets_the_error():
+    def count(call, counts):
+        yield
+        counts.append(call.method)
+
+    assert CheckPoints([functools.partial(count, counts=[])]).indexes == {0}
+
+
+def test_built_in_interceptors_need_no_snapshot():
+    assert CheckPoints([log_call, Tracing(), Outcomes(), log_call]).observers == 2
+
+
+def test_interceptors_add_no_run_of_a_serializer(rpc_serve):
+    runs = []
+
+    class Price(pydantic.BaseModel):
+        amount: Decimal
+
+        @pydantic.field_serializer("amount")
+        def _write(self, amount):
+            runs[-1] += 1
+            return str(amount)
+
+    for interceptors in ([], [Outcomes(), log_call, Outcomes()]):
+        runs.append(0)
+        source = typed(list[Price], lambda: [Price(amount=1)])
+        rpc_serve(source, interceptors=interceptors).client.call("Source.get")
+    assert runs[0] == runs[1]

@@ -375,19 +375,25 @@ class ServerCall(CallCore):
         self, result: Any, controller: ServerController | None, callee: Callee | None = None
     ) -> Outcome:
         """Encode a result, with what the controller adds; one that cannot be sent is an error."""
-        request = self.request
-        engine: ServerEngine = request.engine
         try:
-            attachment = controller is not None and controller.response_attachment
-            if attachment and not engine.features.attachments:
-                text = "the reply has an attachment, which only PRPC can carry"
-                raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
-            extras: Any = controller
-            if not (extras and (attachment or extras.response_fields or extras.compress_type)):
-                extras = None
-            reply = engine.encode(callee or self.entry, request, result, extras)
+            return self.encode_reply(result, controller, callee)
         except BaseException as exc:  # noqa: BLE001 - it is logged
             return self.error_of(exc, controller, True)
+
+    def encode_reply(
+        self, result: Any, controller: ServerController | None, callee: Callee | None
+    ) -> Outcome:
+        """Do `outcome_of`, but raise what the encoder raises."""
+        request = self.request
+        engine: ServerEngine = request.engine
+        attachment = controller is not None and controller.response_attachment
+        if attachment and not engine.features.attachments:
+            text = "the reply has an attachment, which only PRPC can carry"
+            raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
+        extras: Any = controller
+        if not (extras and (attachment or extras.response_fields or extras.compress_type)):
+            extras = None
+        reply = engine.encode(callee or self.entry, request, result, extras)
         return self.within_limit(reply)
 
     def within_limit(self, outcome: Outcome) -> Outcome:

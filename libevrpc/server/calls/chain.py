@@ -14,10 +14,10 @@ from typing import Any
 from libevrpc.call.interception import Call, Chain
 from libevrpc.errors import RpcError
 from libevrpc.server.calls.call import DEFERRED, ServerCall, call_of
+from libevrpc.server.calls.check_points import CheckPoints
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.intercepted import InterceptedCall
 from libevrpc.server.calls.methods import END_OF_STREAM, MethodEntry
-from libevrpc.server.calls.response_changes import assigns_response
 from libevrpc.server.calls.stream import ServerStream
 
 _Dump = Callable[[Any], Any] | None
@@ -26,8 +26,8 @@ _Dump = Callable[[Any], Any] | None
 def compose(entry: MethodEntry, chain: Chain) -> Callable[[ServerCall, Any], Any] | None:
     """Return what runs around the handler of a method; None if that is nothing."""
     if chain.interceptors:
-        observers = [*map(assigns_response, chain.interceptors), True].index(True)
-        return partial(_intercept_async if entry.is_async else _intercept, chain, observers)
+        points = CheckPoints(chain.interceptors)
+        return partial(_intercept_async if entry.is_async else _intercept, chain, points)
     if entry.is_async:
         return _serve_async
     return _serve if any(entry.streams) else None
@@ -36,8 +36,8 @@ def compose(entry: MethodEntry, chain: Chain) -> Callable[[ServerCall, Any], Any
 # -- interceptors ---------------------------------------------------------------------------
 
 
-def _intercept(chain: Chain, observers: int, call: ServerCall, arguments: Any) -> Any:
-    seen = InterceptedCall(call, arguments, observers)
+def _intercept(chain: Chain, points: CheckPoints, call: ServerCall, arguments: Any) -> Any:
+    seen = InterceptedCall(call, arguments, points)
     try:
         chain.enter(seen)
         if _goes_on(call, seen):
@@ -53,8 +53,10 @@ def _intercept(chain: Chain, observers: int, call: ServerCall, arguments: Any) -
     return seen.conclude()
 
 
-async def _intercept_async(chain: Chain, observers: int, call: ServerCall, arguments: Any) -> Any:
-    seen = InterceptedCall(call, arguments, observers)
+async def _intercept_async(
+    chain: Chain, points: CheckPoints, call: ServerCall, arguments: Any
+) -> Any:
+    seen = InterceptedCall(call, arguments, points)
     try:
         await chain.enter_async(seen)
         if _goes_on(call, seen):

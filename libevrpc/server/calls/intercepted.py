@@ -10,80 +10,71 @@ from libevrpc.call.interception import Call
 from libevrpc.errors import Errno, RpcError
 from libevrpc.protocols.engine import Outcome
 from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.check_points import CheckPoints
 from libevrpc.server.calls.methods import END_OF_STREAM, MethodEntry
-from libevrpc.server.calls.response_changes import Snapshot
+from libevrpc.server.calls.snapshot import Snapshot
 
-_IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes})
-_EXHAUSTED = (
-    "an interceptor has changed a response whose iterator was already consumed; return a list"
-)
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+_EXHAUSTED = "the response has changed after its iterator was already consumed; return a list"
 
 
 class InterceptedCall(Call):
-    """A call as the interceptors of a server see it.
-
-    Args:
-        observers: how many of the outermost interceptors do not assign to the response. It is first
-            encoded when only these are left.
-    """
+    """A call as the interceptors of a server see it."""
 
     __slots__ = (
-        "_call", "_callee", "_changed", "_extras", "_observers", "_outcome", "_replaced",
-        "_snapshot",
+        "_call", "_callee", "_extras", "_outcome", "_points", "_replaced", "_snapshot", "_was_read",
+        "_was_set",
     )  # fmt: skip
 
-    def __init__(self, call: ServerCall, arguments: Any, observers: int) -> None:
+    def __init__(self, call: ServerCall, arguments: Any, points: CheckPoints) -> None:
         request = call.request
         # The interceptors may change the metadata, and the handler gets what they leave.
-        metadata = request.user_fields = request.user_fields or {}
+        request.user_fields = request.user_fields or {}
         holder = SimpleNamespace(controller=call.new_controller())  # the call drops it when it ends
+        metadata = request.user_fields
         Call.__init__(self, "server", call.entry, arguments, metadata, call.deadline_s, holder)
-        self._call, self._observers = call, observers
-        self._changed = True  # since `_outcome` was made
+        self._call = call
+        self._points = points
         self._outcome: Outcome | None = None
         self._callee: Any = None  # has the body of `_outcome`, unless that is only the body
         self._extras: object = None  # what the controller has added to `_outcome`
-        self._snapshot: Snapshot | None = None  # of the response when an interceptor took it
+        self._snapshot: Snapshot | None = None  # of the response that `_outcome` was made of
+        self._was_read = False  # the response, since the last check
+        self._was_set = True
         self._replaced: RpcError | None = None  # the controller's failure when a response was set
 
     @property
     def response(self) -> Any:
         """See `Call`. The interceptor that reads it may change it in place."""
-        if not (self._changed or self._snapshot or type(self._response) in _IMMUTABLE):
-            if (shape := self._call.entry.shape) and shape.checked:
-                self._snapshot = Snapshot(self._response)
-            else:  # only typed codecs consume iterators and read rows; the others can run again
-                self._changed = True
+        self._was_read = True
         return self._response
 
     @response.setter
     def response(self, value: Any) -> None:
-        self._response, self.answered, self._changed = value, True, True
+        self._response = value
+        self.answered = True
+        self._was_set = True
         self._replaced = self._holder.controller.failure
 
     def check(self) -> None:
         """Raise the error that the caller would get if the remaining interceptors did nothing."""
-        call, extras = self._call, None
+        call = self._call
         if call.cancelled:
             raise call.cancel_error()
         controller: Any = call.controller
-        if controller.__dict__:
-            if (failure := controller.failure) is not None:
-                # It is replaced if an interceptor has caught it, and then set a response.
-                if failure.__traceback__ is None or failure is not self._replaced:
-                    raise failure
-                call.failure_replaced = True
-            elif controller.deferred:
-                return
-            fields = copy(controller.response_fields)
-            extras = fields, copy(controller.response_attachment), controller.compress_type
-        if self._snapshot is not None:
-            self._compare(self._snapshot)
-        if self._changed or extras != self._extras:
-            # The caller of a one-way call gets no result, so that must not undo its work.
-            if len(self._entered) > self._observers or call.request.oneway:
-                return
-            self._encode(extras)
+        if (failure := controller.failure) is not None:
+            # It is replaced if an interceptor has caught it, and then set a response.
+            if failure.__traceback__ is None or failure is not self._replaced:
+                raise failure
+            call.failure_replaced = True
+        elif controller.deferred:
+            return
+        if call.request.oneway:  # its caller gets no result, so that must not undo its work
+            return
+        entered = self._entered
+        if entered and (entered[-1] is None or len(entered) - 1 not in self._points.indexes):
+            return
+        self._update_outcome(controller)
         if isinstance(self._outcome, RpcError):
             raise copy(self._outcome)  # a traceback on the original would make a cycle
 
@@ -94,31 +85,72 @@ class InterceptedCall(Call):
         if call.stream is not None and any(call.entry.streams):
             call.stream.accept()  # if an interceptor has answered
         call.controller.encoded_reply = self._outcome
+        return self._result()
+
+    def _result(self) -> Any:
         return END_OF_STREAM if self.streams_responses else self._response
 
-    def _compare(self, snapshot: Snapshot) -> None:
-        self._snapshot = None
-        self._changed = self._changed or not snapshot.matches(self._response)
-        if self._changed and snapshot.has_iterator:
-            error = RpcError.from_errno(Errno.BAD_RESPONSE, _EXHAUSTED)
-            self._outcome, self._changed = self._call.error_of(error, None, True), False
+    def _update_outcome(self, controller: Any) -> None:
+        """Make the outcome agree with the response, and with what the controller adds to it."""
+        extras = None
+        if controller.__dict__:
+            fields = copy(controller.response_fields)
+            extras = fields, copy(controller.response_attachment), controller.compress_type
+        snapshot = self._snapshot
+        # A commit may change the result without `call.response`, so the last check always looks.
+        is_last = not (self._entered or self._was_set or isinstance(self._outcome, RpcError))
+        if snapshot is not None and (self._was_read or is_last):
+            self._follow_changes(snapshot, extras)
+        elif self._was_set:
+            self._encode(extras)
+        self._was_read = False
+        self._was_set = False
+        if extras != self._extras and not isinstance(self._outcome, RpcError):
+            self._replace_extras(controller, extras)
 
-    def _encode(self, extras: object) -> None:
-        """Make the outcome. A response that has not changed keeps its body, or its error."""
-        call, before = self._call, None if self._changed else self._outcome
-        self._changed, self._extras = False, extras
-        controller: Any = call.controller
-        if before is None:
-            is_only_body = call.request.plain and extras is None
-            self._callee = None if is_only_body else _EncodingOnce(call.entry, None)
-        elif isinstance(before, RpcError) or not (
-            call.request.engine.features.metadata or controller.response_attachment
-        ):
-            return
-        elif isinstance(before, bytes):
-            self._callee = _EncodingOnce(call.entry, before)
-        result = END_OF_STREAM if self.streams_responses else self._response
-        self._outcome = call.outcome_of(result, controller if extras else None, self._callee)
+    def _follow_changes(self, snapshot: Snapshot, extras: object) -> None:
+        """Encode the response again if it has changed, or may have."""
+        has_changed = self._was_set or snapshot.has_changed()
+        if snapshot.has_iterator:
+            if has_changed:
+                error = RpcError.from_errno(Errno.BAD_RESPONSE, _EXHAUSTED)
+                self._outcome = self._call.error_of(error, None, True)
+        elif has_changed:
+            self._encode(extras)
+        elif snapshot.has_hidden_state or snapshot.has_reloadable_row():
+            self._encode(extras, may_be_closed=snapshot.has_rows() or not self._was_read)
+
+    def _encode(self, extras: object, *, may_be_closed: bool = False) -> None:
+        """Make the outcome of the response.
+
+        Args:
+            may_be_closed: its source may have ended with a transaction. If it cannot be read any
+                more, the outcome that the transaction has seen stands.
+        """
+        call = self._call
+        controller = call.controller if extras else None
+        is_only_body = call.request.plain and extras is None
+        callee: Any = None if is_only_body else _EncodingOnce(call.entry, None)
+        try:
+            self._outcome = call.encode_reply(self._result(), controller, callee)
+        except BaseException as exc:  # noqa: BLE001 - it is logged
+            if may_be_closed:
+                return
+            self._outcome = call.error_of(exc, controller, True)
+        self._callee = callee
+        self._extras = extras
+        self._snapshot = None
+        if len(self._entered) > self._points.observers and type(self._response) not in _SCALARS:
+            self._snapshot = Snapshot(self._response)
+
+    def _replace_extras(self, controller: Any, extras: object) -> None:
+        """Make the outcome of the body that is encoded already, with other metadata."""
+        call = self._call
+        self._extras = extras
+        if call.request.engine.features.metadata or controller.response_attachment:
+            if isinstance(self._outcome, bytes):
+                self._callee = _EncodingOnce(call.entry, self._outcome)
+            self._outcome = call.outcome_of(self._result(), controller, self._callee)
 
 
 class _EncodingOnce:
@@ -127,7 +159,8 @@ class _EncodingOnce:
     __slots__ = ("_body", "_entry")
 
     def __init__(self, entry: MethodEntry, body: bytes | None) -> None:
-        self._entry, self._body = entry, body
+        self._entry = entry
+        self._body = body
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._entry, name)
