@@ -3,34 +3,28 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 import json
 from collections.abc import Iterable, Mapping
+from enum import Enum
 from typing import Any, ClassVar, get_origin
 
 import msgspec
 
 from libevrpc.call.exceptions.classes import (
-    aliases_of,
     attributes_of,
-    blank,
-    carried_attributes,
+    builtin_attributes,
+    make_with,
+    parameters_of,
     passes_args,
+    set_attributes,
 )
-from libevrpc.call.exceptions.corrections import (
-    CORRECTIONS,
-    MISSING,
-    correctable,
-    differences,
-    is_same,
-)
+from libevrpc.call.exceptions.stand_in import stand_in
 from libevrpc.call.exceptions.state import ErrorState, FieldValue, is_plain, resolved
 from libevrpc.call.exceptions.wording import Wording, names_in
-from libevrpc.encoding.hints import UnreadableHintError, annotations_of, hint_of, signature_of
+from libevrpc.encoding.hints import UnreadableHintError, annotations_of, hint_of
 from libevrpc.encoding.typed.codec import JSON, Codec
 from libevrpc.encoding.typed.parts import IMPORT_IT, check_hint
 from libevrpc.errors import (
-    ERROR_TEXT_BYTES_MAX,
     Errno,
     EvrpcError,
     RpcError,
@@ -47,6 +41,7 @@ STATE_KEY = "error-state"
 """Has an `ErrorState` where the fields do not suffice. Peers of 0.2.0 neither send nor read it."""
 FIELDS_BYTES_MAX = 32 * 1024
 """Half of the default of `header_bytes_max`, above which a client ends the connection."""
+_MISSING = object()
 _CODES = (
     StatusCode.FAILED_PRECONDITION,
     StatusCode.INVALID_ARGUMENT,
@@ -79,7 +74,7 @@ class DeclaredError:
             names = ", ".join(each.name for each in _CODES)
             raise UsageError(f"errors: the status of {kind.__name__} must be one of {names}")
         self.kind, self.name, self.code = kind, kind.__name__, StatusCode(code)
-        self._parameters = _parameters_of(kind)
+        self._parameters = parameters_of(kind)
         try:
             self.hints = _hints_of(kind, self._parameters)
             for hint in self.hints.values():
@@ -90,15 +85,17 @@ class DeclaredError:
             raise UsageError(f"errors: {self.name}: {exc}") from None
         fields = [(*each, msgspec.UNSET) for each in ({"args": list[Any]} | self.hints).items()]
         self.codec = Codec(msgspec.defstruct(self.name, fields), self.name, Errno.BAD_RESPONSE)
-        self._aliases, self._carried = aliases_of(kind), carried_attributes(kind, self.hints)
+        self._builtin = builtin_attributes(kind)
 
     def sent(self, exception: BaseException) -> RpcError:
         """Return the error that carries an exception."""
-        fields = self._fields_of(exception)
-        arrived = self._decode(text := self._encode(fields))
-        wording = Wording(self.kind, exception, fields, arrived)
+        fields = {name: getattr(exception, name) for name in self.hints if hasattr(exception, name)}
+        text = self._encode(fields)
+        arrived = self._decode(text)
+        wording = Wording(self.kind, exception, fields, arrived, self._unsent_records(exception))
         if (args := wording.scalar_args(bool(self._parameters))) is not None:
-            text, arrived["args"] = self._encode(fields | {"args": args}), args
+            text = self._encode(fields | {"args": args})
+            arrived["args"] = args
         if len(text) > FIELDS_BYTES_MAX:
             text = f"the fields of {self.name} have {len(text)} bytes, limit {FIELDS_BYTES_MAX}"
             raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
@@ -122,40 +119,33 @@ class DeclaredError:
         sent = msgspec.structs.asdict(self.codec.decode(text.encode(errors="replace"), JSON))
         return {name: value for name, value in sent.items() if value is not msgspec.UNSET}
 
-    def _fields_of(self, exception: BaseException) -> dict[str, Any]:
-        """Return the values of the fields, also those that are kept under another name."""
-        fields = {}
-        for name, hint in self.hints.items():
-            if hasattr(exception, name):
-                fields[name] = getattr(exception, name)
-                continue
-            # The parameter may be something like a connection, which was never meant to be sent.
-            with contextlib.suppress(AttributeError, RpcError, ValueError):
-                if name in self._aliases:
-                    value = getattr(exception, self._aliases[name])
-                else:
-                    [value] = (a for a in exception.args if hint in type(a).__mro__ and names_in(a))
-                if len(self._encode({name: value})) <= ERROR_TEXT_BYTES_MAX:
-                    fields[name] = value
-        return fields
+    def _unsent_records(self, exception: BaseException) -> list[tuple[Any, Any]]:
+        """Return the subclass objects of parameters that are not kept, each also as annotated."""
+        held = filter(names_in, (*exception.args, *attributes_of(exception).values()))
+        pairs = []
+        for value in held:
+            for name, hint in self.hints.items():
+                if hint in type(value).__mro__[1:] and not hasattr(exception, name):
+                    with contextlib.suppress(RpcError):  # it need not be valid, as it is not sent
+                        pairs.append((value, self._decode(self._encode({name: value}))[name]))
+        return pairs
 
     def _add_attributes(
         self, exception: BaseException, arrived: dict[str, Any], state: ErrorState
     ) -> None:
-        """Add each other attribute that the receiver would get wrong: its value, or its name."""
-        others = {
-            name: each for name, each in attributes_of(exception).items() if name not in arrived
-        }
-        if not others:
-            return
-        trial = self._construct(self.kind, arrived, state)
-        for name, value in others.items():
-            if is_same(made := getattr(trial, name, MISSING), value):
-                continue
-            if name in self._carried and is_plain(value):
+        """Add the values of builtin attributes, and name others that the receiver would get wrong.
+
+        Those values must not leave the server, so only the server can compare them.
+        """
+        others = {}
+        for name, value in attributes_of(exception).items():
+            if name in self._builtin and is_plain(value):
                 state.attributes[name] = value
-            elif made is not MISSING:
-                state.missing.append(name)
+            elif name not in arrived:
+                others[name] = value
+        if others:
+            trial = self._construct(arrived, state)
+            state.missing = [name for name in _differences(trial, others) if hasattr(trial, name)]
 
     def received(self, details: Mapping[str, str]) -> Exception:
         """Return the exception that the details of an error describe.
@@ -164,55 +154,58 @@ class DeclaredError:
             RpcError: 2002, they do not fit.
         """
         fields = self._decode(details.get(FIELDS_KEY, "{}"))
-        state = ErrorState.read(details.get(STATE_KEY, "{}"), self._carried)
-        made = self._construct(self.kind, fields, state)
-        wanted = fields | state.attributes | dict.fromkeys(state.missing, MISSING)
-        wanted.pop("args", None)
-        if not (wrong := differences(made, wanted, state.message)):
+        state = ErrorState.read(details.get(STATE_KEY, "{}"), self._builtin)
+        made = self._construct(fields, state)
+        fields.pop("args", None)
+        wrong = _differences(made, fields | dict.fromkeys(state.missing, _MISSING))
+        if not wrong and state.message in (None, _message_of(made)):
             return made
-        kind: Any = type(made)  # OSError chooses a subclass by the number
+        kept = {name: each for name, each in attributes_of(made).items() if name not in wrong}
+        attributes = kept | fields | {"args": made.args}
         try:
-            made = self._construct(correctable(kind), fields, state)
+            return stand_in(type(made), attributes, state.message or "", frozenset(wrong))
         except Exception:  # noqa: BLE001 - its `__init_subclass__` may refuse
-            log.warning("%s differs from the server's in %s", self.name, ", ".join(wrong))
-        else:
-            vars(made)[CORRECTIONS] = wrong
-        return made
+            log.warning("%s differs from the server's in %s", self.name, wrong or "its message")
+            return made
 
-    def _construct(
-        self, kind: type[Exception], fields: dict[str, Any], state: ErrorState
-    ) -> Exception:
-        values = fields | state.attributes
+    def _construct(self, fields: dict[str, Any], state: ErrorState) -> Exception:
+        values = state.attributes | fields
         if state.args is not None:
             values["args"] = resolved(state.args, fields)
         given = {key: fields[key] for key in self._parameters if key in fields}
         try:  # the constructor may compute further attributes
-            made = kind(**given) if self._parameters else kind(*values.get("args", ()))
+            made = self.kind(**given) if self._parameters else self.kind(*values.get("args", ()))
         except Exception:  # noqa: BLE001 - it needs what the exception does not keep
-            made = blank(kind)
+            made = make_with(self.kind, {})
         values.setdefault("args", made.args or given.values())  # as a dataclass has them
-        values |= {
-            alias: fields[name]
-            for name, alias in self._aliases.items()
-            if name in fields and not hasattr(made, alias)
-        }
-        for name, value in values.items():
-            with contextlib.suppress(Exception):  # a property; `received` corrects it
-                object.__setattr__(made, name, value)  # a dataclass may be frozen
+        set_attributes(made, values)
         for name in attributes_of(made).keys() & state.missing:
             with contextlib.suppress(AttributeError, TypeError):
                 object.__delattr__(made, name)
         return made
 
 
-def _parameters_of(kind: type) -> list[str]:
-    """Return the named parameters of a constructor that is written in Python."""
-    if not inspect.isfunction(kind.__init__):  # type: ignore[misc]
-        return []
-    _, *parameters = signature_of(kind.__init__).parameters.values()  # type: ignore[misc]
-    return [
-        each.name for each in parameters if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
-    ]
+def _message_of(exception: Exception) -> str | None:
+    try:
+        return str(exception)
+    except Exception:  # noqa: BLE001 - it may need an attribute that was not sent
+        return None
+
+
+def _differences(exception: Exception, wanted: dict[str, Any]) -> list[str]:
+    """Return the names of the attributes that do not have the wanted values."""
+    return [name for name, value in wanted.items() if not _has_value(exception, name, value)]
+
+
+def _has_value(exception: Exception, name: str, value: Any) -> bool:
+    kind: Any = type(value)
+    try:
+        found = getattr(exception, name, _MISSING)
+        if kind.__eq__ is object.__eq__ and not isinstance(value, Enum | type):
+            return type(found) is kind  # such as two locks, which are never equal
+        return found is value or bool(found == value)
+    except Exception:  # noqa: BLE001 - a property, or the comparison of arrays
+        return False
 
 
 def _hints_of(kind: type, parameters: list[str]) -> dict[str, Any]:

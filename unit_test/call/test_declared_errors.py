@@ -109,10 +109,9 @@ class NewError(Exception):
 
 
 WHOLE = [
-    (RenamedError(NOON, euros=1.5, tags=["a"], b=(1,)), "until cents extra labels"),
-    (SlotsError(3, "groß"), "count größe"),
+    (RenamedError(NOON, euros=1.5, tags=["a"], b=(1,)), ""),
+    (SlotsError(3, "groß"), "größe"),
     (DoubledError(4), "size"),
-    (DefaultError("gone").with_status(404), "status"),
     (TakenError(User("ada")), "user tries"),
     (TakenError(User("ada"), 2), "user tries"),
     (TakenError(user=User("ada")), "user tries"),
@@ -190,12 +189,16 @@ class PassingError(ShopError):
     [
         (NoOrderError(7, SECRET), "no order 7"),
         (OwnTextError("ada", SECRET), "not ada"),
-        (PassingError("refused", SECRET), "refused"),
     ],
 )
 def test_only_the_message_of_a_subclass_arrives(kind, exception, message):
     for found in carry(exception, kind), carry(exception, kind, ("error-type", "error-fields")):
         assert (type(found), found.args, vars(found)) == (kind, (message,), {})
+
+
+def test_further_args_of_a_subclass_arrive_only_if_the_declared_class_takes_any():
+    assert carry(PassingError("refused", SECRET), ShopError).args == ("refused",)
+    assert carry(PassingError("refused", 7), ValueError).args == ("refused", 7)
 
 
 def test_the_message_arrives_although_a_subclass_does_not_call_its_base():
@@ -248,7 +251,6 @@ class ShownError(Exception):
     "make",
     [
         TakenError,
-        OnlyArgsError,
         lambda user: ShownError({"a": user}),
         lambda user: HoldingError([user], f"{user} exists"),
         lambda user: HoldingError([user], f'"{user}" exists', 2),
@@ -257,6 +259,40 @@ class ShownError(Exception):
 )
 def test_a_subclass_in_a_field_is_shown_as_the_annotated_class(make):
     assert described(carry(make(StoredUser("ada"))), "") == described(make(User("ada")), "")
+
+
+def test_a_subclass_that_is_only_in_args_is_shown_as_the_annotated_class():
+    assert str(carry(OnlyArgsError(StoredUser("ada")))) == "User(name='ada')"
+
+
+def test_what_is_neither_a_field_nor_in_the_message_stays_at_the_server():
+    class LoginError(Exception):
+        hint = ""
+
+        def __init__(self, user, password=""):
+            self.expected = user.password
+            self.given = password
+            self.hint = password
+
+        def __str__(self):
+            return f"wrong password of {len(self.given)} letters"
+
+    class QuietError(ShopError):
+        def __init__(self, password):
+            ValueError.__init__(self, password)
+
+        def __str__(self):
+            return "refused"
+
+    found = carry(LoginError(StoredUser("ada"), SECRET))
+    assert str(found) == "wrong password of 7 letters"
+    assert not any(hasattr(found, name) for name in ("expected", "given", "hint"))
+    assert carry(QuietError(SECRET), ShopError).args == ("refused",)
+
+
+def test_a_parameter_under_another_name_does_not_become_its_default():
+    assert vars(carry(RenamedError(NOON, euros=1.5))) == {"extra": {}, "labels": []}
+    assert vars(carry(RenamedError())) == vars(RenamedError())
 
 
 def test_a_value_that_is_not_sent_is_missing_instead_of_a_default():
@@ -275,7 +311,7 @@ def test_a_value_that_is_not_sent_is_missing_instead_of_a_default():
     assert vars(carry(exception)) == {"table": "users", "title": "Users"}
     assert vars(QueryError("users")).items() <= vars(carry(QueryError("users"))).items()
     assert not hasattr(carry(HiddenError(SECRET)), "_token")
-    assert not hasattr(carry(DefaultError().with_status("x" * 40_000)), "status")
+    assert not hasattr(carry(DefaultError().with_status(404)), "status")
 
 
 def test_an_object_in_args_arrives_as_the_text_that_the_message_shows():
@@ -302,7 +338,7 @@ def test_a_peer_sets_no_other_attributes():
 
     with pytest.raises(DefaultError) as caught:
         receive('{"attributes": {"status": 1, "with_status": 2, "__dict__": 3}}')
-    assert vars(caught.value) == {"status": 1}
+    assert vars(caught.value) == {}
     for state in ("[]", "{", '{"args": [{"eval": "1"}]}', '{"args": [{"uuid": 1}]}'):
         with pytest.raises(RpcError, match="malformed"):
             receive(state)

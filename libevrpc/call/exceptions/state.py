@@ -100,7 +100,7 @@ class ErrorState:
     """What the receiver's class would not make of the fields by itself.
 
     Attributes:
-        attributes: the values of attributes that are no fields.
+        attributes: the values of the `builtin_attributes`.
         missing: the attributes that are not sent, and to which the class would give another value.
     """
 
@@ -143,7 +143,7 @@ class ErrorState:
                 str(given["message"]) if "message" in given else None,
                 list(map(_read, given["args"])) if "args" in given else None,
                 {name: _read(each) for name, each in attributes.items() if name in known},
-                list(map(str, given.get("missing", ()))),
+                [name for name in given.get("missing", ()) if not name.startswith("__")],
             )
         except Exception as exc:  # noqa: BLE001 - each reader has errors of its own
             text = f"the state of a declared exception is malformed: {type(exc).__name__}"

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Iterator
 from typing import Any
 
-from libevrpc.call.exceptions.classes import attributes_of, blank, passes_args
+from libevrpc.call.exceptions.classes import attributes_of, make_with, parameters_of, passes_args
 from libevrpc.call.exceptions.state import FieldValue, cut, is_plain, is_scalar, resolved
 
 _MESSAGE_BYTES_MAX = 16 * 1024
@@ -21,6 +21,7 @@ class Wording:
         kind: the declared class.
         fields: the values of its fields.
         arrived: the same as the caller gets them, which is without the fields of subclasses.
+        unsent: other arguments that the texts may show, each with its value as annotated.
 
     Attributes:
         args: plain values and `FieldValue`s; None if the caller's constructor is to make them.
@@ -29,26 +30,36 @@ class Wording:
     """
 
     def __init__(
-        self, kind: Any, exception: BaseException, fields: dict[str, Any], arrived: dict[str, Any]
+        self,
+        kind: Any,
+        exception: BaseException,
+        fields: dict[str, Any],
+        arrived: dict[str, Any],
+        unsent: list[tuple[Any, Any]],
     ) -> None:
-        self._kind, self._exception, self._fields, self._arrived = kind, exception, fields, arrived
         raised: Any = type(exception)
-        self._passes, self._has_own_str = passes_args(raised), raised.__str__ is not kind.__str__
+        self._kind = kind
+        self._exception = exception
+        self._fields = fields
+        self._arrived = arrived
+        self._passes = passes_args(raised)
+        self._has_own_init = raised.__init__ is not kind.__init__
+        self._has_own_str = raised.__str__ is not kind.__str__
         self._is_record = bool(names_in(exception))
         listed = ", ".join(f"{name}={value!r}" for name, value in arrived.items())
-        self._replacements = [
-            pair for name in arrived for pair in _narrowed(fields[name], arrived[name])
-        ]
+        pairs = [(fields[name], arrived[name]) for name in fields] + unsent
+        self._replacements = [texts for pair in pairs for texts in _narrowed(*pair)]
         if self._is_record and raised is not kind:
             self._replacements.insert(0, (repr(exception), f"{kind.__name__}({listed})"))
+
         public = self._public_args()
         is_whole = len(public) == len(exception.args)
         self.message = self._cleaned(str(exception) if is_whole else self._shown_with(public))
-        self.args: list[Any] | None = [self._sent(each, len(public)) for each in public]
-        if not public and self.message and kind.__str__ is BaseException.__str__:
+        self.args: list[Any] | None = self._sent_args(public)
+        if not self.args and self.message and kind.__str__ is BaseException.__str__:
             self.message = cut(self.message, _MESSAGE_BYTES_MAX)
             self.args = [self.message]
-        elif not (public or is_whole):
+        elif exception.args and not self.args:
             self.args = None
         unworded = not self._passes and raised.__str__ is BaseException.__str__
         self.summary = listed if unworded and (self._is_record or not is_whole) else self.message
@@ -68,21 +79,23 @@ class Wording:
         raised: Any = type(self._exception)
         if raised.__str__ is KeyError.__str__ and self._has_own_str:
             return None  # as a LookupError, it only lacks the quotes around the key
+        args = resolved(self.args, self._arrived)
         for builtin in (Exception, KeyError, OSError):
-            if self._kind.__str__ is builtin.__str__ and self.message == str(
-                builtin(*resolved(self.args, self._arrived))
-            ):
+            if self._kind.__str__ is builtin.__str__ and self.message == str(builtin(*args)):
                 return None
         return self.message
 
     def _public_args(self) -> list[Any]:
-        exception, args = self._exception, list(self._exception.args)
-        extends = type(exception).__init__ is not self._kind.__init__
-        if not self._passes and (extends or self._is_record):
+        """Return the items of `args` that are not a subclass's own."""
+        exception = self._exception
+        args = list(exception.args)
+        if not self._passes and (self._has_own_init or self._is_record):
             # Python has kept all arguments of the constructor, whatever they were meant for.
             return [each for each in args if self._field_of(each) or self._is_message(each)]
-        if not extends:
+        if not self._has_own_init:
             return args
+        if not (self._has_own_str or self._is_record or parameters_of(self._kind)):
+            return args  # the subclass has made them its message, and its base takes any `args`
         attributes = attributes_of(exception)
         own = [each for name, each in attributes.items() if not hasattr(self._kind, name)]
         # The first one is the message, even if the subclass keeps it as an attribute too.
@@ -109,35 +122,42 @@ class Wording:
         if self._has_own_str:
             return str(exception)
         with contextlib.suppress(Exception):  # its `__str__` may need the other arguments
-            twin = blank(type(exception))
-            for name, value in (attributes_of(exception) | {"args": args}).items():
-                if getattr(twin, name, ...) is not value:  # OSError shows a None that was set
-                    object.__setattr__(twin, name, value)
-            return str(twin)
+            return str(make_with(type(exception), attributes_of(exception) | {"args": args}))
         return ""
 
-    def _sent(self, value: Any, count: int) -> Any:
+    def _sent_args(self, public: list[Any]) -> list[Any]:
+        """Return `args` as they are sent. A value that may be private must be in the message."""
+        if self._has_own_init and parameters_of(self._kind):
+            public = [
+                each for each in public if self._field_of(each) or self._text_in_message(each)
+            ]
+            are_open = False
+        elif self._is_record:
+            are_open = False
+        elif self._passes and not self._has_own_init:
+            are_open = True  # the declared class has chosen them
+        else:
+            are_open = all(map(is_scalar, self._exception.args))
+        return [self._sent(each, are_open, len(public)) for each in public]
+
+    def _sent(self, value: Any, is_open: bool, count: int) -> Any:
         """Return one of `count` items of `args` as it is sent."""
-        name = self._field_of(value)
-        if name and (
-            (self._is_record and not self._passes)
-            or not is_plain(value)
-            or any(_narrowed(value, self._arrived[name]))
-        ):
-            return FieldValue(name)
-        if is_scalar(value):
+        if name := self._field_of(value):
+            is_copied = is_scalar(value) and (self._passes or not self._is_record)
+            return value if is_copied else FieldValue(name)
+        shown = self._text_in_message(value)
+        if is_plain(value) and (is_open or shown is not None):
             return self._cleaned(value) if type(value) is str else value
-        shown = self._cleaned(repr(value))
-        if is_plain(value) and (name or self._passes or shown in self.message):
-            return value
-        # Of any other object, nothing is sent that the message does not show.
-        if count == 1 and self._cleaned(str(value)) == self.message:
-            shown = self.message
-        return (
-            cut(shown, _MESSAGE_BYTES_MAX // count)
-            if shown in self.message
-            else f"<{type(value).__name__}>"
-        )
+        if shown is None:
+            return f"<{type(value).__name__}>"
+        return cut(shown, _MESSAGE_BYTES_MAX // count)
+
+    def _text_in_message(self, value: object) -> str | None:
+        for show in (repr, str):
+            with contextlib.suppress(Exception):  # such as a row whose session has ended
+                if (text := self._cleaned(show(value))) in self.message:
+                    return text
+        return None
 
     def _cleaned(self, text: str) -> str:
         for private, public in self._replacements:
