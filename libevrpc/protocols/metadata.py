@@ -5,6 +5,7 @@ from __future__ import annotations
 from base64 import b64decode, b64encode
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Self
+from urllib.parse import quote
 
 Pairs = Iterable[tuple[str | bytes, str | bytes]] | Mapping[str, str | bytes]
 
@@ -47,21 +48,24 @@ def fields_of(pairs: Pairs) -> dict[str, str]:
     """Return metadata that is given as to grpcio, where keys and values may be bytes.
 
     Bytes become base64 if their key ends with -bin. A text under such a key is base64 already.
-
-    Raises:
-        ValueError: the bytes under another key are no UTF-8.
+    Other bytes are read as UTF-8, and percent-encoded if they are not that.
     """
 
     def texts(key: str | bytes, value: str | bytes) -> tuple[str, str]:
         name = key.decode("latin-1") if isinstance(key, bytes) else key
         if not isinstance(value, bytes):
             return name, value
-        try:
-            return name, (b64encode(value) if name.endswith("-bin") else value).decode()
-        except UnicodeDecodeError:
-            raise ValueError(f"metadata {name!r} is no text; end the key with -bin") from None
+        binary = name.endswith("-bin")
+        return name, b64encode(value).decode() if binary else _text_of(value)
 
     return joined(texts(*pair) for pair in (pairs.items() if isinstance(pairs, Mapping) else pairs))
+
+
+def _text_of(value: bytes) -> str:
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return quote(value)
 
 
 def pairs_of(fields: Mapping[str, str]) -> tuple[Metadatum, ...]:

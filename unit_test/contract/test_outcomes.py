@@ -255,12 +255,6 @@ def test_an_async_handler_may_close_its_requests_and_still_reply(site, protocol)
     assert upload([request("a"), request("b")]).response == "a end"
 
 
-@over(WITH_STATUS, ["Worker"])
-def test_metadata_that_is_no_text_needs_a_binary_key(way):
-    way.behave(lambda text, context: context.set_trailing_metadata([("id", b"\xff")]) or text)
-    way.fails(StatusCode.UNKNOWN, "end the key with -bin")
-
-
 def test_the_calls_of_a_removed_service_do_not_reach_its_namesake(site):
     for name in ("Orders", "admin.Orders", "Other"):
         site.server.add_object(Handlers(echo), name)

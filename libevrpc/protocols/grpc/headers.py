@@ -76,12 +76,14 @@ def read_metadata(fields: Iterable[Field]) -> dict[str, str]:
     return fields_by_key if len(fields_by_key) == len(found) else joined(found)
 
 
-def unreadable_key(fields: Iterable[Field]) -> str:
-    """Return a -bin key whose value `read_metadata` would omit; empty if there is none."""
-    for name, value in fields:
-        if name.endswith("-bin") and not all(_is_base64(each.strip()) for each in value.split(",")):
-            return name
-    return ""
+def invalid_keys(fields: Iterable[Field]) -> list[str]:
+    """Return the keys that are left out because they or their base64 are invalid."""
+    return [key for key, value in fields if not _is_valid(key.lower(), value)]
+
+
+def _is_valid(name: str, value: str) -> bool:
+    encoded = value.split(",") if name.endswith("-bin") else []
+    return _NAME.fullmatch(name) is not None and all(_is_base64(each.strip()) for each in encoded)
 
 
 def header_value(text: str) -> str:
@@ -101,29 +103,8 @@ def write_metadata(fields: Mapping[str, str]) -> list[Field]:
         for each in values_of(name, value) if _KEY.fullmatch(name) else ():
             if not name.endswith("-bin"):
                 headers.append((name, header_value(each)))
-            elif _is_base64(each):
-                headers.append((name, each))
-    return headers
-
-
-def write_reply_metadata(fields: Mapping[str, str]) -> list[Field]:
-    """Return a handler's metadata as headers, without the reserved keys, which it may forward.
-
-    Raises:
-        ValueError: an entry would be lost or changed. The text omits the value, a possible secret.
-    """
-    headers = write_metadata(fields)
-    for key, value in fields.items():
-        name = key.lower()
-        if name.endswith("-bin"):
-            fits = all(map(_is_base64, values_of(name, value)))
-        else:
-            fits = value.isascii() and value.isprintable()
-        if not (fits and _NAME.fullmatch(name)):
-            raise ValueError(
-                f"metadata {key!r}: gRPC takes keys of [0-9a-z_.-] with printable ASCII, or with"
-                " base64 if the key ends with -bin"
-            )
+            elif _is_base64(each.strip()):  # `base64.encodebytes` adds a line break
+                headers.append((name, each.strip()))
     return headers
 
 

@@ -13,6 +13,7 @@ from libevrpc.encoding.compress import CompressType, compress
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.pieces import LONG_BYTES
+from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import (
     ANY_METHOD,
@@ -42,9 +43,9 @@ from libevrpc.protocols.grpc.headers import (
     CONTENT_TYPES,
     MEDIA_TYPES,
     USUAL,
+    invalid_keys,
     read_metadata,
-    unreadable_key,
-    write_reply_metadata,
+    write_metadata,
     write_status,
 )
 from libevrpc.protocols.grpc.messages import (
@@ -263,9 +264,9 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             # grpcio cannot name its format. The response keeps the request's content type.
             request.head = Head(*request.head.name, ContentType.JSON)
         if not USUAL.issuperset(call.headers):
-            if key := unreadable_key(fields):
-                return RpcError(StatusCode.INTERNAL, f"metadata {key!r} is not base64")
             request.user_fields = read_metadata(fields)
+            if binary := [each for each in fields if each[0].endswith("-bin")]:
+                warn_of_lost_metadata("grpc", invalid_keys(binary))
             if not context.token_fits(b""):  # handlers may log or pass on their metadata
                 request.user_fields.pop("authorization", None)
         if True in entry.streams:
@@ -377,6 +378,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
     def _send_error(self, call: _Call, error: RpcError) -> None:
         trailers = encode_fields(write_status(error))
+        warn_of_lost_metadata("grpc", invalid_keys(error.details.items()))
         if too_long := self._unsendable(trailers):
             trailers = encode_fields(write_status(too_long))
         self._finish(call, trailers, error)
@@ -439,7 +441,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         if extras.compress_type and not entry.streams[1]:
             encoding = self._encoding_for(request.state, extras.compress_type)
             body = marked(compress(encoding, body), encoding)
-        trailers = _OK + encode_fields(write_reply_metadata(extras.response_fields))
+        trailers = _OK + encode_fields(write_metadata(extras.response_fields))
+        warn_of_lost_metadata("grpc", invalid_keys(extras.response_fields.items()))
         if error := self._unsendable(trailers):
             raise error
         return Response(len(body), (body, trailers))
@@ -463,7 +466,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine`."""
-        call, block = request.state, encode_fields(write_reply_metadata(fields))
+        call, block = request.state, encode_fields(write_metadata(fields))
+        warn_of_lost_metadata("grpc", invalid_keys(fields.items()))
         if call.id and call.ending is None and not call.responded:
             if error := self._unsendable(block):
                 self._send_error(call, error)

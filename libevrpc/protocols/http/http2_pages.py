@@ -8,10 +8,17 @@ from functools import partial
 from typing import Any, Protocol
 
 from libevrpc.errors import Errno, RpcError
+from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import Callee, Features, Outcome, ReplyExtras, Response, ServerEngine
 from libevrpc.protocols.events import Event, Handshake, Rejected, Request
-from libevrpc.protocols.http.messages import HttpHead, HttpReply, HttpRequest, path_and_query
+from libevrpc.protocols.http.messages import (
+    HttpHead,
+    HttpReply,
+    HttpRequest,
+    altered_headers,
+    path_and_query,
+)
 from libevrpc.protocols.http.pages import MonitorPage, Upgrade
 from libevrpc.protocols.http.routes import (
     HttpCall,
@@ -161,7 +168,10 @@ class Http2Pages(ServerEngine):
         self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
     ) -> Response:
         """See `ServerEngine`."""
-        return self._routes.encode(entry, request, result, extras)
+        response = self._routes.encode(entry, request, result, extras)
+        if extras is not None:
+            warn_of_lost_metadata("http", altered_headers(response.data))
+        return response
 
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`."""

@@ -139,6 +139,13 @@ class HttpReply:
         return HttpReply(status, body.encode(errors="replace"), (kind, *headers))
 
 
+def altered_headers(reply: HttpReply) -> list[str]:
+    """Return the names of the headers that are left out, or lose a character that is no space."""
+    return [
+        name for name, value in reply.headers if not (_is_allowed(name) and value.isprintable())
+    ]
+
+
 def _is_allowed(name: str) -> bool:
     is_valid = name.isascii() and name.translate(_TOKEN_SIGNS).isalnum()
     return is_valid and name.lower() not in _ENGINE_HEADERS

@@ -9,12 +9,20 @@ from functools import partial
 from typing import Any, Final
 
 from libevrpc.errors import Errno
+from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.engine import Callee, Features, Outcome, ReplyExtras, Response, ServerEngine
 from libevrpc.protocols.events import Close, Handshake, Later, Request, Switch
 from libevrpc.protocols.http.call_mapping import bearer_of, is_from_brpc
 from libevrpc.protocols.http.http1 import CONTINUE, HttpConnection, probe_http
-from libevrpc.protocols.http.messages import HttpFault, HttpHead, HttpLimits, HttpReply, HttpRequest
+from libevrpc.protocols.http.messages import (
+    HttpFault,
+    HttpHead,
+    HttpLimits,
+    HttpReply,
+    HttpRequest,
+    altered_headers,
+)
 from libevrpc.protocols.http.pages import MonitorPage, Upgrade
 from libevrpc.protocols.http.routes import (
     HttpCall,
@@ -196,7 +204,10 @@ class HttpServer(ServerEngine):
         self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
     ) -> Response:
         """See `ServerEngine`."""
-        return self._routes.encode(entry, request, result, extras)
+        response = self._routes.encode(entry, request, result, extras)
+        if extras is not None:
+            warn_of_lost_metadata("http", altered_headers(response.data))
+        return response
 
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`."""

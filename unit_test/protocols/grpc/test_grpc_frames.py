@@ -34,7 +34,6 @@ pytestmark = pytest.mark.live
         (PREFIX.pack(1, 3) + b"abc", {"grpc-encoding": "gzip"}, "not gzip"),
         (PREFIX.pack(0, 1) + b"\xff", {":path": "/grpc.health.v1.Health/Check"}, "decoded"),
         (EMPTY, {"grpc-encoding": "br"}, "gzip or deflate"),
-        (EMPTY, {"a-bin": "AA, !"}, "'a-bin' is not base64"),
         (EMPTY, {"grpc-timeout": "soon"}, "like 1500m"),
         (EMPTY, {"content-type": "application/grpc+yaml"}, "POST of application/grpc"),
         (EMPTY, {":path": "/evrpc.Internal/Ping"}, "PRPC alone"),
@@ -113,21 +112,6 @@ def test_headers():
     written = dict(headers.write_status(RpcError(StatusCode.ABORTED, "%" * 9999, details=details)))
     assert len(written["grpc-message"]) <= 4096
     assert headers.read_metadata(written.items()) == {"a": "%0A", "b-bin": "AA=="}
-
-
-@pytest.mark.parametrize("setter", ["send_initial_metadata", "set_trailing_metadata"])
-def test_metadata_that_would_change_fails_the_call(rpc_serve, setter):
-    class Labels:
-        def send(self, name, value, controller):
-            getattr(controller, setter)([(name, value)])
-            return "sent"
-
-    with RpcClient(rpc_serve(Labels()).address, wire="grpc") as client:
-        for name, value in {"a": "Zoë", "b": "1\n2", "c d": "e", "f-bin": "AA,!"}.items():
-            with pytest.raises(RpcError, match=f"metadata '{name}'"):
-                client.call("Labels.send", name, value)
-        for pair in {"A.b": "50% ", "user-agent": "forwarded", "f-bin": "AA,AA=="}.items():
-            assert client.call("Labels.send", *pair) == "sent"
 
 
 def test_joined_base64_is_padded():
