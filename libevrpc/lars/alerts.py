@@ -44,7 +44,8 @@ class Alerts:
     def add_report(self, module: Module, rows: Sequence[CallCounts]) -> None:
         """Count the calls of a report that no earlier report has included."""
         new = [self._new_calls(row) for row in rows]
-        successes, errors = sum(each[0] for each in new), sum(each[1] for each in new)
+        successes = sum(each[0] for each in new)
+        errors = sum(each[1] for each in new)
         self.add(module, successes, errors, sum(row.overload for row in rows))
 
     def _new_calls(self, row: CallCounts) -> tuple[int, int]:

@@ -251,9 +251,8 @@ class Database:
         history, the counts themselves show it, unless another program has changed them since.
         """
         with self._transaction() as connection:
-            if batch_id not in self._unconfirmed or not self._was_added(
-                connection, batch_id, batch
-            ):
+            is_repeated = batch_id in self._unconfirmed
+            if not (is_repeated and self._was_added(connection, batch_id, batch)):
                 self._add_counts(connection, batch_id, batch)
         self._unconfirmed.pop(batch_id, None)
 

@@ -311,7 +311,8 @@ class RpcServer:
             if self._shut_down is not None and any(entry.is_async for entry in entries):
                 self._threads.start_runner()
             offers = self._offers if offer is None else {**self._offers, name: offer}
-            methods, others = self._methods.with_entries(entries), self._methods.by_name.values()
+            methods = self._methods.with_entries(entries)
+            others = self._methods.by_name.values()
             self._policy.assign_rules(entries, others, running=bool(self._addresses))
             self._publish(methods, offers)
 

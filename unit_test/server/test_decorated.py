@@ -1,6 +1,7 @@
 """A decorated method is served as a local call would run it."""
 
 import functools
+import itertools
 import threading
 from collections.abc import Iterator
 
@@ -55,11 +56,12 @@ def stacked(function):
     return Binding(by_position(function))
 
 
-DECORATORS = [by_position, renaming, Binding, Storing, Partial, stacked, pydantic.validate_call]
+DECORATORS = [by_position, renaming, Binding, Storing, stacked, pydantic.validate_call]
 
 
-@pytest.mark.parametrize("decorator", DECORATORS)
-@pytest.mark.parametrize("typed", [False, True])
+@pytest.mark.parametrize(
+    ("decorator", "typed"), [*itertools.product(DECORATORS, [False, True]), (Partial, True)]
+)
 def test_methods_of_objects(decorator, typed):
     class Sums:
         @decorator
@@ -166,3 +168,22 @@ def test_an_inherited_method_is_implemented_if_it_returns():
         for name in ("dots", "documented", "raises", "described", "wrapped"):
             with pytest.raises(RpcError, match="not implemented here"):
                 getattr(proxy, name)()
+
+
+def test_a_descriptor_may_supply_an_argument_of_a_plain_object(rpc_serve):
+    class WithDatabase:
+        def __init__(self, function):
+            functools.update_wrapper(self, function)
+
+        def __call__(self, owner, *given):
+            return self.__wrapped__(owner, "database", *given)
+
+        def __get__(self, owner, kind=None):
+            return lambda *given: self(owner, *given)
+
+    class Stock:
+        @WithDatabase
+        def count(self, database, item):
+            return [database, item]
+
+    assert rpc_serve(Stock()).client.call("Stock.count", "bolt") == ["database", "bolt"]

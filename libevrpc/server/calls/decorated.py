@@ -23,21 +23,27 @@ def is_inline(handler: object) -> bool:
     return getattr(handler, INLINE_MARK, False) is True
 
 
-def served_method(target: object, name: str) -> Function | None:
+def served_method(target: object, name: str, *, is_typed: bool = True) -> Function | None:
     """Return an object's callable attribute, such that its signature shows how to call it.
 
     `inspect` reports the signature of the innermost function, which misleads in two ways. A
     descriptor such as `alru_cache` has bound `self` already, and a wrapper may take no keywords.
+
+    Args:
+        is_typed: its callers pass the declared parameters. Otherwise, a descriptor whose result
+            takes any arguments is left alone, because it may supply some of them itself.
     """
     function: Function | None = getattr(target, name, None)
     if not callable(function):
         return None
     with contextlib.suppress(TypeError, ValueError):  # a builtin hides its signature
-        return _of_descriptor(target, name, function) or _with_keywords(function)
+        return _of_descriptor(target, name, function, is_typed) or _with_keywords(function)
     return function
 
 
-def _of_descriptor(target: object, name: str, function: Function) -> Function | None:
+def _of_descriptor(
+    target: object, name: str, function: Function, is_typed: bool
+) -> Function | None:
     """Return a bound method that calls what a decorator's `__get__` has returned, if one has."""
     found = inspect.getattr_static(target if isinstance(target, type) else type(target), name, None)
     if inspect.ismethod(function) or inspect.isfunction(found) or isinstance(found, staticmethod):
@@ -51,8 +57,11 @@ def _of_descriptor(target: object, name: str, function: Function) -> Function | 
     stored = name in getattr(target, "__dict__", ())
     if stored and inspect.unwrap(function) is not inspect.unwrap(inner):
         return None
-    declared, shown = list(signature_of(inner).parameters), signature_of(function).parameters
+    declared = list(signature_of(inner).parameters)
+    shown = signature_of(function).parameters
     is_open = {each.kind.name for each in shown.values()} - {"VAR_KEYWORD"} == {"VAR_POSITIONAL"}
+    if is_open and not (is_typed or dispatches):
+        return None
     if not is_open and list(shown) not in (declared, declared[1:]):  # it has changed them
         return None
     method = MethodType(inner, target)
@@ -92,10 +101,12 @@ def _takes(signature: inspect.Signature, *functions: Any) -> tuple[bool, bool]:
 
 def _wrapper_signatures(layer: Any) -> list[inspect.Signature]:
     """Return the own signature of each wrapper around a function, without a bound `self`."""
-    found, owner = [], None
+    found = []
+    owner = None
     for _ in range(DECORATORS_MAX):
         if inspect.ismethod(layer):
-            layer, owner = layer.__func__, layer.__self__
+            owner = layer.__self__
+            layer = layer.__func__
         if not hasattr(layer, "__wrapped__"):
             break
         with contextlib.suppress(ValueError):  # a wrapper in C has no signature of its own

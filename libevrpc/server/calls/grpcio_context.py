@@ -99,7 +99,8 @@ class GrpcioContext:
 
         Awaiting the result is optional.
         """
-        fields, engine = fields_of(metadata), self._call.request.engine
+        fields = fields_of(metadata)
+        engine = self._call.request.engine
         if engine is not None and (error := engine.metadata_error(fields)):
             self._call.log_unsendable(error)
             self._fail(error)  # the engine ends the call with it, but interceptors must see it too

@@ -79,7 +79,11 @@ def _names_of(method: MethodDescriptor) -> tuple[str, str]:
 
 
 def _callable_named(owner: object, name: str) -> Function | None:
-    found = owner.get(name) if isinstance(owner, Mapping) else served_method(owner, name)
+    found = (
+        owner.get(name)
+        if isinstance(owner, Mapping)
+        else served_method(owner, name, is_typed=False)
+    )
     return found if callable(found) else None
 
 
@@ -277,7 +281,9 @@ def public_methods(target: object, service: str, more: object) -> dict[str, Func
     if not names:
         raise UsageError(f"{kind.__name__} object has no public method to serve")
     return {
-        name: each for name in sorted(names) if (each := served_method(target, name)) is not None
+        name: each
+        for name in sorted(names)
+        if (each := served_method(target, name, is_typed=False)) is not None
     }
 
 

@@ -121,7 +121,7 @@ class Snapshot:
     def _visit_attributes(self, kind: type, group: list[Any]) -> Iterator[list[Any]]:
         columns = {name: _column(group, name) for name in _slots_of(kind)}
         self._slots += [(group, name) for name in columns]
-        dicts = list(map(vars, group)) if kind.__dictoffset__ else []
+        dicts: list[Any] = list(map(vars, group)) if kind.__dictoffset__ else []
         for name in set().union(*dicts) - {_ROW_STATE}:
             columns[name] = map(dict.get, dicts, repeat(name))
         if all(_ROW_STATE in each for each in dicts):

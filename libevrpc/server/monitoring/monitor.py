@@ -45,7 +45,8 @@ class Monitor:
         standing: Standing,
         shows_error_texts: bool,
     ) -> None:
-        self._address, self._shows_error_texts = address, shows_error_texts
+        self._address = address
+        self._shows_error_texts = shows_error_texts
         self._pool, self._counts, self._standing = pool, counts, standing
         self._settings = pool[0].calls.settings
         self._sessions = [
