@@ -48,6 +48,7 @@ if TYPE_CHECKING:
         Stub,
         StubMethod,
     )
+    from libevrpc.encoding.typed.own_types import register_type
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
     from libevrpc.server.calls.call import current_controller
     from libevrpc.server.calls.controller import Deferred, ServerController
@@ -94,6 +95,7 @@ __all__ = [
     "inline",
     "on_start",
     "on_stop",
+    "register_type",
     "service",
     "service_base",
 ]
@@ -130,6 +132,7 @@ _MODULES = {
     "inline": "server.calls.services",
     "on_start": "call.hooks",
     "on_stop": "call.hooks",
+    "register_type": "encoding.typed.own_types",
     "service": "call.service",
     "service_base": "server.calls.services",
 }

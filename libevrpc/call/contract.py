@@ -30,12 +30,14 @@ from libevrpc.encoding.hints import (
     shown,
     signature_of,
     substituted,
+    types_for,
 )
-from libevrpc.encoding.objects import KEYWORDS_KEY
+from libevrpc.encoding.objects import KEYWORDS_KEY, TYPED_KEY
+from libevrpc.encoding.typed.builder import check_hint, check_parameter
 from libevrpc.encoding.typed.codec import MSGPACK, Codec
 from libevrpc.encoding.typed.definitions import own_doc, shown_default
 from libevrpc.encoding.typed.other_types import open_variables
-from libevrpc.encoding.typed.parts import IMPORT_IT, check_default, check_hint, hints_in
+from libevrpc.encoding.typed.parts import IMPORT_IT, hints_in
 from libevrpc.errors import Errno, RpcError, UsageError
 
 _ASYNC_STREAMS = (abc.AsyncIterator, abc.AsyncIterable, abc.AsyncGenerator)
@@ -149,7 +151,7 @@ class MethodContract:
                     raise UsageError("a stream has no default")
                 hint = next(iter(get_args(bare(hint))), Any)
             check_hint(hint)
-            check_default(default)
+            check_parameter(hint, default)
         except UnreadableHintError as exc:
             raise UsageError(f"{label}: {exc}; {IMPORT_IT}") from None
         except UsageError as exc:
@@ -240,6 +242,7 @@ class MethodContract:
             last = {}
         if last.keys() == {KEYWORDS_KEY}:
             named, elements = last[KEYWORDS_KEY], elements[:-1]
+            named.pop(TYPED_KEY, None)
         given = dict(zip(self.positional, elements, strict=False))
         if len(given) < len(elements) or not given.keys().isdisjoint(named):
             problem = "too many arguments" if len(given) < len(elements) else "one is given twice"
@@ -270,19 +273,6 @@ def stream_kind(hint: Any) -> Literal["", "plain", "async"]:
     return "async" if kind in _ASYNC_STREAMS else "plain" if kind in _PLAIN_STREAMS else ""
 
 
-def _types_for(kind: type, owner: type) -> dict[Any, Any]:
-    """Return the types that a class gives to the type variables of `owner`, one of its bases."""
-    types = {each: each for each in getattr(kind, "__parameters__", ())}
-    while kind is not owner:
-        bases = vars(kind).get("__orig_bases__", kind.__bases__)
-        base = next(each for each in bases if owner in (get_origin(each) or each).__mro__)
-        kind = get_origin(base) or base
-        variables = getattr(kind, "__parameters__", ())
-        given = [substituted(each, types) for each in get_args(base)] or variables
-        types = dict(zip(variables, given, strict=False))
-    return types
-
-
 class Contract:
     """A class that is marked by `service`. Immutable, any thread; made by `contract_of`.
 
@@ -309,7 +299,7 @@ class Contract:
             if not is_method or name.startswith("_") or hook_kind(self.kind, name):
                 continue
             owner = next(each for each in self.kind.__mro__ if name in vars(each))
-            types = _types_for(self.kind, owner)
+            types = types_for(self.kind, owner)
             try:
                 yield (
                     name,

@@ -22,8 +22,9 @@ from libevrpc.call.exceptions.stand_in import stand_in
 from libevrpc.call.exceptions.state import ErrorState, FieldValue, is_plain, resolved
 from libevrpc.call.exceptions.wording import Wording, names_in
 from libevrpc.encoding.hints import UnreadableHintError, annotations_of, hint_of
+from libevrpc.encoding.typed.builder import check_hint
 from libevrpc.encoding.typed.codec import JSON, Codec
-from libevrpc.encoding.typed.parts import IMPORT_IT, check_hint
+from libevrpc.encoding.typed.parts import IMPORT_IT
 from libevrpc.errors import (
     Errno,
     EvrpcError,

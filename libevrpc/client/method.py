@@ -5,6 +5,7 @@ PRPC is the native protocol, and the only one that carries attachments and heart
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, replace
 from functools import partial
@@ -180,9 +181,9 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
 
 def _typed(parse: Callable[[bytes], Any], label: str, hint: Any) -> Callable[[bytes], Any]:
     """Return a function that decodes a result and converts it to the type of a type hint."""
-    from libevrpc.encoding.conversion import converter
+    from libevrpc.call.plain_values import plain_converter
 
-    convert = converter(hint)
+    convert = plain_converter(hint)
 
     def parse_typed(body: bytes) -> Any:
         try:
@@ -424,6 +425,23 @@ class _TinyRpc:
                 f" as a dataclass; here are {len(positional)} and {len(keywords)} with names"
             )
         try:
-            return self._writer.body(positional[0])
+            return self._writer.body(_with_written_models(positional[0]))
         except ProtocolError as exc:
             raise RpcError.from_errno(Errno.BAD_REQUEST, f"argument: {exc}") from None
+
+
+def _with_written_models(argument: Any) -> Any:
+    """Write the models within an argument. TinyRPC's codecs would write them as results."""
+    if "pydantic" not in sys.modules:
+        return argument
+    from libevrpc.encoding.objects import decode_arguments, encode_arguments
+    from libevrpc.encoding.typed.other_types import is_model
+    from libevrpc.encoding.typed.records import holds
+
+    try:
+        if not holds(argument, lambda each: is_model(type(each))):
+            return argument
+    except RecursionError:  # the codec reports it
+        return argument
+    body = encode_arguments((argument,), {}, ContentType.MSGPACK)
+    return decode_arguments(body, ContentType.MSGPACK)[0][0]

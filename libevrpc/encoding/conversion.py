@@ -22,6 +22,7 @@ from libevrpc.encoding.byte_places import from_base64, to_base64
 from libevrpc.encoding.gob.primitives import short_repr
 from libevrpc.encoding.gob.schema import Kind, Schema, Typed, Uint
 from libevrpc.encoding.hints import UNIONS, UnreadableHintError, bare, hint_of, hint_or, shown
+from libevrpc.encoding.typed.own_types import conversion_of
 from libevrpc.encoding.values import VALUES_MAX
 from libevrpc.errors import ProtocolError, RpcError, UsageError, with_article
 
@@ -101,6 +102,8 @@ class _Builder:
         kind, args = get_origin(hint) or hint, get_args(hint)
         if kind in (Any, object):
             return _unchanged
+        if conversion_of(kind) and not self._lenient:  # a registered class may be a dataclass
+            return self._by_msgspec(hint)
         if kind in _BASIC:
             return partial(_basic, kind)
         if kind in UNIONS and len(args) == 2 and NoneType in args:
@@ -146,22 +149,21 @@ class _Builder:
         return partial(_record, kind, fields)
 
     def _by_msgspec(self, hint: Any) -> _Convert:
-        from libevrpc.encoding.typed.codec import Codec  # few programs need msgspec here
-        from libevrpc.encoding.typed.parts import check_hint
+        # Few programs need msgspec here.
+        from libevrpc.encoding.typed.builder import check_hint, is_basic
+        from libevrpc.encoding.typed.codec import Codec
 
-        try:
-            check_hint(hint)
-        except UsageError:
-            if not self._lenient:
-                raise
+        # A plain object gets the values of other types as they came, and may rely on that.
+        if self._lenient and not is_basic(hint):
             return _unchanged
+        check_hint(hint)
         self.uses_msgspec, codec, lenient = True, Codec(hint), self._lenient
         # `is_typeddict` misses the TypedDict of typing_extensions.
         is_typed_dict = any(hasattr(each, "__required_keys__") for each in _kinds(hint))
         keeps_undeclared_keys = lenient and is_typed_dict
 
         def convert(value: Any, room: _Room) -> Any:
-            room.take(codec.count_defaults(value))
+            room.take(codec.count(value))
             try:
                 found = codec.convert(value)
                 return value | found if keeps_undeclared_keys and type(found) is dict else found
@@ -310,10 +312,11 @@ def _unfit(value: Any, hint: Any) -> ProtocolError:
 # -- writing --------------------------------------------------------------------------------
 
 
-def to_plain(value: Any) -> Any:
+def to_plain(value: Any, is_argument: bool = False) -> Any:
     """Return a dataclass or a namespace as a dict, and a `Typed` value without its hint.
 
-    Encoders of JSON and msgpack call it for types that they do not have (`default=`).
+    Encoders of JSON and msgpack call it for types that they do not have (`default=`). A model
+    within an argument keeps its secrets and its values, and one within a result is serialised.
 
     Raises:
         TypeError: it is of another type.
@@ -322,7 +325,9 @@ def to_plain(value: Any) -> Any:
         return value.value
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {
-            name: _declared(getattr(value, attribute)) if special else getattr(value, attribute)
+            name: _declared(getattr(value, attribute), is_argument)
+            if special
+            else getattr(value, attribute)
             for name, attribute, special in _written_fields(type(value))
         }
     if isinstance(value, SimpleNamespace):
@@ -342,23 +347,20 @@ def _written_fields(kind: type) -> list[tuple[str, str, bool]]:
     return fields
 
 
-def _declared(value: Any) -> Any:
+def _declared(value: Any, is_argument: bool) -> Any:
     """Return a field's value with msgspec's forms of enums, dates, sets and the like."""
     if isinstance(value, ExtType):  # it is a tuple
         return value
     if isinstance(value, list | tuple):
-        return list(map(_declared, value))
+        return [_declared(each, is_argument) for each in value]
     if isinstance(value, dict):
-        keys = (key if isinstance(key, tuple) else _declared(key) for key in value)
-        return dict(zip(keys, map(_declared, value.values()), strict=True))
+        keys = (key if isinstance(key, tuple) else _declared(key, is_argument) for key in value)
+        return dict(zip(keys, _declared(list(value.values()), is_argument), strict=True))
     if isinstance(value, _BASIC) or dataclasses.is_dataclass(value):
         return value
     from libevrpc.encoding.typed.codec import to_builtins
 
-    try:
-        return to_builtins(value)
-    except TypeError:  # msgpack or `to_plain` may have its type
-        return value
+    return to_builtins(value, is_argument)
 
 
 def to_plain_json(value: Any) -> Any:

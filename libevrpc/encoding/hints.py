@@ -90,21 +90,45 @@ def substituted(hint: Any, types: Mapping[Any, Any]) -> Any:
     return hint[tuple(types.get(each, each) for each in variables)] if variables else hint
 
 
+def types_for(kind: type, owner: type) -> dict[Any, Any]:
+    """Return the types that a class gives to the type variables of `owner`, one of its bases."""
+    types = {each: each for each in getattr(kind, "__parameters__", ())}
+    while kind is not owner:
+        bases = (*vars(kind).get("__orig_bases__", ()), *kind.__bases__)
+        base = next(
+            each for each in bases if owner in getattr(get_origin(each) or each, "__mro__", ())
+        )
+        kind = get_origin(base) or base
+        variables = getattr(kind, "__parameters__", ())
+        given = [substituted(each, types) for each in get_args(base)] or variables
+        types = dict(zip(variables, given, strict=False))
+    return types
+
+
+def is_alias(hint: Any) -> bool:
+    """Return True for the alias of a `type` statement, also with type arguments."""
+    return type(get_origin(hint) or hint).__name__ == "TypeAliasType"
+
+
+def one_layer_less(hint: Any) -> Any:
+    """Return the type behind one `Annotated`, `NewType` or alias; any other hint as it is."""
+    if get_origin(hint) is Annotated:
+        return get_args(hint)[0]
+    if not is_alias(hint):
+        return getattr(hint, "__supertype__", hint)
+    alias = get_origin(hint) or hint
+    try:
+        given = dict(zip(alias.__type_params__, get_args(hint), strict=False))
+        return substituted(alias.__value__, given)
+    except NameError:  # it is evaluated only now
+        return Any
+
+
 def bare(hint: Any) -> Any:
     """Return the type behind `Annotated`, a `NewType` and the alias of a `type` statement."""
-    while True:
-        if get_origin(hint) is Annotated:
-            hint = get_args(hint)[0]
-        elif hasattr(hint, "__supertype__"):
-            hint = hint.__supertype__
-        elif type(alias := get_origin(hint) or hint).__name__ == "TypeAliasType":
-            try:
-                given = dict(zip(alias.__type_params__, get_args(hint), strict=False))
-                hint = substituted(alias.__value__, given)
-            except NameError:  # it is evaluated only now
-                return Any
-        else:
-            return hint
+    while (inner := one_layer_less(hint)) is not hint:
+        hint = inner
+    return hint
 
 
 def is_record(hint: Any) -> bool:

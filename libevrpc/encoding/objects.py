@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
+from functools import partial
 from inspect import Parameter
 from typing import Any
 
@@ -25,6 +26,7 @@ from libevrpc.encoding.byte_places import (
     to_base64,
 )
 from libevrpc.encoding.protobufs import ContentType
+from libevrpc.encoding.typed.own_types import REGISTERED
 from libevrpc.encoding.values import BoundError, load_json, load_msgpack, unsupported
 from libevrpc.errors import Errno, ProtocolError, RpcError, with_article
 
@@ -33,6 +35,11 @@ KEYWORDS_KEY = "**"
 BASE64_KEY = "**base64"
 """A keyword with which arguments in msgpack have their bytes as in JSON. The command line sends it,
 because its requests come from JSON, and its replies may have values that JSON cannot carry."""
+TYPED_KEY = "**typed"
+"""A keyword of a request with values such as a date or a model, which only a typed service turns
+back into what they were. A plain object would get a text or a dict, so it refuses the request. The
+value of the keyword is the reason that it gives."""
+_UNSENDABLE = (TypeError, ValueError, OverflowError, RecursionError, ProtocolError)
 
 
 class ByteArguments:
@@ -89,7 +96,7 @@ def encode_arguments(
     """Write the arguments of a call.
 
     Raises:
-        RpcError: INVALID_ARGUMENT, a value of a type that msgpack or JSON cannot carry.
+        RpcError: INVALID_ARGUMENT, a value of a type that no service can get.
     """
     body: Any
     if keywords and not positional:
@@ -98,7 +105,25 @@ def encode_arguments(
         body = [*positional, {KEYWORDS_KEY: keywords}]
     else:
         body = list(positional)
-    return _pack(body, content_type, Errno.BAD_REQUEST)
+    try:
+        if REGISTERED:
+            _refuse_registered(body)
+        return _pack(body, content_type, True)
+    except _ProtobufError as exc:
+        raise _unsendable(exc, Errno.BAD_REQUEST) from None
+    except _UNSENDABLE as exc:
+        keywords = {**keywords, TYPED_KEY: str(exc)}
+    from libevrpc.encoding.typed.codec import encode_by_name  # loads msgspec
+
+    return encode_by_name([*positional, {KEYWORDS_KEY: keywords}], content_type)
+
+
+def _refuse_registered(body: Any) -> None:
+    """Raise TypeError for a registered class, which may look like a dataclass or a tuple."""
+    from libevrpc.encoding.typed.records import holds
+
+    if holds(body, lambda each: isinstance(each, tuple(REGISTERED))):
+        raise TypeError("an instance of a registered class")
 
 
 def decode_arguments(payload: bytes, content_type: int) -> tuple[list[Any], dict[str, Any]]:
@@ -121,7 +146,10 @@ def encode_value(value: Any, content_type: int, places: BytePlaces | None = None
     Raises:
         RpcError: 2002, a value of a type that msgpack or JSON cannot carry.
     """
-    return _pack(value, content_type, Errno.BAD_RESPONSE, places)
+    try:
+        return _pack(value, content_type, False, places)
+    except _UNSENDABLE as exc:
+        raise _unsendable(exc, Errno.BAD_RESPONSE) from None
 
 
 def decode_value(payload: bytes, content_type: int) -> Any:
@@ -140,12 +168,23 @@ def _carries_keywords(body: Sequence[Any]) -> bool:
 
 def _keywords(value: Any) -> dict[str, Any]:
     if isinstance(value, dict) and all(isinstance(key, str) for key in value):
+        if TYPED_KEY in value:
+            text = f"{value[TYPED_KEY]!s:.200}; only a typed service takes such a value"
+            raise _unsendable(text, Errno.BAD_REQUEST)
         return value
     text = "arguments are neither an array nor a map with names as keys"
     raise RpcError.from_errno(Errno.BAD_REQUEST, text)
 
 
-def _to_plain(value: Any) -> Any:
+class _ProtobufError(TypeError):
+    """A protobuf message is among the values."""
+
+
+def _unsendable(reason: object, errno: int) -> RpcError:
+    return RpcError.from_errno(errno, f"value cannot be sent: {reason}")
+
+
+def _to_plain(is_argument: bool, value: Any) -> Any:
     """Return a value of another type as one that msgpack and JSON have, see `to_plain`."""
     from google.protobuf.message import Message
 
@@ -153,32 +192,34 @@ def _to_plain(value: Any) -> Any:
 
     if isinstance(value, Message):
         text = "protobuf messages need client.stub(...), and add_service in the server"
-        raise TypeError(f"{with_article(type(value).__name__)}; {text}")
-    return to_plain(value)
+        raise _ProtobufError(f"{with_article(type(value).__name__)}; {text}")
+    return to_plain(value, is_argument)
 
 
-def _to_plain_json(value: Any) -> Any:
+def _to_plain_json(is_argument: bool, value: Any) -> Any:
     """Return the same as `_to_plain`, with base64 for the bytes that a dataclass declares."""
     if isinstance(value, bytes):  # the receiver could not distinguish them from text
         raise TypeError(
             "bytes in JSON need an annotation of the result or field; pass an argument as base64"
             " text, or use msgpack"
         )
-    plain, places = _to_plain(value), places_in_class(type(value))
+    plain, places = _to_plain(is_argument, value), places_in_class(type(value))
     return plain if places is None else places.converted(plain, to_base64)
 
 
-def _pack(value: Any, content_type: int, errno: int, places: BytePlaces | None = None) -> bytes:
-    try:
-        if content_type == ContentType.MSGPACK:
-            return bytes(msgpack.packb(value, default=_to_plain))
-        if content_type == ContentType.JSON:
-            value = value if places is None else places.converted(value, to_base64)
-            text = json.dumps(value, separators=(",", ":"), allow_nan=False, default=_to_plain_json)
-            return text.encode()
-    except (TypeError, ValueError, OverflowError, RecursionError, ProtocolError) as exc:
-        raise RpcError.from_errno(errno, f"value cannot be sent: {exc}") from None
-    raise unsupported(content_type, errno)
+_TO_PLAIN = {each: partial(_to_plain, each) for each in (False, True)}
+
+
+def _pack(
+    value: Any, content_type: int, is_argument: bool, places: BytePlaces | None = None
+) -> bytes:
+    if content_type == ContentType.MSGPACK:
+        return bytes(msgpack.packb(value, default=_TO_PLAIN[is_argument]))
+    if content_type == ContentType.JSON:
+        value = value if places is None else places.converted(value, to_base64)
+        default = partial(_to_plain_json, is_argument)
+        return json.dumps(value, separators=(",", ":"), allow_nan=False, default=default).encode()
+    raise unsupported(content_type, Errno.BAD_REQUEST if is_argument else Errno.BAD_RESPONSE)
 
 
 def _unpack(payload: bytes, content_type: int, errno: int) -> Any:

@@ -69,8 +69,12 @@ def check_json(data: bytes) -> None:
     Raises:
         BoundError: it has too many.
     """
-    if len(data) <= 2 * VALUES_MAX:  # each value takes a byte, and a comma or a bracket
-        return
+    if len(data) > 2 * VALUES_MAX:  # each value takes a byte, and a comma or a bracket
+        count_json(data)
+
+
+def count_json(data: bytes) -> int:
+    """Return the most values that a text of JSON can have. Raises as `check_json`."""
     count = 1 + _marks(data)
     if count > VALUES_MAX:
         count -= _hollow(data)
@@ -83,6 +87,7 @@ def check_json(data: bytes) -> None:
                 break
     if count > VALUES_MAX:
         raise too_many()
+    return count
 
 
 def unsupported(content_type: int, errno: int) -> RpcError:
@@ -177,8 +182,12 @@ def check_msgpack(data: bytes) -> None:
     Raises:
         BoundError: there are too many.
     """
-    if len(data) <= VALUES_MAX:  # each value takes a byte or more
-        return
+    if len(data) > VALUES_MAX:  # each value takes a byte or more
+        count_msgpack(data)
+
+
+def count_msgpack(data: bytes) -> int:
+    """Return how many values a message of msgpack has. Raises as `check_msgpack`."""
     match = _group().match
     pos = count = 0
     while pos < len(data):
@@ -191,6 +200,7 @@ def check_msgpack(data: bytes) -> None:
             count += counted
         if count > VALUES_MAX:
             raise too_many()
+    return count
 
 
 def check_msgpack_depth(data: bytes) -> None:

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable
-from enum import EnumType, Flag
-from typing import Annotated, Any
+from typing import Any
 from urllib.parse import quote
-
-import msgspec
 
 from libevrpc.call.contract import Contract, MethodContract
 from libevrpc.call.declared_errors import FIELDS_KEY, NAME_KEY
 from libevrpc.encoding.typed.definitions import own_doc
-from libevrpc.encoding.typed.other_types import is_array, is_model
-from libevrpc.encoding.typed.parts import hints_in
+from libevrpc.encoding.typed.generators import COMPONENTS
+from libevrpc.encoding.typed.json_schemas import schemas_of
 from libevrpc.errors import StatusCode, errno_of
 from libevrpc.protocols.http.call_mapping import status_of_error
 from libevrpc.protocols.http.messages import HttpReply
 from libevrpc.server.calls.offers import ObjectOffer, Offer
 
-_REFERENCE = "#/components/schemas/{name}"
-_ERROR, _MODEL = "libevrpc.Error", "pydantic.{model}"
-_VALUE_KEYS = {"default", "examples", "minimum", "maximum", "exclusiveMinimum", "exclusiveMaximum"}
+_ERROR = "libevrpc.Error"
 _ERROR_SCHEMA = {
     "type": "object",
     "required": ["error"],
@@ -55,12 +49,13 @@ def openapi_page(offers: Iterable[Offer], needs_token: bool) -> HttpReply:
         for method in contract.methods.values()
         if not any(method.streams)
     ]
-    hints = [codec.hint for *_, each in methods for codec in (each.arguments, each.result)]
-    hints += [
+    inputs = [each.arguments.hint for *_, each in methods]
+    outputs = [each.result.hint for *_, each in methods]
+    outputs += [
         error.codec.hint for each in services.values() for error in each.errors.by_class.values()
     ]
-    schemas, components = _schemas(hints)
-    schema_of = {id(hint): schema for hint, schema in zip(hints, schemas, strict=True)}
+    schemas, components = schemas_of(inputs, outputs)
+    schema_of = dict(zip(map(id, inputs + outputs), schemas, strict=True))
     document: dict[str, Any] = {
         "openapi": "3.1.0",
         "info": {"title": ", ".join(services) or "No typed services", "version": "1"},
@@ -83,7 +78,7 @@ def _operation(
     def body(schema: Any) -> dict[str, Any]:
         return {"content": {"application/json": {"schema": schema}}}
 
-    error = {"$ref": _REFERENCE.format(name=_ERROR)}
+    error = {"$ref": COMPONENTS + _ERROR}
     responses = {
         "200": {"description": "The result.", **body(schema_of[id(method.result.hint)])},
         "default": {"description": "The call has failed.", **body(error)},
@@ -104,78 +99,3 @@ def _operation(
         "requestBody": {"required": True, **body(schema_of[id(method.arguments.hint)])},
         "responses": responses,
     }
-
-
-def _schemas(hints: list[Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return the JSON Schema of each hint, and those to which they refer."""
-    found = filter(is_model, hints_in(*hints, in_models=False))
-    references, of_models = _model_schemas(list(dict.fromkeys(found)))
-
-    def other_type(kind: type) -> dict[str, Any]:
-        if is_array(kind):
-            from libevrpc.encoding.typed.arrays import SCHEMA
-
-            return dict(SCHEMA)
-        return dict(references.get(kind, {"description": "Any value."}))
-
-    def described(hint: Any) -> Any:
-        try:
-            msgspec.json.schema(hint, schema_hook=other_type)
-        except TypeError:  # msgspec writes defaults without the hook for other types
-            return Annotated[Any, msgspec.Meta(description="It has a default that JSON lacks.")]
-        return hint
-
-    schemas, components = msgspec.json.schema_components(
-        list(map(described, hints)), schema_hook=other_type, ref_template=_REFERENCE
-    )
-    flags = {
-        each.__name__
-        for each in hints_in(*hints)
-        if isinstance(each, EnumType) and issubclass(each, Flag)
-    }
-    for schema in components.values():
-        if "enum" in schema and schema["title"] in flags:  # its members may be combined
-            schema |= {"type": "integer", "examples": schema.pop("enum")}
-    components |= of_models
-    _drop_infinities([schemas, components])
-    return schemas, components
-
-
-def _model_schemas(models: list[Any]) -> tuple[dict[type, Any], dict[str, Any]]:
-    """Return a reference for each of Pydantic's models, and the schemas by their names."""
-    if not models:
-        return {}, {}
-    from pydantic.json_schema import GenerateJsonSchema, models_json_schema
-
-    class Lenient(GenerateJsonSchema):
-        def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
-            return {}
-
-    references, whole = models_json_schema(
-        [(each, "validation") for each in models],
-        schema_generator=Lenient,
-        ref_template=_REFERENCE.format(name=_MODEL),
-    )
-    return (
-        {model: reference for (model, _), reference in references.items()},
-        {_MODEL.format(model=name): schema for name, schema in whole["$defs"].items()},
-    )
-
-
-def _drop_infinities(schema: Any) -> None:
-    """Remove the defaults and limits that have NaN or infinity, which JSON lacks."""
-    if isinstance(schema, dict):
-        for key in schema.keys() & _VALUE_KEYS:
-            if not _is_json(schema[key]):
-                del schema[key]
-    if isinstance(schema, dict | list | tuple):
-        for each in schema.values() if isinstance(schema, dict) else schema:
-            _drop_infinities(each)
-
-
-def _is_json(value: Any) -> bool:
-    try:
-        json.dumps(value, allow_nan=False)
-    except (TypeError, ValueError):
-        return False
-    return not (isinstance(value, list) and None in value)  # Pydantic writes null for them

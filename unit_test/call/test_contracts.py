@@ -150,7 +150,7 @@ def test_mistakes_with_a_proxy_are_named_before_anything_is_sent():
 def unannotated(self, value) -> int: ...
 def no_result(self, value: int): ...
 def starred(self, *values: int) -> int: ...
-def uncarried(self, value: int) -> list[Path]: ...
+def uncarried(self, value: int) -> list[RpcClient]: ...
 def unreadable(self, value: "Missing") -> int: ...  # noqa: F821
 def two_streams(self, one: Iterator[int], two: Iterator[int]) -> int: ...
 def default_stream(self, items: Iterator[int] = ()) -> int: ...
@@ -166,7 +166,7 @@ def yields(self) -> int:
         (unannotated, "parameter value: it has no annotation"),
         (no_result, "the result: it has no annotation"),
         (starred, "parameter values: . and .. cannot be carried"),
-        (uncarried, "the result: Path cannot be carried"),
+        (uncarried, "the result: .*RpcClient.? cannot be carried"),
         (unreadable, "parameter value: name 'Missing' is not defined"),
         (two_streams, "one and two are both streams"),
         (default_stream, "parameter items: a stream has no default"),
@@ -414,7 +414,10 @@ def test_only_declared_names_are_raised():
         ([RpcError], "meaning of its own"),
         ({KeyError: StatusCode.INTERNAL}, "must be one of FAILED_PRECONDITION"),
         ([KeyError, type("KeyError", (Exception,), {})], "same name"),
-        ([type("Odd", (Exception,), {"__annotations__": {"at": Path}})], "Odd: Path cannot"),
+        (
+            [type("Odd", (Exception,), {"__annotations__": {"at": RpcClient}})],
+            "Odd: RpcClient cannot",
+        ),
         ([type("Odd", (Exception,), {"__annotations__": {"at": "Gone"}})], "Odd: name 'Gone'"),
     ],
 )

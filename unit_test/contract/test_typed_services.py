@@ -9,13 +9,16 @@ import random
 from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
+from uuid import UUID, uuid4
 
+import pydantic
 import pytest
 
 import libevrpc
 from libevrpc import RpcError, StatusCode
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
 from unit_test.support.http2 import Peer
+from unit_test.support.models import Cents, state_of
 from unit_test.support.rpc import wait_until
 from unit_test.support.typed import TYPES, Line, echo_service, exactly
 
@@ -77,9 +80,44 @@ class AsyncOrders(Orders):
         return items()
 
 
+class Login(pydantic.BaseModel, extra="forbid"):
+    password: pydantic.SecretStr
+    fee: Cents = 0
+    roles: list[str] = pydantic.Field(default_factory=list)
+    token: UUID = pydantic.Field(default_factory=uuid4)
+
+
+@dataclass
+class Visit:
+    login: Login
+
+
+@dataclass
+class Doubled:
+    item: str
+    count: int
+
+    def __post_init__(self):
+        self.count *= 2
+
+
+@libevrpc.service
+class Accounts:
+    def check(self, first: Login, others: Iterable[Login]) -> Iterator[Login]:
+        seen.extend([first, *others])
+        yield from seen
+
+    def visit(self, visit: Visit) -> Visit:
+        seen.append(visit)
+        return visit
+
+    def double(self, line: Doubled) -> Doubled:
+        return line
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _services(shared_site):
-    for kind in (Echoes, Orders, AsyncOrders):
+    for kind in (Echoes, Orders, AsyncOrders, Accounts):
         shared_site.server.add_object(kind())
 
 
@@ -145,6 +183,41 @@ def test_values_of_every_type_come_back_equal(site, wire, content_type):
         for value in (make(rng) for _ in range(8)):
             assert exactly(getattr(echoes, name)(value)) == exactly(value), name
             assert exactly(seen.pop()) == exactly(value), name
+
+
+@pytest.mark.parametrize(("wire", "content_type"), WIRES)
+def test_values_of_every_type_work_in_calls_by_name(site, wire, content_type):
+    client, rng = site.client(wire), random.Random(43)
+    for name, (hint, make) in TYPES.items():
+        value, method = make(rng), f"Echoes.{name}"
+        options = {"content_type": content_type, "result": hint}
+        assert exactly(client.future(method, value, **options).result()) == exactly(value), name
+        [reply] = client.broadcast(method, value=value, **options).values()
+        client.oneway(method, value, **options)
+        wait_until(lambda: len(seen) == 3)
+        assert exactly([*seen, reply]) == exactly([value] * 4), name
+        seen.clear()
+
+
+@pytest.mark.parametrize(("wire", "content_type"), WIRES)
+def test_a_model_keeps_its_secrets_and_unset_fields_in_streams(site, wire, content_type):
+    accounts = site.client(wire).proxy(Accounts, content_type=content_type)
+    logins = [Login(password="one", fee=1999), Login(password="two", roles=[])]
+    replies = list(accounts.check(logins[0], logins[1:]))
+    assert state_of(seen) == state_of(logins)
+    assert [each.fee for each in replies] == [19.99, 0]
+    assert {each.password.get_secret_value() for each in replies} == {"**********"}
+
+
+@pytest.mark.parametrize("codec", ["gob", "json", "msgpack"])
+def test_tinyrpc_applies_serializers_and_post_init_once(site, codec):
+    settings = site._settings | {"wire": "tinyrpc", "codec": codec}  # noqa: SLF001
+    with libevrpc.RpcClient(site.server.address, **settings) as client:
+        assert client.call("Accounts.double", Line("bolt", 1), result=Line) == Line("bolt", 2)
+        if codec != "gob":  # which has no type for a model
+            visit = Visit(Login(password="one", fee=1999))
+            assert client.call("Accounts.visit", visit)["login"]["fee"] == 19.99
+            assert vars(seen.pop().login) == vars(visit.login)
 
 
 @pytest.mark.parametrize("protocol", ["http", "http2"])

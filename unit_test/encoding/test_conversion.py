@@ -217,7 +217,7 @@ def test_a_result_may_have_the_types_of_typed_services() -> None:
     assert converter(list[datetime])(["2030-01-31T12:00:00"]) == [datetime(2030, 1, 31, 12)]
     with pytest.raises(ProtocolError, match="Invalid enum value 'RED'"):
         converter(Colour)("RED")
-    with pytest.raises(UsageError, match=r"Rich\.path: Path cannot be carried"):
+    with pytest.raises(UsageError, match=r"Rich\.hidden: name 'Missing' is not defined"):
         converter(Rich)
     with pytest.raises(ProtocolError, match="two keys are the same int"):
         converter(dict[int, int])({"1": 1, "01": 1})
@@ -265,9 +265,9 @@ class Defaults(NamedTuple):
 
 
 def test_the_defaults_that_msgspec_adds_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(conversion, "VALUES_MAX", 4)
+    monkeypatch.setattr(conversion, "VALUES_MAX", 6)  # a tuple counts beside its two defaults
     assert converter(list[Defaults])([[], []]) == [(1, 2)] * 2
-    with pytest.raises(ProtocolError, match="more than 4 values"):
+    with pytest.raises(ProtocolError, match="more than 6 values"):
         converter(list[Defaults], lenient=True)([[], [], []])
 
 

@@ -77,7 +77,7 @@ def test_value_of_another_type_is_refused_by_name(kind: int, value: Any) -> None
         encode_value(value, kind)
     assert sent.value.errno == Errno.BAD_RESPONSE
     with pytest.raises(RpcError, match="value cannot be sent") as asked:
-        encode_arguments((value,), {}, kind)
+        decode_arguments(encode_arguments((value,), {}, kind), kind)
     assert asked.value.errno == Errno.BAD_REQUEST
 
 

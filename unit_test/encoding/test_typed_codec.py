@@ -2,7 +2,6 @@
 
 import collections
 import dataclasses
-import enum
 import itertools
 import json
 import random
@@ -25,8 +24,8 @@ from numpy.typing import NDArray
 from libevrpc import RpcError, UsageError
 from libevrpc.encoding import values
 from libevrpc.encoding.conversion import converter
+from libevrpc.encoding.typed.builder import check_hint
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
-from libevrpc.encoding.typed.parts import check_hint
 from unit_test.support.typed import TYPES, Address, Cat, Dog, Line, Model, Tree
 
 BOTH = pytest.mark.parametrize("kind", [MSGPACK, JSON])
@@ -41,22 +40,12 @@ def refusal(hint, value, kind=MSGPACK):
 
 @dataclass
 class Holder:
-    path: list[Path]
+    source: random.Random
 
 
 @dataclass
 class Unreadable:
     value: "Missing"  # noqa: F821
-
-
-@pydantic.dataclasses.dataclass
-class Validated:
-    count: int
-
-
-@pydantic.dataclasses.dataclass
-class Aliased:
-    limit: int = pydantic.Field(0, validation_alias="top")
 
 
 def model(field, hint=str, **config):
@@ -67,29 +56,21 @@ def model(field, hint=str, **config):
 @pytest.mark.parametrize(
     ("hint", "words"),
     [
-        (Path, "Path cannot be carried"),
-        (dict[str, Holder], "Holder.path: Path cannot be carried"),
-        (Callable[[], int], "Callable cannot be carried"),
-        (type[int], "type cannot be carried"),
-        (bytes | str, "more than one str-like"),
-        (Line | Tree, "cannot be carried"),
-        (enum.Enum("Pairs", {"a": (1, 2)}), "all str or all int"),
+        (random.Random, "Random cannot be carried: see libevrpc.register_type"),
+        (dict[str, Holder], "Holder.source: Random cannot be carried"),
+        (Callable[[], int], "a class or a function has no form"),
+        (type[int], "a class or a function has no form"),
+        (len, "it is a function"),
+        (Line | Tree, "ignores msgspec.Meta"),
         (dict[tuple[int, int], int], "keys of a dict"),
-        (dict[int | str, int], "keys of a dict"),
         (set[Tree], "no hash"),
         (set[list[int]], "no hash"),
         (msgspec.Raw, "Raw"),
         (Unreadable, "'Missing' is not defined; define or import it"),
-        (list[Annotated[int, pydantic.Field(gt=0)]], "msgspec.Meta"),
-        (Validated, "BaseModel"),
-        (dataclasses.make_dataclass("Page", [("size", int, pydantic.Field(5))]), "msgspec.Meta"),
-        (model(pydantic.Field("", serialization_alias="n")), "Inner.name: the model does not read"),
-        (model(pydantic.Field("", validation_alias="n")), "Inner.name: the model does not read"),
-        (model(pydantic.Field(alias="n"), validate_by_alias=False), "the model does not read"),
-        (model(..., Aliased), "Aliased.limit: the model does not read"),
-        (model(pydantic.Field(exclude=True)), "Inner.name: the model does not read"),
-        (model(..., np.ndarray, arbitrary_types_allowed=True), "Outer cannot be carried in JSON"),
-        (model(..., "Missing"), "Outer cannot be carried in JSON"),
+        (dataclasses.make_dataclass("Once", [("key", dataclasses.InitVar[int])]), "InitVar"),
+        (msgspec.defstruct("Page", [("size", int, pydantic.Field(5))]), "Page.size: Pydantic's"),
+        (model(..., np.ndarray, arbitrary_types_allowed=True), "without a form in JSON"),
+        (model(..., "Missing"), "Outer cannot be carried: name 'Missing'"),
         (np.ma.MaskedArray, "MaskedArray cannot be carried"),
     ],
 )
@@ -234,7 +215,7 @@ class Made:
         (list[Wide], lambda count: [{}] * count),
         (list[Made], lambda count: [{}] * count),
         (tuple[int, list[Wide]], lambda count: [1, [{}] * count]),
-        (Pair, lambda count: [[{"item": ""}] * 100, {str(n): {} for n in range(count)}]),
+        (Pair, lambda count: [[{"item": ""}] * 10, {str(n): {} for n in range(count)}]),
         (list[Cat | Dog | WideStruct], lambda count: [{"type": "WideStruct"}] * count),
         (model(..., list[Wide]), lambda count: {"inner": [{"name": [{}] * count}]}),
         (Outer | None, lambda count: {"inner": [{}] * count}),
@@ -313,7 +294,7 @@ def test_a_model_in_a_request_keeps_its_unset_fields(kind):
     check_hint(Patch)
     (patch := Patch(height=None)).tags.append("changed in place")
     found = Codec(Patch).decode(Codec(Patch).encode(patch, kind), kind)
-    assert (vars(found), found.model_fields_set) == (vars(patch), {"height", "tags", "number"})
+    assert (vars(found), found.model_fields_set) == (vars(patch), {"height"})
     assert b"name" in Codec(Patch, "result", 2002).encode_checked(patch, kind)
 
 
@@ -354,5 +335,5 @@ def test_aliases_are_followed():
     assert "array of float32" in refusal(NDArray[names["F"]], np.ones(1))
     check_hint(lines := names["Many"][Line])
     assert converter(lines)([{"item": "a"}]) == [Line("a")]
-    with pytest.raises(UsageError, match="only a class may contain itself"):
-        check_hint(names["Json"])
+    assert Codec(names["Json"]).decode(b"[[1], 2]", JSON) == [[1], 2]
+    assert "valid array" in refusal(names["Json"], ["a"])

@@ -14,7 +14,8 @@ from openapi_spec_validator import validate
 
 import libevrpc
 from libevrpc import StatusCode, testing
-from libevrpc.encoding.typed.codec import JSON, encode
+from libevrpc.encoding.typed.codec import JSON, Codec, encode
+from libevrpc.encoding.typed.generators import schemas_within
 from unit_test.support.pages import get
 from unit_test.support.typed import TYPES, Line, Part, echo_service
 
@@ -88,15 +89,30 @@ def schema_in(document, body):
 def test_the_schemas_accept_what_is_sent():
     document = document_of(echo_service({key: hint for key, (hint, _) in TYPES.items()})())
     rng = random.Random(28)
-    for name, (_, make) in TYPES.items():
+    for name, (hint, make) in TYPES.items():
         operation = document["paths"][f"/Echoes/{name}"]["post"]
         value = json.loads(encode(make(rng), JSON))
-        jsonschema.validate(value, schema_in(document, operation["responses"]["200"]))
+        result = json.loads(Codec(hint).encode_checked(make(rng), JSON))
+        jsonschema.validate(result, schema_in(document, operation["responses"]["200"]))
         request = schema_in(document, operation["requestBody"])
         jsonschema.validate({"value": value}, request)
         if name != "any":
             with pytest.raises(jsonschema.ValidationError):
                 jsonschema.validate({"value": [[[0.5]]]}, request)
+
+
+def test_it_has_no_form_that_the_generators_of_clients_misread():
+    hints = {key: hint for key, (hint, _) in TYPES.items()} | {"bare": list, "other": OtherLine}
+    schemas = document_of(echo_service(hints)())["components"]["schemas"]
+    for each in schemas_within([schemas[name] for name in schemas if name != "libevrpc.Error"]):
+        assert each.get("items") is not False
+        assert each.get("type") != "array" or each.keys() & {"items", "prefixItems"}
+        assert "enum" not in each or "type" in each
+        assert "discriminator" not in each or "oneOf" in each
+    assert "type" not in schemas["Echoes.none"]["properties"]["value"]
+    assert len({each.get("title") for each in schemas.values()}) == len(schemas)
+    assert "version" in schemas["pydantic.Card-Output"]["required"]
+    assert "version" not in schemas["pydantic.Card"]["properties"]
 
 
 def test_it_has_docstrings_fields_and_exceptions():

@@ -9,8 +9,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from ipaddress import IPv4Address
+from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, TypedDict
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import msgspec
 import numpy as np
@@ -76,6 +78,51 @@ class Model(pydantic.BaseModel, strict=True, ser_json_bytes="base64", val_json_b
     raw: bytes = b""
 
 
+@dataclass
+class Folder:
+    entries: list[Folder | File]
+    kind: Literal["folder"] = "folder"
+
+
+@dataclass
+class File:
+    path: Path
+    größe: int
+    kind: Literal["file", "link"] = "file"
+
+
+@dataclass(frozen=True)
+class Money:
+    cents: int
+
+
+libevrpc.register_type(
+    Money,
+    sent_as=Decimal,
+    encode=lambda it: Decimal(it.cents) / 100,
+    decode=lambda it: Money(int(it * 100)),
+)
+
+
+class Card(pydantic.BaseModel):
+    kind: Literal["card"] = "card"
+    token: UUID = pydantic.Field(default_factory=uuid4)
+
+    @pydantic.computed_field
+    def version(self) -> int:
+        return self.token.version
+
+
+class Cash(pydantic.BaseModel, extra="forbid"):
+    kind: Literal["cash"] = "cash"
+
+
+@pydantic.dataclasses.dataclass
+class Host:
+    port: pydantic.PositiveInt = 80
+    address: IPv4Address | None = None
+
+
 UserId = NewType("UserId", int)
 
 
@@ -113,6 +160,10 @@ def tree(rng):
 def model(rng):
     parts = [Part(weight=rng.randrange(9)) for _ in range(rng.randrange(3))]
     return Model(madeAt=moment(rng), parts=parts, raw=rng.randbytes(5))
+
+
+def file(rng):
+    return File(Path(text(rng)), number(rng), rng.choice(["file", "link"]))
 
 
 def array(rng, dtypes="? u1 >i2 i8 f2 f4 >f8 c16 M8[ms] m8[s] S3 U2"):
@@ -162,6 +213,16 @@ TYPES = {
     "any": (Any, lambda rng: {text(rng): [number(rng), real(rng), None]}),
     "model": (Model, model),
     "models": (list[Model | None], lambda rng: [model(rng), None]),
+    "paths": (dict[Path, Path | int], lambda rng: {Path("a"): Path(text(rng)), Path(): 1}),
+    "entry": (Folder | File, lambda rng: rng.choice([file(rng), Folder([Folder([]), file(rng)])])),
+    "registered": (list[Money | None], lambda rng: [Money(rng.randrange(9999)), None]),
+    "payment": (
+        Annotated[Card | Cash, pydantic.Field(discriminator="kind")],
+        lambda rng: rng.choice([Card, Cash])(),
+    ),
+    "either": (Part | str | list[Cash], lambda rng: rng.choice([Part(weight=1), "a", [Cash()]])),
+    "host": (Host, lambda rng: Host(address=IPv4Address(f"127.0.0.{rng.randrange(256)}"))),
+    "constrained": (Annotated[int, pydantic.Field(gt=0)], lambda rng: rng.randrange(1, 9)),
     "array": (np.ndarray, array),
     "floats": (dict[str, NDArray[np.float32]], lambda rng: {"a": array(rng, "f4")}),
 }
@@ -174,7 +235,7 @@ def exactly(value):
     if isinstance(value, np.ndarray):
         return kind, value.dtype, value.shape, value.tobytes()
     if dataclasses.is_dataclass(value) or isinstance(value, pydantic.BaseModel):
-        return kind, exactly(vars(value))
+        return kind, exactly(dict(sorted(vars(value).items())))
     if isinstance(value, dict | list | tuple):
         return kind, [*map(exactly, value.items() if isinstance(value, dict) else value)]
     if isinstance(value, datetime | time):

@@ -7,9 +7,11 @@ import re
 from typing import Any, get_args, get_origin
 
 import numpy
+from msgpack import ExtType
 
 from libevrpc.encoding.byte_places import from_base64
 from libevrpc.encoding.hints import UNIONS, bare
+from libevrpc.encoding.typed.other_types import ARRAY_DATA
 from libevrpc.encoding.values import VALUES_MAX
 from libevrpc.errors import ProtocolError
 
@@ -59,6 +61,8 @@ def read(hint: Any, value: Any) -> Any:
             "data": str() | bytes() | bytearray() | memoryview() as data,
         }:
             pass
+        case {"data": ExtType(code=code, data=data)} if code == ARRAY_DATA:  # in a call by name
+            return read(hint, value | {"data": data})
         case _:
             raise ValueError(
                 "Expected an array of numpy; in JSON, an object of dtype, shape and data"

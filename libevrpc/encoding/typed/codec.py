@@ -2,98 +2,78 @@
 
 from __future__ import annotations
 
-import json
-import re
-from collections.abc import Callable, Collection
-from dataclasses import fields
-from functools import partial
+from collections.abc import Callable
+from functools import cached_property, lru_cache
 from typing import Any, Final
 
 import msgspec
-from msgspec import inspect as info
 
 from libevrpc.encoding import values
-from libevrpc.encoding.protobufs import ContentType
+from libevrpc.encoding.protobufs import JSON_FOR_HTTP, ContentType
 from libevrpc.encoding.typed import other_types
-from libevrpc.encoding.typed.defaults import count_defaults, most_defaults
-from libevrpc.encoding.typed.parts import contains_itself, nodes_in
+from libevrpc.encoding.typed.builder import form_of
+from libevrpc.encoding.typed.comparison import Comparison
+from libevrpc.encoding.typed.forms import AnyForm, Form, PydanticForm, WireTypes, forms_in
+from libevrpc.encoding.typed.memory import MemoryLimit
+from libevrpc.encoding.typed.other_types import BYTES, TIMES
+from libevrpc.encoding.typed.parts import place_of
+from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, unfit_for
+from libevrpc.encoding.typed.record_form import RecordForm
+from libevrpc.encoding.typed.untyped import write_untyped
+from libevrpc.encoding.typed.writing import (
+    WRITE_ERRORS,
+    Purpose,
+    Reading,
+    Writing,
+    Written,
+    to_bytes,
+    to_plain,
+)
 from libevrpc.errors import Errno, RpcError
 
 MSGPACK: Final = int(ContentType.MSGPACK)
 JSON: Final = int(ContentType.JSON)
-_BYTES = (bytes, bytearray, memoryview)
-_UNFIT = (TypeError, ValueError, OverflowError, RecursionError, AttributeError, msgspec.EncodeError)
-"""What msgspec raises for a value; its ValidationError is a ValueError."""
-_INVALID = (ValueError, TypeError, AssertionError, RecursionError)
-"""What refuses a value."""
+_INVALID = (*REFUSALS, RecursionError)
+_UNFIT = (*WRITE_ERRORS, AssertionError, RecursionError)
 _PROBLEM_CHARACTERS_MAX = 300
 """msgspec quotes a wrong value in full."""
-_PLACE = re.compile(r"(.*) - at (`key` in )?`\$([^`]*)`", re.DOTALL)
-_MISSING = re.compile(r"Object missing required field `(.*)`")
-_NO_CONTAINERS = bytes(set(range(256)) - {*range(0x80, 0xA0), *range(0xDC, 0xE0)})
-"""The bytes with which no map or array of msgpack begins."""
-
-to_builtins: Callable[[Any], Any] = partial(
-    msgspec.to_builtins, builtin_types=_BYTES, enc_hook=other_types.write
-)
-"""Returns a value in the types of msgpack. A datetime becomes text, which keeps its offset:
-msgspec's encoder would write a timestamp."""
-_PACKED = (*_BYTES, msgspec.msgpack.Ext)
-_pack = msgspec.msgpack.Encoder(enc_hook=other_types.write).encode
-_INDIRECT = (info.DateTimeType, info.AnyType, info.CustomType, info.BytesType, info.ByteArrayType)
-"""What may be a datetime needs `to_builtins`, by which bytes are also validated without a copy."""
+_OF_PLAIN_CLASSES = Comparison(validated=False, in_models=False)
+_pack = msgspec.msgpack.Encoder().encode
+_subclasses_of = type.__subclasses__
 
 
-def encode(
-    value: Any, content_type: int, errno: int = Errno.BAD_REQUEST, as_given: Collection[type] = ()
-) -> bytes:
-    """Write a value without validating it; for `as_given` see `other_types.write`.
+def encode(value: Any, content_type: int, purpose: Purpose = Purpose.ARGUMENT) -> bytes:
+    """Write a value of a request by its own type.
 
     Raises:
-        RpcError: `errno`, it has a type that cannot be carried.
+        RpcError: 1003, a part of it cannot be sent.
     """
-    hook = partial(other_types.write, packed=content_type == MSGPACK, as_given=as_given)
+    how = _writing(purpose, content_type, Errno.BAD_REQUEST)
     try:
-        if content_type == MSGPACK:
-            return _pack(msgspec.to_builtins(value, builtin_types=_PACKED, enc_hook=hook))
-        if content_type == JSON:  # msgspec's encoder would turn NaN and infinity into null
-            plain = msgspec.to_builtins(value, str_keys=True, enc_hook=hook)
-            return json.dumps(plain, separators=(",", ":"), allow_nan=False).encode()
-    except _UNFIT as exc:
-        raise RpcError.from_errno(errno, f"value cannot be sent: {exc}") from None
-    raise values.unsupported(content_type, errno)
+        return to_bytes(write_untyped(value, how), how.is_json)
+    except _INVALID as exc:
+        raise RpcError.from_errno(Errno.BAD_REQUEST, _text_of(exc)) from None
 
 
-def _store_defaults(value: Any) -> None:
-    """Let the dataclasses in a value hold all their fields.
-
-    msgspec leaves a constant default to the class, and writes only what the object holds. A caller
-    that reads JSON has no class to take it from.
-    """
-    left = [value]
-    while left:
-        if isinstance(each := left.pop(), list | tuple | set | frozenset | dict):
-            left += each.values() if isinstance(each, dict) else each
-        elif isinstance(each, msgspec.Struct):
-            left += msgspec.structs.astuple(each)
-        elif hasattr(each, "__dataclass_fields__"):
-            held = {f.name: getattr(each, f.name) for f in fields(each) if hasattr(each, f.name)}
-            getattr(each, "__dict__", {}).update(held)
-            left += held.values()
+def encode_by_name(request: list[Any], content_type: int) -> bytes:
+    """Write the positional arguments and the map of keywords of a call by name; see `encode`."""
+    try:
+        return encode(request, content_type, Purpose.BY_NAME)
+    except RpcError as error:
+        text = error.text.removeprefix(f"[{len(request) - 1}].**.")
+        raise RpcError.from_errno(error.errno, "arguments" * text.startswith("[") + text) from None
 
 
-def _exact_models(nodes: list[info.Type]) -> list[type]:
-    """Return the models whose objects the receiver builds by the same class, with its defaults."""
-    kinds = {each.cls for each in nodes if isinstance(each, info.CustomType)}
-    if any(isinstance(each, info.AnyType) for each in nodes):
-        return []
-    return [each for each in kinds if kinds.isdisjoint(each.__mro__[1:])]
-
-
-def _has_any_depth(node: info.Type) -> bool:
-    if isinstance(node, info.CustomType):
-        return not other_types.is_array(node.cls)
-    return isinstance(node, info.AnyType) or contains_itself(node)
+def to_builtins(value: Any, is_argument: bool) -> Any:
+    """Return a part of a plain object's message in the types of msgpack; else as it is."""
+    how = Writing(Purpose.BY_NAME if is_argument else Purpose.RESULT, False)
+    try:
+        if not is_argument and other_types.is_model(type(value)):  # `result=` may read it back
+            return PydanticForm(type(value), "").write(value, how).plain
+        written = write_untyped(value, how)
+        return written.plain if type(written) is Written else to_plain(written)
+    except UnfitError:  # the caller's encoder may have its type, and otherwise reports it
+        return value
 
 
 class Codec:
@@ -101,33 +81,43 @@ class Codec:
 
     Args:
         name: begins the path in the text of an error.
-        errno: of its errors.
+        errno: of its errors; 2002 makes it the codec of a result.
         boxed: the hint is a tuple of one value, whose index the path leaves out.
     """
 
     def __init__(
         self, hint: Any, name: str = "", errno: int = Errno.BAD_REQUEST, *, boxed: bool = False
     ) -> None:
-        self.hint, self._name, self._errno, self._boxed = hint, name, errno, boxed
-        self._root = info.type_info(hint)
-        nodes = [each for each, _ in nodes_in(self._root)]
-        self._is_direct = not any(isinstance(each, _INDIRECT) for each in nodes)
-        classes = (each for each in nodes if isinstance(each, info.DataclassType))
-        self._has_defaults = any(not f.required for each in classes for f in each.fields)
-        self._exact_models = _exact_models(nodes)
-        self._may_be_deep = any(map(_has_any_depth, nodes))
-        self._most_defaults = most_defaults(self._root)
-        self._harmless_bytes = values.VALUES_MAX // (1 + self._most_defaults)
+        self.hint = hint
+        self._name = name
+        self._errno = errno
+        self._boxed = boxed
+        self._is_result = errno == Errno.BAD_RESPONSE
+        self._form = form_of(hint)
+        self._decoders = _decoders_of(self._form)
+        forms = forms_in(self._form)
+        records = [each for each in forms if isinstance(each, RecordForm)]
+        self._has_post_init = any(each.record.has_post_init for each in records)
+        self._decodes_alone = self._form.is_native and not (self._is_result and self._has_post_init)
+        # msgspec's encoder alone writes these values rightly, unless a class has subclasses.
+        self._can_pack = self._form.is_native and not any(map(_needs_builtins, forms))
+        self._packs_arguments = self._can_pack and not (
+            self._has_post_init or any(each.needs_writing for each in records)
+        )
+        # Without defaults, validation notices each field of a result that the encoder has missed.
+        self._packs_results = self._packs_arguments and all(
+            field.required for each in records for field in each.fields
+        )
+        self._classes = [each.record.kind for each in records if not each.record.is_dict]
+        self._memory = MemoryLimit(hint, any(isinstance(each, PydanticForm) for each in forms))
+        self._may_be_deep = any(isinstance(each, AnyForm | PydanticForm) for each in forms) or any(
+            each.contains_itself for each in records
+        )
+        self._harmless_bytes = self._memory.harmless_bytes
         if self._may_be_deep:
             self._harmless_bytes = min(self._harmless_bytes, values.DEPTH_MAX)
-        self._decoders = {
-            MSGPACK: msgspec.msgpack.Decoder(
-                hint, dec_hook=other_types.read, ext_hook=other_types.read_extension
-            ).decode,
-            JSON: msgspec.json.Decoder(hint, dec_hook=other_types.read).decode,
-        }
-        # `msgspec.convert` reads its type anew for each value, unless that is a Struct.
-        self._box = msgspec.defstruct("Box", [("value", hint)], array_like=True)
+
+    # -- reading ------------------------------------------------------------------------
 
     def decode(self, payload: bytes, content_type: int = MSGPACK) -> Any:
         """Read and validate a value.
@@ -140,105 +130,233 @@ class Codec:
         try:
             if len(payload) > self._harmless_bytes:
                 self._check_size(payload, content_type)
-            return decode(payload)
+            return decode(payload) if self._decodes_alone else self._read(payload, content_type)
         except MemoryError:
             raise
         except Exception as exc:
             # Anything else is a fault of a `__post_init__`, which a server logs as its own.
-            if self._errno == Errno.BAD_REQUEST and not isinstance(exc, _INVALID):
+            if not self._is_result and not isinstance(exc, _INVALID):
                 raise
-            raise self._error(exc, content_type) from None
-
-    def encode(self, value: Any, content_type: int = MSGPACK) -> bytes:
-        """Write a value that its receiver validates. Raises as the function `encode`."""
-        if self._is_direct and content_type == MSGPACK:
-            try:
-                return _pack(value)
-            except _UNFIT:  # the general way below reports it
-                pass
-        return encode(value, content_type, self._errno, self._exact_models)
-
-    def encode_checked(self, value: Any, content_type: int) -> bytes:
-        """Validate and write a value; fields that only its subclass has are left out.
-
-        Raises:
-            RpcError: as `decode`.
-        """
-        if self._is_direct and content_type == MSGPACK:
-            try:
-                return _pack(self._decoders[MSGPACK](_pack(value)))
-            except _UNFIT:  # the general way below reports it
-                pass
-        value = self.checked(value)
-        if content_type == JSON and self._has_defaults:
-            _store_defaults(value)
-        return encode(value, content_type, self._errno)
-
-    def checked(self, value: Any) -> Any:
-        """Return a value as its receiver would get it. Raises as `decode`."""
-        try:
-            plain = to_builtins([value])
-        except _UNFIT as exc:
-            raise RpcError.from_errno(self._errno, f"value cannot be sent: {exc}") from None
-        try:
-            box = msgspec.convert(plain, self._box, builtin_types=_BYTES, dec_hook=other_types.read)
-        except _INVALID as exc:
+            if _is_malformed(exc):
+                text = f"body is not {ContentType(content_type).name}: {exc}"
+                raise RpcError.from_errno(self._errno, text) from None
             raise self._error(exc) from None
-        return box.value  # type: ignore[attr-defined]
+
+    def _read(self, payload: bytes, content_type: int) -> Any:
+        how = Reading(self._is_result, content_type == JSON)
+        if not (self._is_result and self._has_post_init):
+            return self._form.read(self._decoders[content_type](payload), how)
+        # Most `__post_init__` only check. That is quicker to confirm than to prepare for changes.
+        if self._form.is_native:
+            value = self._decoders[content_type](payload)
+            if self._is_unchanged(value, payload, content_type):
+                return value
+            del value
+        return self._results.form.read(self._results.decoders[content_type](payload), how)
+
+    def _is_unchanged(self, value: Any, payload: bytes, content_type: int) -> bool:
+        """Return True if a decoded value gives the same message again."""
+        try:
+            how = _writing(Purpose.RESULT, content_type, self._errno)
+            return self._form.is_native and self._to_bytes(value, how) == payload
+        except (UnfitError, RecursionError):
+            return False
+
+    def _check_size(self, payload: bytes, content_type: int) -> None:
+        """Raise BoundError if a message is too deep, or would take too much memory."""
+        if self._may_be_deep and content_type == MSGPACK:
+            values.check_msgpack_depth(payload)
+        if len(payload) > self._memory.harmless_bytes:
+            self._memory.check(payload, content_type == JSON)
 
     def convert(self, value: Any) -> Any:
         """Validate a value that was read from JSON or msgpack without types. Raises as `decode`."""
         try:
-            box = msgspec.convert([value], self._box, str_keys=True, dec_hook=other_types.read)
+            return self._form.read(self._convert(value), Reading(True, False))
         except _INVALID as exc:
             raise self._error(exc) from None
-        return box.value  # type: ignore[attr-defined]
 
-    def count_defaults(self, value: Any) -> int:
-        """Return how many values `convert` would add for missing fields, up to the limit."""
-        is_nested = isinstance(value, dict | list)
-        return count_defaults(value, self._root, values.VALUES_MAX) if is_nested else 0
+    def count(self, value: Any) -> int:
+        """Return as how many values the result of `convert` counts, up to the limit."""
+        return self._memory.count(value) if isinstance(value, dict | list) else 0
 
-    def _check_size(self, payload: bytes, content_type: int) -> None:
-        """Raise BoundError if a message is too deep, or would become too many values."""
-        is_json = content_type == JSON
-        (values.check_json if is_json else values.check_msgpack)(payload)
-        if self._may_be_deep and not is_json:
-            values.check_msgpack_depth(payload)
-        if len(payload) * self._most_defaults <= values.VALUES_MAX:
+    @cached_property
+    def _convert(self) -> Callable[[Any], Any]:
+        return _converter(WireTypes(lambda form: Any).of(self._form), str_keys=True)
+
+    # -- writing ------------------------------------------------------------------------
+
+    def encode(self, value: Any, content_type: int = MSGPACK) -> bytes:
+        """Write an argument, which its receiver validates.
+
+        Raises:
+            RpcError: a part of it cannot be sent, or would arrive as another value.
+        """
+        if self._packs_arguments and content_type == MSGPACK:
+            for kind in self._classes:
+                if _subclasses_of(kind):
+                    break
+            else:
+                try:
+                    return _pack(value)
+                except _UNFIT:  # the general way below reports it
+                    pass
+        how = _writing(Purpose.ARGUMENT, content_type, self._errno)
+        try:
+            payload: bytes = _write(self._form, value, how, self._to_bytes)
+            if self._has_post_init:
+                self._check_arrival(value, payload, content_type)
+        except _INVALID as exc:
+            raise self._error(exc) from None
+        return payload
+
+    def _check_arrival(self, value: Any, payload: bytes, content_type: int) -> None:
+        """Raise UnfitError if the receiver's `__post_init__` would change an object."""
+        try:
+            read = self._read(payload, content_type)
+            if self._is_unchanged(read, payload, content_type):
+                return
+        except Exception:  # noqa: BLE001 - the receiver refuses the value, and says why
             return
-        if is_json:
-            containers = payload.count(b"{") + payload.count(b"[")
-        else:
-            containers = len(payload.translate(None, _NO_CONTAINERS))
-        if containers * self._most_defaults > values.VALUES_MAX:
-            untyped = (msgspec.json if is_json else msgspec.msgpack).decode(payload)
-            if self.count_defaults(untyped) > values.VALUES_MAX:
-                raise values.too_many()
+        if difference := _OF_PLAIN_CLASSES.difference(value, read, place_of(self.hint)):
+            raise difference
 
-    def _error(self, error: Exception, content_type: int | None = None) -> RpcError:
-        """Return the error for a message of `content_type`; None: for a value in `_box`."""
-        if isinstance(error, RecursionError):
-            text = "body: values are nested too deeply"
-        elif isinstance(error, values.BoundError):
-            text = f"body: {error}"
-        elif isinstance(error, msgspec.ValidationError):
-            text = self._with_path(str(error), self._boxed or content_type is None)
-        elif content_type and isinstance(error, msgspec.DecodeError | UnicodeDecodeError):
-            text = f"body is not {ContentType(content_type).name}: {error}"
-        else:
-            text = self._with_path(f"{type(error).__name__}: {error}", False)
-        return RpcError.from_errno(self._errno, text)
+    def encode_checked(self, value: Any, content_type: int) -> bytes:
+        """Validate and write a result; fields that only its subclass has are left out.
 
-    def _with_path(self, problem: str, boxed: bool) -> str:
-        """Move the path from the end of msgspec's text to its start, where no cut removes it."""
-        path = ""
-        if place := _PLACE.fullmatch(problem):
-            problem, path = "a key: " * bool(place[2]) + place[1], place[3]
-        problem, _, within = problem.partition(other_types.WITHIN)
-        if missing := _MISSING.fullmatch(problem):
-            problem, within = "this required field is missing", f".{missing[1]}"
-        path = self._name + (path.removeprefix("[0]") if boxed else path) + within
-        # Of the extensions of msgpack, a program sends only a datetime by mistake.
-        problem = problem[:_PROBLEM_CHARACTERS_MAX].replace("got `ext`", "got `datetime`")
-        return f"{path.removeprefix('.')}: {problem}" if path else problem
+        Raises:
+            RpcError: as `decode`.
+        """
+        if self._packs_results and content_type == MSGPACK:
+            try:
+                return _pack(self._decoders[MSGPACK](_pack(value)))
+            except _UNFIT:  # the general way below reports it
+                pass
+        if content_type == JSON_FOR_HTTP:
+            how = Writing(Purpose.HTTP_RESULT, True)
+        else:
+            how = _writing(Purpose.RESULT, content_type, self._errno)
+        try:
+            return self._to_bytes(self._checked(value, how), how)
+        except _INVALID as exc:
+            raise self._error(exc) from exc.__cause__
+
+    def checked(self, value: Any, as_objects: bool = False) -> Any:
+        """Validate a result for another encoder. Raises as `decode`.
+
+        Args:
+            as_objects: return it as a proxy gets it, instead of in the types of msgpack.
+        """
+        if as_objects:
+            return self.decode(self.encode_checked(value, MSGPACK))
+        try:
+            return to_plain(self._checked(value, Writing(Purpose.RESULT, False)))
+        except _INVALID as exc:
+            raise self._error(exc) from exc.__cause__
+
+    def _checked(self, value: Any, how: Writing) -> Any:
+        """Return a result as a valid value of its wire type."""
+        return _write(self._results.form, value, how, self._validated)
+
+    def _validated(self, written: Any, how: Writing) -> Any:
+        results = self._results
+        if self._can_pack and not how.is_json:
+            try:
+                return results.decoders[MSGPACK](_pack(written))
+            except _UNFIT:  # the general way below reports it
+                pass
+        return results.converters[how.is_json](to_plain(written, keeps_written=True))
+
+    def _to_bytes(self, written: Any, how: Writing) -> bytes:
+        if self._can_pack and not how.is_json:
+            try:
+                return _pack(written)
+            except _UNFIT:  # `to_bytes` reports it
+                pass
+        return to_bytes(written, how.is_json)
+
+    @cached_property
+    def _results(self) -> _ResultForm:
+        return _ResultForm(self.hint)
+
+    def _error(self, error: Exception) -> RpcError:
+        return RpcError.from_errno(self._errno, _text_of(error, self._name, self._boxed))
+
+
+class _ResultForm:
+    """The form with which a result is validated without running its `__post_init__` again."""
+
+    def __init__(self, hint: Any) -> None:
+        self.form = form_of(hint, for_results=True)
+        self.decoders = _decoders_of(self.form)
+        # A caller that reads JSON has no class to take a default from, not even an unfit one.
+        self.converters = {
+            is_json: _converter(
+                WireTypes(lambda form: Any, has_defaults=is_json).of(self.form), builtin_types=BYTES
+            )
+            for is_json in (False, True)
+        }
+
+
+def _write(form: Form, value: Any, how: Writing, finish: Callable[[Any, Writing], Any]) -> Any:
+    """Let a form write a value unless that is needless, and pass the outcome to msgspec."""
+    if form.is_always_ready or form.are_ready([value]):
+        try:
+            return finish(value, how)
+        except UnfitError:  # the form converts the part that msgspec refuses, or names it
+            pass
+    return finish(form.write(value, how), how)
+
+
+def _needs_builtins(form: Form) -> bool:
+    """Return True if a value may be a datetime, or is validated without a copy by `to_plain`."""
+    is_long = any(map(other_types.is_array, form.classes)) or not form.classes.isdisjoint(BYTES)
+    return isinstance(form, AnyForm) or is_long or not form.classes.isdisjoint(TIMES)
+
+
+def _decoders_of(form: Form) -> dict[int, Callable[[bytes], Any]]:
+    wire_type = WireTypes(lambda form: msgspec.Raw).of(form)
+    return {
+        MSGPACK: msgspec.msgpack.Decoder(
+            wire_type, dec_hook=other_types.read, ext_hook=other_types.read_extension
+        ).decode,
+        JSON: msgspec.json.Decoder(wire_type, dec_hook=other_types.read).decode,
+    }
+
+
+def _converter(wire_type: Any, **options: Any) -> Callable[[Any], Any]:
+    """Return `msgspec.convert` for one type, which it would read anew unless it is a Struct."""
+    box = msgspec.defstruct("Box", [("value", wire_type)], array_like=True)
+
+    def convert(value: Any) -> Any:
+        try:
+            return msgspec.convert([value], box, dec_hook=other_types.read, **options).value
+        except msgspec.ValidationError as exc:
+            error = unfit_for(exc)
+        raise UnfitError(error.problem, error.path.removeprefix("[0]"))
+
+    return convert
+
+
+@lru_cache(maxsize=32)
+def _writing(purpose: Purpose, content_type: int, errno: int) -> Writing:
+    if content_type not in (MSGPACK, JSON):
+        raise values.unsupported(content_type, errno)
+    return Writing(purpose, content_type == JSON)
+
+
+def _is_malformed(error: Exception) -> bool:
+    is_unreadable = isinstance(error, msgspec.DecodeError | UnicodeDecodeError)
+    return is_unreadable and not isinstance(error, msgspec.ValidationError)
+
+
+def _text_of(error: Exception, name: str = "", boxed: bool = False) -> str:
+    """Return the text of an error. The path comes first, where no cut removes it."""
+    if isinstance(error, RecursionError):
+        return "body: values are nested too deeply"
+    if isinstance(error, values.BoundError):
+        return f"body: {error}"
+    found = unfit_for(error)
+    path = name + (found.path.removeprefix("[0]") if boxed else found.path)
+    problem = found.problem[:_PROBLEM_CHARACTERS_MAX]
+    return f"{path.removeprefix('.')}: {problem}" if path else problem

@@ -5,29 +5,34 @@ from __future__ import annotations
 import dataclasses
 import enum
 import inspect
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from types import NoneType
+from typing import Any, get_args, get_origin
+from uuid import UUID
 
 from msgspec import NODEFAULT
-from msgspec import inspect as info
 
-from libevrpc.encoding.hints import shown
-from libevrpc.encoding.typed.other_types import is_array, is_model
-from libevrpc.encoding.typed.parts import field_hints, hints_in, unwrapped
+from libevrpc.encoding.hints import UNIONS, hint_or, is_alias, one_layer_less, shown
+from libevrpc.encoding.typed.other_types import BYTES, JSON_SCALARS, is_array
+from libevrpc.encoding.typed.own_types import conversion_of
+from libevrpc.encoding.typed.parts import hints_in, literals_of
+from libevrpc.encoding.typed.records import Record, put, record_of
 
 _EXAMPLES: dict[type, Any] = {
-    info.StrType: "",
-    info.IntType: 0,
-    info.FloatType: 0.0,
-    info.BoolType: False,
-    info.DateTimeType: "2000-01-01T00:00:00Z",
-    info.DateType: "2000-01-01",
-    info.TimeType: "00:00:00",
-    info.TimeDeltaType: "PT0S",
-    info.DecimalType: "0",
-    info.UUIDType: "00000000-0000-0000-0000-000000000000",
-    info.DictType: {},
-    **dict.fromkeys((info.BytesType, info.ByteArrayType, info.MemoryViewType), ""),
+    str: "",
+    int: 0,
+    float: 0.0,
+    bool: False,
+    datetime: "2000-01-01T00:00:00Z",
+    date: "2000-01-01",
+    time: "00:00:00",
+    timedelta: "PT0S",
+    Decimal: "0",
+    UUID: "00000000-0000-0000-0000-000000000000",
+    **dict.fromkeys(BYTES, ""),
+    **dict.fromkeys((NoneType, Any, object)),
 }
 _DEPTH_MAX = 3
 """Deeper classes of an example have only required fields: each level multiplies its size."""
@@ -40,8 +45,10 @@ def definitions_in(*hints: Any) -> Iterator[tuple[str, str]]:
             members: Mapping[str, Any] = each.__members__
             lines = [f"{key} = {member.value!r}" for key, member in members.items()]
             yield each.__name__, definition(each, lines, "(Enum)")
-        elif isinstance(each, type) and field_hints(each):
-            yield each.__name__, definition(each, list(_field_lines(each)))
+        elif conversion := conversion_of(each):
+            yield each.__name__, f"{each.__name__} = {shown(conversion.sent_as)}"
+        elif isinstance(each, type) and (record := record_of(each)) and record.fields:
+            yield each.__name__, definition(each, list(_field_lines(record)))
 
 
 def definition(kind: type, lines: list[str], base: str = "") -> str:
@@ -58,27 +65,18 @@ def own_doc(kind: type) -> str:
     return "" if made_up and doc.startswith(f"{kind.__name__}(") else doc
 
 
-def _field_lines(kind: Any) -> Iterator[str]:
+def _field_lines(record: Record) -> Iterator[str]:
     """Yield each field by the name that is sent. A default is shown if it is a plain constant."""
-    hints = field_hints(kind)
-    if is_model(kind):
-        fields = [
-            (each.serialization_alias or name, hints[name], each.is_required(), each.default)
-            for name, each in kind.model_fields.items()
-        ]
-    else:
-        try:
-            described: Any = info.type_info(kind)
-        except TypeError:  # it is within a model, and has types that only Pydantic knows
-            described = None
-        fields = [
-            (each.encode_name, hints[each.name], each.required, each.default)
-            for each in getattr(described, "fields", ())
-        ]
-        if getattr(described, "tag", None) is not None:
-            yield f"{described.tag_field}: Literal[{described.tag!r}]"
-    for name, hint, required, default in fields:
-        yield f"{name}: {shown(hint)}" + ("" if required else f" = {shown_default(default)}")
+    if record.tag:
+        yield f"{record.tag[0]}: Literal[{record.tag[1]!r}]"
+    for each in record.fields.values():
+        default = "" if each.required else f" = {shown_default(each.default)}"
+        read_as = ".".join(map(str, each.read_path))
+        note = "" if read_as == each.key else f"  # {read_as} in requests"
+        yield f"{each.key}: {shown(each.hint)}{default}{note}"
+    for name, computed in record.computed_fields.items():
+        hint = hint_or(getattr(computed.wrapped_property, "fget", None), "return", Any)
+        yield f"{computed.alias or name}: {shown(hint)}  # computed, in results only"
 
 
 def shown_default(value: Any) -> str:
@@ -89,45 +87,51 @@ def shown_default(value: Any) -> str:
     return repr(value) if is_plain else "..."
 
 
-def example_of(hint: Any) -> Any:
+def example_of(hint: Any, depth: int = 0) -> Any:
     """Return a value of a type in JSON's form. It need not keep to constraints."""
-    return _field_example(hint, 0)
-
-
-def _field_example(hint: Any, depth: int) -> Any:
-    try:
-        return None if depth > 2 * _DEPTH_MAX else _example(info.type_info(hint), depth)
-    except TypeError:  # it is within a model, and has types that only Pydantic knows
+    if depth > 2 * _DEPTH_MAX:  # required fields may form a circle
         return None
+    if (inner := one_layer_less(hint)) is not hint:
+        least = _least_number(getattr(hint, "__metadata__", ()))
+        return example_of(inner, depth + is_alias(hint)) if least is None else least
+    kind, arguments = get_origin(hint) or hint, get_args(hint)
+    is_deep = depth > _DEPTH_MAX
+    if kind in UNIONS:
+        return None if is_deep and NoneType in arguments else example_of(arguments[0], depth)
+    if not isinstance(kind, type):
+        return next(iter(literals_of(hint)), None)
+    if conversion := conversion_of(kind):
+        return example_of(conversion.sent_as, depth)
+    if record := record_of(hint):
+        return _object_example(record, depth)
+    if is_array(kind):
+        return {"dtype": "<f4", "shape": [0], "data": ""}
+    if kind is tuple and ... not in arguments:
+        return [example_of(each, depth) for each in arguments]
+    if issubclass(kind, enum.Enum):
+        return next((each.value for each in kind if type(each.value) in JSON_SCALARS), None)
+    if issubclass(kind, Iterable) and arguments and not issubclass(kind, Mapping):
+        return [] if is_deep else [example_of(arguments[0], depth)]
+    if issubclass(kind, Collection) and not issubclass(kind, (str, *BYTES)):
+        return {} if issubclass(kind, Mapping) else []
+    return _EXAMPLES.get(kind, "")  # most types that only Pydantic knows are sent as text
 
 
-def _example(node: Any, depth: int) -> Any:
-    node, deep = unwrapped(node), depth > _DEPTH_MAX
-    if isinstance(node, info.UnionType):
-        return None if deep and node.includes_none else _example(node.types[0], depth)
-    if isinstance(node, info.EnumType | info.LiteralType):
-        return node.values[0] if hasattr(node, "values") else next(iter(node.cls)).value
-    if isinstance(node, info.CollectionType):
-        return [] if deep else [_example(node.item_type, depth)]
-    if isinstance(node, info.TupleType):
-        return [_example(each, depth) for each in node.item_types]
-    if isinstance(node, info.CustomType):
-        if is_array(node.cls):
-            return {"dtype": "<f4", "shape": [0], "data": ""}
-        required = (
-            each for each in getattr(node.cls, "model_fields", {}).items() if each[1].is_required()
-        )
-        return {
-            each.serialization_alias or name: _field_example(each.annotation, depth + 1)
-            for name, each in required
-        }
-    if isinstance(node, info.IntType | info.FloatType) and (node.ge, node.gt) != (None, None):
-        return node.ge if node.gt is None else node.gt + 1
-    if not hasattr(node, "fields") or depth > 2 * _DEPTH_MAX:  # required ones may form a circle
-        return _EXAMPLES.get(type(node))
-    values = {node.tag_field: node.tag} if getattr(node, "tag", None) is not None else {}
-    for each in node.fields:
-        if each.required or not deep:
-            values[each.encode_name] = _example(each.type, depth + 1)
-    is_list = isinstance(node, info.NamedTupleType) or getattr(node, "array_like", False)
-    return list(values.values()) if is_list else values
+def _least_number(marks: Iterable[Any]) -> Any:
+    """Return a number that keeps to the lower limit among these marks; None if there is none."""
+    for mark in (inner for each in marks for inner in getattr(each, "metadata", [each])):
+        for name, step in (("gt", 1), ("ge", 0)):
+            if isinstance(limit := getattr(mark, name, None), int | float):
+                return limit + step
+    return None
+
+
+def _object_example(record: Record, depth: int) -> Any:
+    values = dict([record.tag] if record.tag else [])
+    shows_all = depth <= _DEPTH_MAX and not record.is_pydantic
+    for each in record.fields.values():
+        if each.required or shows_all or literals_of(each.hint) or record.is_root_model:
+            put(values, each.read_path, example_of(each.hint, depth + 1))
+    if record.is_root_model:
+        return values["root"]
+    return list(values.values()) if record.is_array else values

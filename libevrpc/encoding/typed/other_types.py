@@ -1,42 +1,91 @@
-"""msgspec's hooks for the types that it lacks: numpy's, Pydantic's, and subclasses of its own.
+"""Recognises the types that msgspec lacks: numpy's, Pydantic's, and subclasses of its own.
 
 numpy and Pydantic are never imported for a test: a program that has their values has them already.
 """
 
 from __future__ import annotations
 
-import json
 import sys
-from collections.abc import Collection, Mapping
-from datetime import datetime
-from typing import Any
+from collections import UserString
+from collections.abc import (
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    MappingView,
+    Sequence,
+    Set,
+    Sized,
+)
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from enum import Enum
+from importlib.util import find_spec
+from operator import methodcaller
+from types import NoneType
+from typing import Any, Final
+from uuid import UUID
 
 from msgspec.msgpack import Ext
 
+from libevrpc.encoding.typed.problems import unsendable
 from libevrpc.errors import with_article
 
-_ARRAY_DATA = 1
+BYTES: Final = (bytes, bytearray, memoryview)
+JSON_SCALARS: Final = frozenset({NoneType, bool, int, float, str})
+TIMES: Final = frozenset({datetime, time})
+"""The scalars that may have an offset from UTC."""
+SCALARS: Final = JSON_SCALARS | TIMES | {*BYTES, date, timedelta, Decimal, UUID}
+"""The types without parts that msgspec reads and writes."""
+ARRAY_DATA: Final = 1
 """The extension type of an array's data. msgspec would read a `bin` as read-only bytes, and the
 second copy for an array that can be written cost a third of a call with 8 MiB."""
-_ERRORS_READ_MAX = 1000
-"""Pydantic makes a dict of each of its errors if the first one is asked for."""
-WITHIN = "\0"
-"""Separates, in the text of a hook's error, the problem from its path within the value."""
+_offset_of = methodcaller("utcoffset")
+_MINUTE = timedelta(minutes=1)
 
 
 def _is_subclass(kind: Any, module: str, name: str) -> bool:
     base = getattr(sys.modules.get(module), name, None)
-    return base is not None and isinstance(kind, type) and issubclass(kind, base)
+    return base is not None and isinstance(kind, type) and base in kind.__mro__
+
+
+def has_pydantic() -> bool:
+    """Return True if Pydantic 2 is installed."""
+    return all(find_spec(name) for name in ("pydantic", "pydantic_core"))
 
 
 def is_model(kind: Any) -> bool:
     """Return True for a model class of Pydantic 2."""
-    return _is_subclass(kind, "pydantic.main", "BaseModel") and hasattr(kind, "model_fields")
+    return is_pydantic_class(kind) and _is_subclass(kind, "pydantic.main", "BaseModel")
+
+
+def is_pydantic_class(kind: Any) -> bool:
+    """Return True for a model or a dataclass of Pydantic 2."""
+    return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__")
+
+
+def pydantic_fields(kind: Any) -> Any:
+    """Return the fields of a class of Pydantic. Before 2.10, a model has only `model_fields`."""
+    return getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", {})
+
+
+def is_field_info(value: Any) -> bool:
+    """Return True for a result of Pydantic's `Field(...)`."""
+    return _is_subclass(type(value), "pydantic.fields", "FieldInfo")
+
+
+def is_secret(value: Any) -> bool:
+    """Return True for one of Pydantic's secrets, which it writes as asterisks."""
+    return hasattr(type(value), "get_secret_value") and any(
+        _is_subclass(type(value), "pydantic.types", name)
+        for name in ("SecretStr", "SecretBytes", "Secret")
+    )
 
 
 def open_variables(kind: Any) -> tuple[Any, ...]:
     """Return the type variables of a generic model, which Python's substitution does not reach."""
-    return tuple(kind.__pydantic_generic_metadata__["parameters"]) if is_model(kind) else ()
+    metadata = getattr(kind, "__pydantic_generic_metadata__", {}) if is_model(kind) else {}
+    return tuple(metadata.get("parameters", ()))
 
 
 def is_array(kind: Any) -> bool:
@@ -44,83 +93,108 @@ def is_array(kind: Any) -> bool:
     return kind is getattr(sys.modules.get("numpy"), "ndarray", NotImplemented)
 
 
-def write(value: Any, *, packed: bool = False, as_given: Collection[type] = ()) -> Any:
-    """Return a value as one that msgspec has; its `enc_hook`.
+def is_array_value(value: Any) -> bool:
+    """Return True for an array of numpy, also of a subclass."""
+    return _is_subclass(type(value), "numpy", "ndarray")
 
-    Args:
-        packed: it is written as msgpack.
-        as_given: models that leave out the defaults that were not set, so that the receiver has the
-            same `model_fields_set`, by which a partial update is read.
+
+def have_whole_minutes(times: list[Any]) -> bool:
+    """Return True if no offset from UTC has seconds, which RFC 3339 cannot express."""
+    for offset in set(map(_offset_of, times)):  # noqa: SIM110 - a generator would double the time
+        if offset and offset % _MINUTE:
+            return False
+    return True
+
+
+def in_whole_minutes(value: datetime | time) -> datetime | time:
+    """Return the same instant with an offset that RFC 3339 can express.
+
+    Most zones had offsets with seconds until the early 20th century. msgspec would round only the
+    offset, and so send another instant. Rounding up keeps midnight on its day.
+    """
+    offset = value.utcoffset()
+    if not offset or not (missing := -offset % _MINUTE):
+        return value
+    if isinstance(value, time):
+        raise unsendable("a time whose offset from UTC has seconds")
+    return value.replace(tzinfo=timezone(offset + missing)) + missing
+
+
+def simplified(value: Any) -> Any:
+    """Return a scalar of a subclass or of numpy as a built-in one, a collection as a list or dict.
 
     Raises:
-        TypeError: there is none.
+        UnfitError: it is neither, or the list or dict would not be the whole value.
     """
     kind = type(value)
-    if is_model(kind):
-        unset = _unset_fields(value) if kind in as_given else None
-        return value.model_dump(
-            mode="json", by_alias=True, round_trip=True, warnings=False, exclude=unset
-        )
-    if _is_subclass(kind, "numpy", "ndarray"):
-        from libevrpc.encoding.typed import arrays
-
-        written = arrays.write(value)
-        return written | {"data": Ext(_ARRAY_DATA, written["data"])} if packed else written
     if _is_subclass(kind, "numpy", "generic") and type(value.item()) is not kind:
         return value.item()
-    if isinstance(value, datetime):  # such as those of pandas and pendulum
-        return datetime.isoformat(value)
-    if isinstance(value, str):
-        return str.__str__(value)
+    if isinstance(value, datetime) and value == value:  # of pandas or pendulum, but not NaT
+        return datetime.isoformat(in_whole_minutes(value))  # type: ignore[arg-type]
+    if isinstance(value, str | UserString):
+        return str.__str__(value) if isinstance(value, str) else value.data
     if isinstance(value, int | float):
         return int(value) if isinstance(value, int) else float(value)
-    if isinstance(value, Collection) and not isinstance(value, type):
-        return dict(value) if isinstance(value, Mapping) else list(value)
-    raise TypeError(with_article(kind.__name__))
+    if isinstance(value, BYTES):
+        return bytes(value)
+    if not isinstance(value, Collection) or isinstance(value, type):
+        raise unsendable(with_article(kind.__name__))
+    if not _iterates_whole(value):
+        text = "iterating would not send all of it, so convert it to a dict or a list"
+        raise unsendable(f"{with_article(kind.__name__)}; {text}")
+    return dict(value) if isinstance(value, Mapping) else list(value)
 
 
-def _unset_fields(model: Any) -> set[str]:
-    """Return the fields that still have a constant default. A factory may make another value."""
-    return {
-        name
-        for name, each in type(model).model_fields.items()
-        if name not in model.model_fields_set
-        and each.default_factory is None
-        and getattr(model, name, NotImplemented) == each.default
-    }
+def _iterates_whole(value: Any) -> bool:
+    """Return False for a collection that has more than its items, as far as that can be seen."""
+    if isinstance(value, Mapping):  # that of a query string or of headers may repeat a key
+        pairs = getattr(value, "multi_items", value.items)()
+        return len(list(pairs)) == len(set(value))
+    if isinstance(value, Sequence | Set | MappingView):
+        return True
+    if is_table(value):
+        return False
+    if hasattr(value, "keys"):  # a Series of pandas yields its values without their labels
+        return list(value.keys()) == list(range(len(value)))
+    if hasattr(value, "__getitem__") and len(value):
+        try:
+            value[0]
+        except (LookupError, TypeError):  # it has values under the keys that it yields
+            return False
+    attributes = getattr(value, "__dict__", {}).items()
+    public = [each for name, each in attributes if not name.startswith("_")]
+    return len(public) < 2 and all(
+        isinstance(each, Sized) and len(each) == len(value) for each in public
+    )
+
+
+def has_items(value: Any) -> bool:
+    """Return True for an object that can stand for a list, such as a generator or a query."""
+    if isinstance(value, (str, UserString, *BYTES, Mapping, type, Enum)) or is_model(type(value)):
+        return False
+    return isinstance(value, Iterable) and not is_table(value) and getattr(value, "ndim", 1) != 0
+
+
+def is_table(value: Any) -> bool:
+    """Return True for an object that yields the names of its parts, such as a DataFrame."""
+    has_names = hasattr(type(value), "keys") or hasattr(type(value), "columns")
+    yields_items = isinstance(value, Sequence | Iterator) or getattr(value, "ndim", None) == 1
+    return has_names and isinstance(value, Collection) and not yields_items
 
 
 def read_extension(code: int, data: memoryview) -> Any:
     """Return the value of one of msgpack's extensions; an `ext_hook`."""
-    return bytearray(data) if code == _ARRAY_DATA else Ext(code, bytes(data))
+    return bytearray(data) if code == ARRAY_DATA else Ext(code, bytes(data))
 
 
 def read(hint: Any, value: Any) -> Any:
-    """Return a received value as the type of a hint that `check_hint` has let pass; a `dec_hook`.
+    """Return a received value as an `object` or as an array of numpy; a `dec_hook`.
 
     Raises:
         ValueError: it does not fit.
     """
     if hint is object:
         return value
-    if is_model(hint):
-        return _read_model(hint, value)
     from libevrpc.encoding.typed import arrays
 
     return arrays.read(hint, value)
-
-
-def _read_model(model: Any, value: Any) -> Any:
-    """Validate by the rules for JSON: a strict model takes a date as text only there."""
-    try:
-        return model.model_validate_json(json.dumps(value))
-    except ValueError as exc:
-        if not hasattr(exc, "errors"):
-            raise
-        count = exc.error_count()  # type: ignore[attr-defined]
-        if count > _ERRORS_READ_MAX:
-            raise ValueError(f"{count} values in it are wrong or missing") from None
-        first = exc.errors(include_url=False, include_context=False, include_input=False)[0]
-        path = "".join(f"[{each}]" if type(each) is int else f".{each}" for each in first["loc"])
-        more = f" (and {count - 1} more)" if count > 1 else ""
-        raise ValueError(f"{first['msg']}{more}{WITHIN}{path}") from None

@@ -1,175 +1,204 @@
-"""Finds the types that a hint consists of, and refuses those that not every protocol can carry."""
+"""Finds the types that a hint consists of, and what it allows at each place within a value."""
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Iterator
-from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints, is_typeddict
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property, lru_cache
+from types import NoneType
+from typing import Annotated, Any, Final, Literal, TypeVar, get_args, get_origin
 
-import msgspec
-from msgspec import inspect as info
-
-from libevrpc.encoding.hints import bare, shown
-from libevrpc.encoding.typed.other_types import is_array, is_model
-from libevrpc.errors import UsageError
+from libevrpc.encoding.hints import UNIONS, bare, one_layer_less
+from libevrpc.encoding.typed.own_types import conversion_of
+from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 
 IMPORT_IT = "define or import it at the top level of the module, not for a type checker alone"
 """The advice for an annotation that cannot be read."""
-_NO_CONSTRAINTS = (
-    "Pydantic's Field holds only in its models; write Annotated[..., msgspec.Meta(...)]"
-)
-_KEYS = (
-    *(info.StrType, info.IntType, info.FloatType, info.BytesType, info.AnyType, info.EnumType),
-    *(info.LiteralType, info.UUIDType, info.DecimalType),
-    *(info.DateTimeType, info.DateType, info.TimeType, info.TimeDeltaType),
-)
-"""The types that msgspec writes as the keys of a JSON object, and reads back."""
-_UNHASHABLE = (info.ListType, info.SetType, info.DictType, info.TypedDictType, info.ByteArrayType)
 
 
-def field_hints(kind: Any) -> dict[str, Any]:
-    """Return the hints of a class that is sent as its fields, by attribute; else nothing."""
-    if is_model(kind):
-        return {name: each.annotation for name, each in kind.model_fields.items()}
-    marks = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__", "_fields")
-    if not isinstance(kind, type) or not (
-        is_typeddict(kind) or any(hasattr(kind, each) for each in marks)
-    ):
-        return {}
-    try:
-        return get_type_hints(kind, include_extras=True)
-    except (NameError, AttributeError, TypeError, SyntaxError):  # `check_hint` reports it
-        return {}
+def hints_in(*given: Any, in_models: bool = True, in_records: bool = True) -> Iterator[Any]:
+    """Yield hints and all hints within them, each once.
 
-
-def hints_in(*given: Any, in_models: bool = True) -> Iterator[Any]:
-    """Yield hints and all hints within them, each once; those in Pydantic's models if asked."""
+    Args:
+        in_models: include those of the fields of Pydantic's classes.
+        in_records: include those of any fields.
+    """
     hints, seen = list(given), set()
     for each in hints:  # it grows, and keeps each hint alive, so that its id stays unique
-        if id(each) in seen:
+        # A generic alias that contains itself makes a new, equal hint at each level.
+        identity = (id(get_origin(each) or each), *map(id, get_args(each)))
+        if identity in seen:
             continue
-        seen.add(id(each))
+        seen.add(identity)
         yield each
         origin = get_origin(each)
-        if origin is Annotated or (origin is None and bare(each) is not each):
-            hints.append(get_args(each)[0] if origin is Annotated else _aliased(each))
+        if (inner := one_layer_less(each)) is not each:
+            hints.append(inner)
         elif origin is not None:
             hints += () if origin is Literal else (origin, *get_args(each))
-        elif in_models or not is_model(each):
-            hints += field_hints(each).values()
+        elif conversion := conversion_of(each):
+            hints.append(conversion.sent_as)
+        elif in_records and (record := record_of(each)) and (in_models or not record.is_pydantic):
+            hints += (field.hint for field in record.fields.values())
 
 
-def _aliased(hint: Any) -> Any:
-    """Return what a `NewType` or an alias stands for, which may be `Annotated`."""
-    return getattr(hint, "__supertype__", None) or hint.__value__
+def records_in(*hints: Any) -> list[Record]:
+    """Return the classes in these hints that are sent as their fields, at any depth."""
+    classes = (each for each in hints_in(*hints) if isinstance(each, type))
+    return list(filter(None, map(record_of, classes)))
 
 
-def nodes_in(root: info.Type) -> Iterator[tuple[info.Type, str]]:
-    """Yield msgspec's description of a type and of all types within it, each with its field."""
-    nodes, seen = [(root, "")], set()
-    for node, field in nodes:
-        if id(node) in seen:
-            continue
-        seen.add(id(node))
-        yield node, field
-        for name in ("type", "item_type", "key_type", "value_type"):
-            nodes += [(getattr(node, name), field)] if hasattr(node, name) else []
-        for name in ("types", "item_types"):
-            nodes += [(each, field) for each in getattr(node, name, ())]
-        for each in getattr(node, "fields", ()):
-            nodes.append((each.type, f"{shown(node.cls)}.{each.name}: "))  # type: ignore[attr-defined]
+class Place:
+    """What the annotations allow at one place within a value. Immutable; made by `place_of`.
 
+    A place has several members if its hint is a union, or if it lies within a union of containers.
 
-def contains_itself(node: info.Type) -> bool:
-    """Return True for a recursive class."""
-    inner = (each for field in getattr(node, "fields", ()) for each, _ in nodes_in(field.type))
-    return any(each is node for each in inner)
-
-
-def unwrapped(node: info.Type) -> info.Type:
-    """Return a type without the metadata of `msgspec.Meta`."""
-    return node.type if isinstance(node, info.Metadata) else node
-
-
-def check_hint(hint: Any) -> None:
-    """Refuse a hint that a typed service cannot have.
-
-    Raises:
-        UsageError: its values cannot be carried, or would not be validated as it says.
+    Attributes:
+        members: the hints without `Annotated`, aliases and unions.
+        is_annotated: a member was `Annotated`, so it may have constraints.
+        classes: of the members, without type arguments.
+        is_open: the place takes any value.
+        records: the members that are sent as their fields, by class.
     """
+
+    def __init__(self, hints: tuple[Any, ...]) -> None:
+        self.members: list[Any] = []
+        self.is_annotated = False
+        left = list(hints)
+        for each in left:
+            self.is_annotated |= get_origin(each) is Annotated
+            if (inner := one_layer_less(each)) is not each:
+                left.append(inner)
+            elif get_origin(each) in UNIONS:
+                left += get_args(each)
+            elif isinstance(each, TypeVar):
+                left += each.__constraints__ or [each.__bound__ or Any]
+            else:
+                self.members.append(NoneType if each is None else each)
+        self.classes = frozenset(kind for each in self.members for kind in _classes_of(each))
+        self.is_open = not self.classes or not self.classes.isdisjoint({Any, object})
+        self.records = {each.kind: each for each in filter(None, map(record_of, self.members))}
+
+    def record_for(self, kind: type) -> Record | None:
+        """Return the member that is this class or its nearest base; None if there is none."""
+        for each in kind.__mro__:
+            if each in self.records:
+                return self.records[each]
+        for each, record in self.records.items():  # `Page(...)` stands for a `Page[Item]`
+            if getattr(each, "__pydantic_generic_metadata__", {}).get("origin") in kind.__mro__:
+                return record
+        return None
+
+    def records_for_data(self, data: Mapping[Any, Any]) -> list[Record]:
+        """Return the members that a received map may be, as far as its tags show."""
+        return [
+            record
+            for record, tags in self._tags
+            if all(key not in data or data[key] in allowed for key, allowed in tags)
+        ]
+
+    def at(self, key: Any, in_map: bool) -> Place:
+        """Return the place of one item of an array, or of one value of a map."""
+        own, others = self._in_maps if in_map else self._in_arrays
+        return own.get(key, others)
+
+    @cached_property
+    def items(self) -> Place:
+        """The place that covers all items of an array."""
+        own, others = self._in_arrays
+        return _joined([*own.values(), others]) if own else others
+
+    @cached_property
+    def entries(self) -> Place:
+        """The place that covers all values of a map."""
+        own, others = self._in_maps
+        return _joined([*own.values(), others]) if own else others
+
+    @cached_property
+    def keys(self) -> Place:
+        """The place of the keys of a map."""
+        return place_of(*(each[0] for each in self._mappings))
+
+    @cached_property
+    def _tags(self) -> list[tuple[Record, list[tuple[str, tuple[Any, ...]]]]]:
+        found = []
+        for record in self.records.values():
+            tags: list[tuple[str, tuple[Any, ...]]]
+            tags = [(record.tag[0], (record.tag[1],))] if record.tag else []
+            tags += [(each.key, literals_of(each.hint)) for each in record.fields.values()]
+            found.append((record, [each for each in tags if each[1] and len(self.records) > 1]))
+        return found
+
+    @cached_property
+    def _mappings(self) -> list[tuple[Any, ...]]:
+        mappings = (each for each in self.members if _is_container(each, Mapping))
+        return [(*get_args(each), Any, Any) for each in mappings] + [(Any, Any)] * self.is_open
+
+    @cached_property
+    def _in_maps(self) -> tuple[dict[Any, Place], Place]:
+        dicts = (each for each in self.records.values() if each.is_dict)
+        own = [(field.key, field.hint) for each in dicts for field in each.fields.values()]
+        return _places(own, [each[1] for each in self._mappings])
+
+    @cached_property
+    def _in_arrays(self) -> tuple[dict[Any, Place], Place]:
+        own: list[tuple[Any, Any]] = []
+        others: list[Any] = [Any] * self.is_open
+        for each in self.members:
+            arguments, record = get_args(each), record_of(each)
+            if record and record.is_array:
+                own += enumerate((field.hint for field in record.fields.values()), bool(record.tag))
+            elif get_origin(each) is tuple and arguments and ... not in arguments:
+                own += enumerate(arguments)
+            elif _is_container(each, Iterable) and not _is_container(each, Mapping):
+                others.append(arguments[0] if arguments else Any)
+        return _places(own, others)
+
+
+def _places(own: list[tuple[Any, Any]], others: list[Any]) -> tuple[dict[Any, Place], Place]:
+    """Return the places of the parts that have hints of their own, and that of all other parts."""
+    by_key: dict[Any, list[Any]] = {}
+    for key, hint in own:
+        by_key.setdefault(key, []).append(hint)
+    return {key: place_of(*hints, *others) for key, hints in by_key.items()}, place_of(*others)
+
+
+def _joined(places: list[Place]) -> Place:
+    return place_of(*(member for place in places for member in place.members))
+
+
+def _classes_of(hint: Any) -> Iterable[type]:
+    kind = get_origin(hint) or hint
+    if kind is Literal:
+        return map(type, get_args(hint))
+    return [kind if isinstance(kind, type) else object]
+
+
+def _is_container(hint: Any, base: type) -> bool:
+    kind = get_origin(hint) or hint
+    if not isinstance(kind, type) or issubclass(kind, str | bytes | bytearray | memoryview):
+        return False
+    return issubclass(kind, base) and record_of(hint) is None
+
+
+def literals_of(hint: Any) -> tuple[Any, ...]:
+    """Return the values of a `Literal` as they are sent; nothing for any other hint."""
+    given = get_args(bare(hint)) if get_origin(bare(hint)) is Literal else ()
+    return tuple(getattr(each, "value", each) for each in given)
+
+
+def place_of(*hints: Any) -> Place:
+    """Return the place that allows each of these hints. Without a hint, it allows any value."""
     try:
-        msgspec.json.Decoder(hint)
-        root = info.type_info(hint)
-    except NameError as exc:
-        raise UsageError(f"{exc}; {IMPORT_IT}") from None
-    except RecursionError:
-        raise UsageError(
-            f"{shown(hint)} cannot be carried: only a class may contain itself"
-        ) from None
-    except (TypeError, ValueError, AttributeError, SyntaxError) as exc:
-        raise UsageError(f"{shown(hint)} cannot be carried: {exc}") from None
-    for node, field in nodes_in(root):
-        if problem := _problem(node):
-            raise UsageError(field + problem)
-        for member in getattr(node, "fields", ()):
-            check_default(member.default)
-    for each in hints_in(hint, in_models=False):
-        marks = get_args(each)[1:] if get_origin(each) is Annotated else ()
-        modules = {type(mark).__module__.partition(".")[0] for mark in marks}
-        if modules & {"pydantic", "annotated_types"}:
-            raise UsageError(f"Annotated[{shown(each)}, ...]: {_NO_CONSTRAINTS}")
-        if dataclasses.is_dataclass(each) and hasattr(each, "__pydantic_validator__"):
-            text = "the validators of Pydantic's dataclasses would not run; write a BaseModel"
-            raise UsageError(f"{shown(each)}: {text}")
-        if is_model(each):
-            _check_model(each)
+        return _kept_place(tuple(dict.fromkeys(hints)))
+    except TypeError:  # a hint has no hash
+        return Place(hints)
 
 
-def _check_model(model: Any) -> None:
-    """Refuse a model that cannot read what it writes as JSON."""
-    try:
-        model.model_rebuild()
-        model.model_json_schema()
-    except Exception as exc:  # noqa: BLE001 - Pydantic's errors have no common base
-        # A type with a validator of its own may lack a schema too; JSON is no instance of a class.
-        if "IsInstanceSchema" in str(exc) or not model.__pydantic_complete__:
-            reason = str(exc).partition("\n")[0]
-            raise UsageError(f"{shown(model)} cannot be carried in JSON: {reason}") from None
-    for each in hints_in(model):
-        config = getattr(each, "model_config", None) or getattr(each, "__pydantic_config__", {})
-        for name, field in getattr(each, "__pydantic_fields__", {}).items():
-            is_read = (field.serialization_alias or name) in _read_names(name, field, config)
-            if field.is_required() if field.exclude else not is_read:
-                text = "the model does not read what it writes; give both ways the same alias, and"
-                raise UsageError(f"{shown(each)}.{name}: {text} an excluded field a default")
+_kept_place = lru_cache(maxsize=KEPT_MAX)(Place)
+ANYWHERE: Final = place_of(Any)
 
 
-def _read_names(name: str, field: Any, config: Any) -> list[Any]:
-    """Return the keys from which Pydantic reads a field."""
-    alias = field.validation_alias if config.get("validate_by_alias", True) else None
-    paths = (getattr(each, "path", [each]) for each in getattr(alias, "choices", [alias or name]))
-    by_name = config.get("populate_by_name") or config.get("validate_by_name")
-    return [path[0] for path in paths if len(path) == 1] + [name] * bool(by_name)
-
-
-def check_default(value: Any) -> None:
-    """Refuse Pydantic's `Field(...)` in the place of a default; it would be taken for the value."""
-    if any(each.__module__ == "pydantic.fields" for each in type(value).__mro__):
-        raise UsageError(_NO_CONSTRAINTS)
-
-
-def _problem(node: info.Type) -> str:
-    """Return why values of a type cannot be carried; empty: they can."""
-    if isinstance(node, info.CustomType):
-        if not (node.cls is object or is_model(node.cls) or is_array(node.cls)):
-            return f"{shown(node.cls)} cannot be carried; docs/reference/types.md lists what can"
-    elif isinstance(node, info.RawType | info.ExtType):
-        return "msgspec's Raw and Ext cannot be carried, since they differ in JSON and msgpack"
-    elif isinstance(node, info.DictType):
-        if not isinstance(unwrapped(node.key_type), _KEYS):
-            return "the keys of a dict cannot be carried in JSON; write a list of pairs"
-    elif isinstance(node, info.SetType | info.FrozenSetType):
-        item = unwrapped(node.item_type)
-        if isinstance(item, _UNHASHABLE) or getattr(item, "cls", object).__hash__ is None:
-            return "the items of a set cannot be carried, since they have no hash"
-    return ""
+@lru_cache(maxsize=KEPT_MAX)
+def places_in(record: Record) -> list[tuple[Field, Place]]:
+    """Return each field of a record with its place."""
+    return [(each, place_of(each.hint)) for each in record.fields.values()]

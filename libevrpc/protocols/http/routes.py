@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, Final
 
 from libevrpc.encoding.compress import CompressType, compress, decompress
-from libevrpc.encoding.protobufs import ContentType
+from libevrpc.encoding.protobufs import JSON_FOR_HTTP, ContentType
 from libevrpc.errors import Errno, RpcError
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import visible
@@ -227,6 +227,8 @@ class HttpRoutes:
         content_type = call.content_type
         if entry.shape is None and content_type == ContentType.JSON:  # a protobuf service
             content_type = json_type_of(http.head.headers, self._context.json_names)
+        elif entry.shape and entry.shape.checked and content_type == ContentType.JSON:
+            content_type = JSON_FOR_HTTP
         body = entry.encode(result, content_type)
         headers = [("Content-Type", media_type_of(call.content_type))]
         if extras is not None:

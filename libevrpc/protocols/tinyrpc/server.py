@@ -174,7 +174,9 @@ class TinyServer(ServerEngine):
             from libevrpc.encoding.typed.codec import JSON, MSGPACK, encode
 
             kind = JSON if is_json else MSGPACK
-            return entry.decode(encode(positional or keywords or {}, kind), kind)  # type: ignore[no-any-return]
+            _, keywords = entry.decode(encode(positional or keywords or {}, kind), kind)
+            # gob has built the object already, and its `__post_init__` must apply only once.
+            return [], keywords if hint is None else {shape.names[0]: value}
         if is_json and hint is None and shape.byte_arguments:
             return shape.byte_arguments.from_json(positional, keywords)
         return positional, keywords
@@ -186,9 +188,7 @@ class TinyServer(ServerEngine):
         shape = entry.shape
         hint = shape and gob_schema(shape.result)
         if shape and shape.checked:
-            from libevrpc.encoding.typed.codec import to_builtins
-
-            result = shape.checked(result) if hint else to_builtins(shape.checked(result))
+            result = shape.checked(result, bool(hint))
         try:
             body = self._codec.encode_body(result, hint)
         except ProtocolError as exc:

@@ -1,0 +1,471 @@
+"""Forms: how the values of each kind of annotation travel.
+
+msgspec reads and validates every message. Where it cannot read an annotation itself, it reads a
+*wire type* that has the same structure, such as `list[str]` for `list[Path]`, and the form makes
+the annotated value of that. A form is *native* if nothing in it needs this second step.
+
+msgspec writes a value by its own class, whatever the annotation says. So before it writes, the form
+reduces the value to what the annotation names.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property
+from itertools import chain
+from types import GenericAlias
+from typing import TYPE_CHECKING, Annotated, Any, Union
+
+import msgspec
+
+from libevrpc.encoding.typed import other_types
+from libevrpc.encoding.typed.other_types import (
+    BYTES,
+    JSON_SCALARS,
+    SCALARS,
+    TIMES,
+    have_whole_minutes,
+)
+from libevrpc.encoding.typed.own_types import Conversion
+from libevrpc.encoding.typed.parts import place_of
+from libevrpc.encoding.typed.problems import UnfitError, at, each_item, unfit_for
+from libevrpc.encoding.typed.untyped import are_ready, with_keys, write_untyped
+from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, to_plain
+
+if TYPE_CHECKING:
+    from libevrpc.encoding.typed.models.adapter import Adapter
+
+_ARRAYS = frozenset({list, tuple, set, frozenset})
+
+
+class WireTypes:
+    """Makes the wire types of forms for one use.
+
+    Args:
+        for_pydantic: returns the wire type of a part that Pydantic reads.
+        has_defaults: the Structs that stand in for classes have the defaults of those classes.
+
+    Attributes:
+        stand_ins: those Structs, by class and tag. A class may contain itself.
+    """
+
+    def __init__(
+        self, for_pydantic: Callable[[PydanticForm], Any], *, has_defaults: bool = False
+    ) -> None:
+        self.for_pydantic = for_pydantic
+        self.has_defaults = has_defaults
+        self.stand_ins: dict[Any, type] = {}
+
+    def of(self, form: Form) -> Any:
+        """Return the type as which msgspec reads the values of a form."""
+        return form.hint if form.is_native else form.constrained(form.wire_type(self))
+
+
+class Form:
+    """The form of a scalar or of an array of numpy, and the base of all others.
+
+    A form is immutable once its builder has returned it. Its methods raise `UnfitError`.
+
+    Attributes:
+        parts: the forms directly within it.
+        constraints: the `msgspec.Meta` of its annotation.
+        classes: of the values that have exactly the annotated type.
+    """
+
+    def __init__(self, hint: Any, parts: Iterable[Form] = ()) -> None:
+        self.hint = hint
+        self.parts = list(parts)
+        self.is_native = True
+        self.constraints: tuple[msgspec.Meta, ...] = ()
+        self.classes: frozenset[type] = place_of(hint).classes
+        self._bare_hint = hint
+
+    def constrained(self, wire_type: Any) -> Any:
+        """Return a wire type with the constraints of the annotation."""
+        return Annotated[(wire_type, *self.constraints)] if self.constraints else wire_type
+
+    def wire_type(self, wires: WireTypes) -> Any:
+        """Return the wire type without constraints; see `WireTypes.of`."""
+        return self._bare_hint
+
+    def outline(self) -> Any:
+        """Return the wire type without its parts, which decides whether it can join a union."""
+        return self._bare_hint
+
+    def are_ready(self, values: list[Any]) -> bool:
+        """Return True if msgspec alone writes these values as `write` has them, or refuses them.
+
+        Looking at all values of a place at once leaves most of the work to loops in C.
+        """
+        if self.is_always_ready:
+            return True
+        return TIMES.issuperset(map(type, values)) and have_whole_minutes(values)
+
+    @cached_property
+    def is_always_ready(self) -> bool:
+        """Whether it consists of containers, unions and scalars for which `are_ready` holds."""
+        is_plain = type(self) in (Form, ArrayForm, TupleForm, UnionForm) or (
+            type(self) is MapForm and self.parts[0].hint is str
+        )
+        has_time = not self.classes.isdisjoint(TIMES)
+        return is_plain and not has_time and all(each.is_always_ready for each in self.parts)
+
+    def write(self, value: Any, how: Writing) -> Any:
+        """Return the value to send, in types that msgspec writes whole. It is not validated."""
+        if type(value) not in SCALARS and other_types.is_secret(value):
+            raise UnfitError("a secret cannot be sent here; annotate it with its own class")
+        return write_untyped(value, how)
+
+    def read(self, value: Any, how: Reading) -> Any:
+        """Return the annotated value for a value of the wire type."""
+        return value
+
+    def complete(self, value: Any) -> Any:
+        """Return a part of a result as its annotated type, for a `__post_init__` that needs it."""
+        plain = to_plain(self.write(value, Writing(Purpose.RESULT, False)))
+        try:
+            wire_type = WireTypes(lambda form: Any).of(self)
+            return msgspec.convert(plain, wire_type, builtin_types=BYTES, dec_hook=other_types.read)
+        except msgspec.ValidationError as exc:
+            raise unfit_for(exc) from None
+
+    def can_write(self, value: Any) -> bool:
+        """Return True if a value of another class than `classes` can stand for one of them."""
+        return False
+
+    def has_read(self, value: Any) -> bool:
+        """Return True if a value is of the wire type, and not of another member of a union."""
+        return type(value) in self.classes
+
+
+class AnyForm(Form):
+    """The form of `Any` and `object`."""
+
+    def are_ready(self, values: list[Any]) -> bool:
+        """See `Form`."""
+        return are_ready(values)
+
+    def write(self, value: Any, how: Writing) -> Any:
+        """See `Form`."""
+        return write_untyped(value, how)
+
+    def outline(self) -> Any:
+        """See `Form`. msgspec allows only None beside an `object`."""
+        return object
+
+    def complete(self, value: Any) -> Any:
+        """See `Form`."""
+        return value
+
+    def can_write(self, value: Any) -> bool:
+        """See `Form`."""
+        return True
+
+    def has_read(self, value: Any) -> bool:
+        """See `Form`."""
+        return value is not None
+
+
+class ArrayForm(Form):
+    """The form of a list, a set or a tuple of any length.
+
+    Args:
+        make: the class as which it arrives.
+    """
+
+    def __init__(self, hint: Any, make: type, parts: list[Form]) -> None:
+        super().__init__(hint, parts)
+        self.make = make
+        self.classes = frozenset({make})
+
+    def wire_type(self, wires: WireTypes) -> Any:
+        """See `Form`."""
+        return GenericAlias(list, wires.of(self.parts[0]))
+
+    def outline(self) -> Any:
+        """See `Form`. The argument keeps two arrays from being one member of a union."""
+        return Annotated[list, id(self)]
+
+    def are_ready(self, values: list[Any]) -> bool:
+        """See `Form`."""
+        if not _ARRAYS.issuperset(map(type, values)):
+            return False
+        return self.parts[0].are_ready(list(chain.from_iterable(values)))
+
+    def write(self, value: Any, how: Writing) -> Any:
+        """See `Form`."""
+        if not self.can_write(value):
+            return write_untyped(value, how)  # the validation names what it is instead
+        if self.is_native and type(value) in _ARRAYS and JSON_SCALARS.issuperset(map(type, value)):
+            return value
+        return each_item(self.parts[0].write, value, how)
+
+    def read(self, value: Any, how: Reading) -> Any:
+        """See `Form`."""
+        return value if self.is_native else self.make(each_item(self.parts[0].read, value, how))
+
+    def complete(self, value: Any) -> Any:
+        """See `Form`."""
+        if not self.can_write(value):
+            return super().complete(value)
+        return self.make(each_item(self.parts[0].complete, value))
+
+    def can_write(self, value: Any) -> bool:
+        """See `Form`."""
+        return type(value) in _ARRAYS or other_types.has_items(value)
+
+    def has_read(self, value: Any) -> bool:
+        """See `Form`."""
+        return type(value) in _ARRAYS
+
+
+class TupleForm(ArrayForm):
+    """The form of a tuple whose items each have a type of their own."""
+
+    def wire_type(self, wires: WireTypes) -> Any:
+        """See `Form`."""
+        return GenericAlias(tuple, tuple(map(wires.of, self.parts)))
+
+    def are_ready(self, values: list[Any]) -> bool:
+        """See `Form`."""
+        if not _ARRAYS.issuperset(map(type, values)) or set(map(len, values)) - {len(self.parts)}:
+            return False
+        columns = zip(self.parts, zip(*values, strict=True), strict=False)
+        return all(form.are_ready(list(column)) for form, column in columns)
+
+    def write(self, value: Any, how: Writing) -> Any:
+        """See `Form`."""
+        return [at(index, form.write, item, how) for index, form, item in self._paired(value)]
+
+    def read(self, value: Any, how: Reading) -> Any:
+        """See `Form`."""
+        return tuple(at(index, form.read, item, how) for index, form, item in self._paired(value))
+
+    def complete(self, value: Any) -> Any:
+        """See `Form`."""
+        return tuple(at(index, form.complete, item) for index, form, item in self._paired(value))
+
+    def _paired(self, value: Any) -> Iterable[tuple[int, Form, Any]]:
+        if not self.can_write(value):
+            raise UnfitError(f"Expected `array`, got `{type(value).__name__}`")
+        if len(items := list(value)) != len(self.parts):
+            raise UnfitError(f"Expected `array` of length {len(self.parts)}, got {len(items)}")
+        return zip(range(len(items)), self.parts, items, strict=True)
+
+
+class MapForm(Form):
+    """The form of a dict. Its parts are the forms of its keys and of its values."""
+
+    def wire_type(self, wires: WireTypes) -> Any:
+        """See `Form`."""
+        return GenericAlias(dict, tuple(map(wires.of, self.parts)))
+
+    def outline(self) -> Any:
+        """See `ArrayForm`."""
+        return Annotated[dict, id(self)]
+
+    def are_ready(self, values: list[Any]) -> bool:
+        """See `Form`."""
+        if not {dict}.issuperset(map(type, values)):
+            return False
+        keys = list(chain.from_iterable(values))
+        return (
+            len(set(map(type, keys))) < 2  # else two keys may be sent alike
+            and self.parts[0].are_ready(keys)
+            and self.parts[1].are_ready(list(chain.from_iterable(map(dict.values, values))))
+        )
+
+    def write(self, value: Any, how: Writing) -> Any:
+        """See `Form`."""
+        if not self.can_write(value):
+            return write_untyped(value, how)
+        keys, entries = self.parts
+        value = value if isinstance(value, dict) else other_types.simplified(value)
+        written = [at(key, entries.write, each, how) for key, each in value.items()]
+        return with_keys([keys.write(each, how) for each in value], written, how)
+
+    def read(self, value: Any, how: Reading) -> Any:
+        """See `Form`."""
+        if self.is_native:
+            return value
+        keys, entries = self.parts
+        found = {
+            at(key, keys.read, key, how): at(key, entries.read, each, how)
+            for key, each in value.items()
+        }
+        if len(found) < len(value):  # such as the paths "a" and "./a"
+            raise UnfitError("two keys stand for the same value")
+        return found
+
+    def complete(self, value: Any) -> Any:
+        """See `Form`."""
+        if not self.can_write(value):
+            return super().complete(value)
+        keys, entries = self.parts
+        return {keys.complete(key): at(key, entries.complete, each) for key, each in value.items()}
+
+    def can_write(self, value: Any) -> bool:
+        """See `Form`."""
+        return isinstance(value, Mapping)
+
+    def has_read(self, value: Any) -> bool:
+        """See `Form`."""
+        return type(value) is dict
+
+
+class UnionForm(Form):
+    """The form of a union whose members differ in JSON's type or in a tag."""
+
+    def __init__(self, hint: Any, parts: list[Form]) -> None:
+        super().__init__(hint, parts)
+        self._by_class: dict[type, list[Form]] = {}
+        for member in parts:
+            for kind in member.classes:
+                self._by_class.setdefault(kind, []).append(member)
+
+    def wire_type(self, wires: WireTypes) -> Any:
+        """See `Form`."""
+        return Union[tuple(map(wires.of, self.parts))]  # noqa: UP007
+
+    def outline(self) -> Any:
+        """See `Form`."""
+        outlines = (each.constrained(each.outline()) for each in self.parts)
+        return Union[tuple(outlines)]  # noqa: UP007
+
+    def are_ready(self, values: list[Any]) -> bool:
+        """See `Form`."""
+        kinds = set(map(type, values)) - JSON_SCALARS
+        return all(
+            kind in self._by_class
+            and self._by_class[kind][0].are_ready([each for each in values if type(each) is kind])
+            for kind in kinds
+        )
+
+    def write(self, value: Any, how: Writing) -> Any:
+        """See `Form`."""
+        member = self._member_for(value)
+        return super().write(value, how) if member is None else member.write(value, how)
+
+    def read(self, value: Any, how: Reading) -> Any:
+        """See `Form`."""
+        for member in self.parts:
+            if not member.is_native and member.has_read(value):
+                return member.read(value, how)
+        return value
+
+    def complete(self, value: Any) -> Any:
+        """See `Form`."""
+        if member := self._member_for(value):
+            return member.complete(value)
+        return self.read(super().complete(value), Reading(False, False))
+
+    def can_write(self, value: Any) -> bool:
+        """See `Form`."""
+        return self._member_for(value) is not None
+
+    def has_read(self, value: Any) -> bool:
+        """See `Form`."""
+        return any(each.has_read(value) for each in self.parts)
+
+    def _member_for(self, value: Any) -> Form | None:
+        """Return the member with the nearest class, or else the first that can write a value."""
+        nearest = next(filter(None, map(self._by_class.get, type(value).__mro__)), [])
+        if len(nearest) == 1:
+            return nearest[0]
+        return next((each for each in nearest or self.parts if each.can_write(value)), None)
+
+
+class ConvertedForm(Form):
+    """The form of a type that is sent as another one. Its part is the form of that other type."""
+
+    def __init__(self, hint: Any, conversion: Conversion, sent_as: Form) -> None:
+        super().__init__(hint, [sent_as])
+        self.is_native = False
+        self._conversion = conversion
+
+    def wire_type(self, wires: WireTypes) -> Any:
+        """See `Form`."""
+        return wires.of(self.parts[0])
+
+    def outline(self) -> Any:
+        """See `Form`."""
+        return self.parts[0].outline()
+
+    def are_ready(self, values: list[Any]) -> bool:
+        """See `Form`."""
+        return not values
+
+    def write(self, value: Any, how: Writing) -> Any:
+        """See `Form`. A value may have the type as which it is sent already."""
+        if isinstance(value, tuple(self.classes)):
+            value = self._conversion.encoded(value)
+        elif how.is_result:
+            value = self._conversion.encoded(self.complete(value))
+        return self.parts[0].write(value, how)
+
+    def read(self, value: Any, how: Reading) -> Any:
+        """See `Form`."""
+        return self._conversion.decoded(self.parts[0].read(value, how))
+
+    def complete(self, value: Any) -> Any:
+        """See `Form`."""
+        if isinstance(value, tuple(self.classes)):
+            return value
+        return self._conversion.decoded(self.parts[0].complete(value))
+
+    def has_read(self, value: Any) -> bool:
+        """See `Form`."""
+        return self.parts[0].has_read(value)
+
+
+class PydanticForm(Form):
+    """The form of an annotation that one `TypeAdapter` of Pydantic reads and writes as a whole.
+
+    Args:
+        label: names the field that has the annotation, at the start of an error's text.
+    """
+
+    def __init__(self, hint: Any, label: str) -> None:
+        super().__init__(hint)
+        self.label = label
+        self.is_native = False
+
+    @cached_property
+    def adapter(self) -> Adapter:
+        """What reads and writes it. A form that becomes part of a larger one never needs it."""
+        from libevrpc.encoding.typed.models.adapter import adapter_of
+
+        return adapter_of(self._bare_hint)
+
+    def wire_type(self, wires: WireTypes) -> Any:
+        """See `Form`."""
+        return wires.for_pydantic(self)
+
+    def are_ready(self, values: list[Any]) -> bool:
+        """See `Form`."""
+        return not values
+
+    def write(self, value: Any, how: Writing) -> Any:
+        """See `Form`."""
+        return self.adapter.write(value, how)
+
+    def read(self, value: Any, how: Reading) -> Any:
+        """See `Form`."""
+        if type(value) is msgspec.Raw:
+            return self.adapter.read_message(bytes(value), how)
+        return self.adapter.read_plain(value, how.is_result)
+
+    def complete(self, value: Any) -> Any:
+        """See `Form`."""
+        return self.adapter.results.validated(value)
+
+
+def forms_in(*roots: Form) -> list[Form]:
+    """Return these forms and all forms within them, each once."""
+    found, seen = list(roots), set(roots)
+    for form in found:
+        for part in form.parts:
+            if part not in seen:
+                seen.add(part)
+                found.append(part)
+    return found

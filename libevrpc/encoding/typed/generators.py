@@ -1,0 +1,99 @@
+"""Rewrites valid JSON Schema that the generators of clients misread, without changing its meaning.
+
+The rules were found with openapi-python-client 0.29 and typescript-fetch of OpenAPI Generator 7.26.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+
+COMPONENTS: Final = "#/components/schemas/"
+"""What each reference begins with."""
+Schema = dict[str, Any]
+_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null"}
+
+
+def schemas_within(schemas: list[Any]) -> Iterator[Schema]:
+    """Yield these schemas and all within them. A field may be named like a keyword."""
+    left = list(schemas)
+    for each in left:
+        if isinstance(each, dict):
+            yield each
+            left += map(each.get, ("items", "additionalProperties", "propertyNames", "not"))
+            for key in ("anyOf", "oneOf", "allOf", "prefixItems"):
+                left += each.get(key, ())
+            for key in ("properties", "patternProperties"):
+                left += each.get(key, {}).values()
+
+
+def adapt_for_generators(schemas: list[Schema], components: dict[str, Schema]) -> None:
+    """Rewrite schemas, and the components to which they refer, in place."""
+    every = list(schemas_within([*schemas, *components.values()]))
+    members = {id(member) for each in every for member in _members_of(each)}
+    for each in every:
+        _type_enum(each)
+        _type_items(each)
+        if each.get("type") == "null" and id(each) not in members:
+            del each["type"]  # typescript-fetch imports a class Null, which it does not write
+            each["not"] = {"type": ["object", "array", "string", "number", "boolean"]}
+    for each in every:
+        _prefer_one_of(each, components)
+    # openapi-python-client names a class by its title, and drops a second one with that name.
+    titles = Counter(each.get("title") for each in components.values())
+    for name, each in components.items():
+        if titles[each.get("title")] > 1:
+            each["title"] = name
+
+
+def _members_of(schema: Schema) -> list[Schema]:
+    return [*schema.get("anyOf", ()), *schema.get("oneOf", ())]
+
+
+def _type_enum(schema: Schema) -> None:
+    """Give an enum its type, and split one with values of several types."""
+    if "type" in schema or not schema.get("enum") or set(map(type, schema["enum"])) - _TYPES.keys():
+        return
+    by_type: dict[str, list[Any]] = {}
+    for value in schema.pop("enum"):
+        by_type.setdefault(_TYPES[type(value)], []).append(value)
+    members = [
+        {"type": kind} if kind == "null" else {"type": kind, "enum": values}
+        for kind, values in by_type.items()
+    ]
+    schema |= members[0] if len(members) == 1 else {"anyOf": members}
+
+
+def _type_items(schema: Schema) -> None:
+    """Give every array a schema of its items. `"items": false` only repeats `maxItems`."""
+    if schema.get("type") != "array":
+        return
+    if schema.get("items") is False:
+        del schema["items"]
+    if not schema.get("prefixItems"):
+        schema.pop("prefixItems", None)
+        schema.setdefault("items", {})
+
+
+def _prefer_one_of(schema: Schema, components: dict[str, Schema]) -> None:
+    """Write a union of distinct members as `oneOf`; typescript-fetch merges those of `anyOf`."""
+    members = [_resolved(each, components) for each in schema.get("anyOf", ())]
+    members = [each for each in members if each.get("type") != "null"]
+    pairs = ((one, other) for index, one in enumerate(members) for other in members[:index])
+    if len(members) > 1 and ("discriminator" in schema or all(_differ(*each) for each in pairs)):
+        schema["oneOf"] = schema.pop("anyOf")
+
+
+def _resolved(schema: Schema, components: dict[str, Schema]) -> Schema:
+    return components.get(schema.get("$ref", "").removeprefix(COMPONENTS), schema)
+
+
+def _differ(one: Schema, other: Schema) -> bool:
+    """Return True if no value fits both schemas, as far as their types show."""
+    kinds = ["object" if "discriminator" in each else each.get("type") for each in (one, other)]
+    return (
+        all(isinstance(each, str) for each in kinds)
+        and kinds[0] != kinds[1]
+        and set(kinds) != {"integer", "number"}
+    )

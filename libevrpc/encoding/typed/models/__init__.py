@@ -1,0 +1,1 @@
+"""Reads and writes values with Pydantic. Imported only where a hint or a value needs it."""

@@ -1,0 +1,81 @@
+"""`register_type`: classes that typed services send as a value of another type."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import PurePath
+from typing import Any, NamedTuple, TypeVar
+
+from libevrpc.encoding.typed.problems import UnfitError, unsendable
+from libevrpc.errors import UsageError
+
+_Own = TypeVar("_Own")
+_FIXED_MODULES = ("builtins", "datetime", "decimal", "uuid")
+"""Every service of a process relies on the forms of the types in these modules."""
+
+
+class Conversion(NamedTuple):
+    """The arguments of `register_type`."""
+
+    sent_as: Any
+    encode: Callable[[Any], Any]
+    decode: Callable[[Any], Any]
+
+    def encoded(self, value: Any) -> Any:
+        """Return what is sent for an instance; raise UnfitError if `encode` fails."""
+        try:
+            return self.encode(value)
+        except Exception as exc:
+            raise unsendable(f"{type(exc).__name__}: {exc}") from exc
+
+    def decoded(self, value: Any) -> Any:
+        """Return the instance for a received value; raise UnfitError if `decode` fails."""
+        try:
+            return self.decode(value)
+        except Exception as exc:
+            raise UnfitError(f"{type(exc).__name__}: {exc}") from exc
+
+
+REGISTERED: dict[type, Conversion] = {}
+
+
+def register_type(
+    kind: type[_Own], *, sent_as: Any, encode: Callable[[_Own], Any], decode: Callable[[Any], _Own]
+) -> None:
+    """Let typed services carry a class of your own; see docs/reference/types.md.
+
+    Call it in servers and clients before they use the service, usually in the module that declares
+    the service.
+
+    Args:
+        kind: the class.
+        sent_as: the annotation of what travels in its place, such as `str` or `tuple[int, str]`.
+        encode: turns an instance into a value of that annotation.
+        decode: turns the received value, which has been validated, into an instance. If it raises
+            an exception, the call fails with the exception's text.
+
+    Raises:
+        UsageError: `kind` is no class or is a built-in type, or a function is not callable.
+    """
+    if not all((isinstance(kind, type), callable(encode), callable(decode))):
+        raise UsageError("register_type takes a class, and functions for encode and decode")
+    if kind.__module__ in _FIXED_MODULES and kind not in (complex, range, slice):
+        raise UsageError(f"the form of {kind.__name__} cannot be changed; register a subclass")
+    REGISTERED[kind] = Conversion(sent_as, encode, decode)
+
+
+def conversion_of(kind: Any) -> Conversion | None:
+    """Return the conversion of exactly this class, which is registered or is a kind of path."""
+    if not isinstance(kind, type):
+        return None
+    if kind not in REGISTERED and issubclass(kind, PurePath):
+        return Conversion(str, str, kind)
+    return REGISTERED.get(kind)
+
+
+def conversion_for(value: object) -> Conversion | None:
+    """Return the conversion of a value's class, or of the nearest base class that has one."""
+    if not (REGISTERED or isinstance(value, PurePath)):
+        return None
+    bases = type(value).__mro__
+    return next(filter(None, map(REGISTERED.get, bases)), None) or conversion_of(type(value))

@@ -1,0 +1,74 @@
+"""`UnfitError`: why a value cannot be sent or read, and where it is within its message."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+REFUSALS: Final = (ValueError, TypeError, AssertionError)
+"""The exceptions with which a program's own validation refuses a value."""
+_PLACE = re.compile(r"(.*) - at (`key` in )?`\$([^`]*)`", re.DOTALL)
+_MISSING = re.compile(r"Object missing required field `(.*)`")
+_KEY_CHARACTERS_MAX = 100
+
+
+class UnfitError(ValueError):
+    """A value does not fit. Each container that the error passes adds a step to its path."""
+
+    def __init__(self, problem: str, path: str = "") -> None:
+        super().__init__(problem)
+        self.problem = problem
+        self.path = path
+
+    def within(self, *keys: object) -> UnfitError:
+        """Put names of fields, keys or indexes before the path; return the error itself."""
+        self.path = "".join(map(_step, keys)) + self.path
+        return self
+
+
+def _step(key: object) -> str:
+    shown = str(key)[:_KEY_CHARACTERS_MAX]
+    return f".{shown}" if isinstance(key, str) else f"[{shown}]"
+
+
+def unsendable(reason: object) -> UnfitError:
+    """Return the error for a value that has no form in a message."""
+    return UnfitError(f"value cannot be sent: {reason}")
+
+
+def unfit_for(error: Exception) -> UnfitError:
+    """Return an error of msgspec, or of a program's own validation, as an `UnfitError`."""
+    import msgspec  # the clients of plain objects import this module, and need no msgspec
+
+    if isinstance(error, UnfitError):
+        return error
+    if not isinstance(error, msgspec.ValidationError):
+        return UnfitError(f"{type(error).__name__}: {error}")
+    problem, path = str(error), ""
+    if place := _PLACE.fullmatch(problem):
+        problem = "a key: " * bool(place[2]) + place[1]
+        path = place[3]
+    if missing := _MISSING.fullmatch(problem):
+        return UnfitError("this required field is missing", f"{path}.{missing[1]}")
+    # Of the extensions of msgpack, a program sends only a datetime by mistake.
+    return UnfitError(problem.replace("got `ext`", "got `datetime`"), path)
+
+
+def at(key: object, function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call a function for one part of a value, and add that part's key to the path of its error."""
+    try:
+        return function(*arguments)
+    except UnfitError as error:
+        raise error.within(key) from None
+
+
+def each_item(function: Callable[..., Any], items: Iterable[Any], *arguments: Any) -> list[Any]:
+    """Return what a function makes of each item, and add the index to the path of its error."""
+    made = []
+    try:
+        for item in items:
+            made.append(function(item, *arguments))
+    except UnfitError as error:
+        raise error.within(len(made)) from None
+    return made

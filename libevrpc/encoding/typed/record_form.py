@@ -1,0 +1,324 @@
+"""The form of a dataclass, an attrs class, a Struct, a TypedDict or a NamedTuple."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import enum
+import inspect
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from itertools import chain, count
+from operator import attrgetter
+from types import NoneType
+from typing import Any, get_args
+
+import msgspec
+from msgspec import NODEFAULT, UNSET
+from msgspec.structs import astuple
+
+from libevrpc.encoding.hints import bare, shown
+from libevrpc.encoding.typed.comparison import Comparison
+from libevrpc.encoding.typed.definitions import own_doc
+from libevrpc.encoding.typed.forms import Form, WireTypes, forms_in
+from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS, has_items, is_model
+from libevrpc.encoding.typed.parts import literals_of, place_of, places_in
+from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, at, unfit_for
+from libevrpc.encoding.typed.records import Field, Record, record_of
+from libevrpc.encoding.typed.untyped import write_untyped
+from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, to_plain
+
+_COMPARISON = Comparison()
+
+
+class RecordForm(Form):
+    """Sends the fields that the annotated class declares, whatever the class of the object is.
+
+    Unless the form is native, a Struct with the same fields stands in for the class as wire type.
+
+    Args:
+        tag: the key of a `Literal` field and one of its values, as a member of a union has them.
+
+    Attributes:
+        fields: those of the record without the tag. The builder adds their forms to `parts`.
+    """
+
+    def __init__(self, record: Record, tag: tuple[str, Any] | None = None) -> None:
+        super().__init__(record.hint)
+        self.record = record
+        self.is_native = tag is None
+        self._tag = tag or record.tag
+        self.fields = [each for each in record.fields.values() if not tag or each.key != tag[0]]
+        self._tag_values = {
+            each.name: get_args(bare(each.hint))[literals_of(each.hint).index(tag[1])]
+            for each in record.fields.values()
+            if tag and each.key == tag[0]
+        }
+        self._keys_with_defaults = frozenset(
+            each.key
+            for each in self.fields
+            if each.factory or not (each.default is NODEFAULT or each.default is UNSET)
+        )
+        if record.is_dict:
+            self.classes = frozenset({dict})
+
+    @cached_property
+    def held_by_class(self) -> frozenset[str]:
+        """The fields that an object may leave to its class; msgspec writes only its `__dict__`."""
+        return frozenset(self._class_attributes())
+
+    @cached_property
+    def needs_writing(self) -> bool:
+        """Whether a field is behind a descriptor, as in an ORM's class, or has an unfit default."""
+        found = self._class_attributes().values()
+        return bool(self.unfit_defaults) or any(hasattr(type(each), "__get__") for each in found)
+
+    def _class_attributes(self) -> dict[str, Any]:
+        names = self.record.fields if self.record.has_attributes else ()
+        found = {name: inspect.getattr_static(self.record.kind, name, UNSET) for name in names}
+        return {
+            name: each
+            for name, each in found.items()
+            if each is not UNSET and not inspect.ismemberdescriptor(each)
+        }
+
+    @cached_property
+    def unfit_defaults(self) -> set[Field]:
+        """The fields whose default lacks the annotated type, as in `size: int = None`."""
+        return {
+            field
+            for field, form in zip(self.fields, self.parts, strict=True)
+            if type(field.default) in SCALARS and not _fits(form, field.default)
+        }
+
+    # -- wire types ---------------------------------------------------------------------
+
+    def wire_type(self, wires: WireTypes) -> Any:
+        """See `Form`."""
+        identity = self.record, self._tag
+        if identity not in wires.stand_ins:
+            made = self._stand_in([_stand_in_field(f, wires.has_defaults) for f in self.fields])
+            wires.stand_ins[identity] = made
+            # msgspec reads annotations at their first use, so they can refer to the Struct itself.
+            types = map(wires.of, self.parts)
+            made.__annotations__ = dict(zip(made.__struct_fields__, types, strict=True))
+        return wires.stand_ins[identity]
+
+    def outline(self) -> Any:
+        """See `Form`."""
+        return self._stand_in([])
+
+    def _stand_in(self, fields: list[Any]) -> type[msgspec.Struct]:
+        record = self.record
+        tag_field, tag = self._tag or (None, None)
+        return msgspec.defstruct(
+            shown(record.hint),
+            [(f"field{index}", Any, each) for index, each in enumerate(fields)],
+            module=record.kind.__module__,
+            namespace={"__doc__": own_doc(record.kind), "identity": (record, self._tag)},
+            kw_only=True,
+            tag_field=tag_field,
+            tag=tag,
+            array_like=record.is_array,
+            omit_defaults=record.omits_defaults,
+            forbid_unknown_fields=record.forbids_unknown,
+        )
+
+    # -- writing ------------------------------------------------------------------------
+
+    def are_ready(self, values: list[Any]) -> bool:
+        """See `Form`."""
+        if not values:
+            return True
+        if self._tag_values or (self.contains_itself and len(set(map(id, values))) < len(values)):
+            return False  # objects that refer to each other would multiply at each level
+        kinds = set(map(type, values))
+        if kinds == {dict}:
+            return self._are_dicts_ready(values)
+        if kinds != self.classes:
+            return False
+        try:
+            if self.held_by_class and not all(map(self.held_by_class.issubset, map(vars, values))):
+                return False
+            for field, form in self._unready_fields:
+                if not form.are_ready(list(map(attrgetter(field.name), values))):
+                    return False
+        except (AttributeError, TypeError):
+            return False
+        return not self.needs_writing
+
+    def _are_dicts_ready(self, values: list[Any]) -> bool:
+        if self.record.has_post_init or self.record.is_array or self._tag:
+            return False
+        if not all(map(self._keys_with_defaults.issubset, values)) or self.unfit_defaults:
+            return False
+        for field, form in self._unready_fields:
+            if not form.are_ready([each[field.key] for each in values if field.key in each]):
+                return False
+        return True
+
+    @cached_property
+    def _unready_fields(self) -> list[tuple[Field, Form]]:
+        pairs = zip(self.fields, self.parts, strict=True)
+        return [(field, form) for field, form in pairs if not form.is_always_ready]
+
+    @cached_property
+    def contains_itself(self) -> bool:
+        """Whether the class is recursive."""
+        return any(getattr(each, "record", None) is self.record for each in forms_in(*self.parts))
+
+    def write(self, value: Any, how: Writing) -> Any:
+        """See `Form`."""
+        record = self.record
+        if how.is_result and record.has_post_init:
+            value = self.complete(value)
+        if (given := self._given(value, how)) is None:
+            return write_untyped(value, how)  # the validation names what it is instead
+        if not (self.is_native or how.in_instance) and record.has_attributes:
+            how = how._replace(in_instance=isinstance(value, record.kind))
+        written = {self._tag[0]: given.pop(self._tag[0], self._tag[1])} if self._tag else {}
+        for field, form in zip(self.fields, self.parts, strict=True):
+            part = given.pop(field.key, UNSET)
+            if part is UNSET and how.is_result:  # the caller may have no class with the default
+                part = field.make_default()
+            if part is UNSET or part is NODEFAULT or self._leaves_out(field, part):
+                continue
+            is_ready = form.is_native and type(part) in JSON_SCALARS
+            written[field.key] = part if is_ready else at(field.key, form.write, part, how)
+        if given and (record.forbids_unknown or not how.is_result):  # the validation decides
+            written |= write_untyped(given, how)
+        return list(written.values()) if record.is_array else written
+
+    def _leaves_out(self, field: Field, value: Any) -> bool:
+        if value is field.default and field in self.unfit_defaults and not self.record.is_array:
+            return True
+        return self.record.omits(field, value)
+
+    def _given(self, value: Any, how: Writing) -> dict[Any, Any] | None:
+        """Return the fields of an object, a dict or a tuple by their keys; None: it has none."""
+        fields = self.record.fields.values()
+        if not self.record.is_dict and isinstance(value, self.record.kind):
+            return {each.key: getattr(value, each.name, UNSET) for each in fields}
+        if self.record.is_array:
+            keys = [*(self._tag or ())[:1], *(each.key for each in fields)]
+            return dict(zip(chain(keys, map(str, count())), value)) if has_items(value) else None  # noqa: B905
+        if isinstance(value, Mapping):
+            return dict(value)
+        if (other := record_of(type(value))) is None or other.is_array:
+            return None
+        return self._given_by_other_class(value, other, how)
+
+    def _given_by_other_class(self, value: Any, other: Record, how: Writing) -> dict[Any, Any]:
+        """Return what the object writes under each key, or else its attribute of that name."""
+        names = {each.key: each.name for each in other.fields.values()}
+        fields = self.record.fields.values()
+        given = {each.key: getattr(value, names.get(each.key, each.name), UNSET) for each in fields}
+        if is_model(other.kind):  # its serializers apply, and the fields that it excludes stay out
+            dumped = to_plain(write_untyped(value, how))
+            for field, form in zip(self.fields, self.parts, strict=True):
+                own = other.fields.get(names.get(field.key, field.name))
+                if own and (form.is_native or own.key not in dumped):
+                    given[field.key] = dumped.get(own.key, UNSET)
+        return given | dict([other.tag] if other.tag and self._tag else [])
+
+    def can_write(self, value: Any) -> bool:
+        """See `Form`."""
+        if self.record.is_array and not isinstance(value, Sequence):
+            return False
+        given = self._given(value, Writing(Purpose.RESULT, False))
+        if given is None or self._tag is None:
+            return given is not None
+        tag = given.get(self._tag[0])
+        return bool(getattr(tag, "value", tag) == self._tag[1])
+
+    def complete(self, value: Any) -> Any:
+        """See `Form`."""
+        if not self.record.is_dict and isinstance(value, self.record.kind):
+            return value
+        if (given := self._given(value, Writing(Purpose.RESULT, False))) is None:
+            raise UnfitError(f"Expected `{shown(self.hint)}`, got `{type(value).__name__}`")
+        values = dict(self._tag_values)
+        for field, form in zip(self.fields, self.parts, strict=True):
+            if (part := given.get(field.key, UNSET)) is not UNSET:
+                values[field.name] = at(field.key, form.complete, part)
+            elif field.required:
+                raise UnfitError("this required field is missing").within(field.key)
+        return self._made(values)
+
+    # -- reading ------------------------------------------------------------------------
+
+    def read(self, value: Any, how: Reading) -> Any:
+        """See `Form`."""
+        if self.is_native:
+            return value
+        values = dict(self._tag_values)
+        for field, form, part in zip(self.fields, self.parts, astuple(value), strict=True):
+            if part is not UNSET:
+                values[field.name] = part if form.is_native else at(field.key, form.read, part, how)
+        if how.is_result and self.record.has_post_init:
+            return self._made_as_sent(values)
+        return self._made(values)
+
+    def has_read(self, value: Any) -> bool:
+        """See `Form`."""
+        if self.is_native:
+            return type(value) in self.classes
+        return getattr(type(value), "identity", None) == (self.record, self._tag)
+
+    def _made(self, values: dict[str, Any]) -> Any:
+        fields = self.record.fields
+        if len(values) < len(fields) and not self.record.is_dict:
+            values = {
+                name: values[name] if name in values else each.make_default()
+                for name, each in fields.items()
+            }
+        try:
+            return self.record.make(values)
+        except (ValueError, TypeError) as exc:  # msgspec words these alike
+            raise UnfitError(str(exc)) from None
+        except AssertionError as exc:
+            raise unfit_for(exc) from None
+
+    def _made_as_sent(self, values: dict[str, Any]) -> Any:
+        """Make a result and undo what `__post_init__` changes: the server has run it already."""
+        sent = {name: _snapshot(each) for name, each in values.items()}
+        made = self._made(values)
+        store: Any = msgspec.structs.force_setattr if self.record.is_struct else object.__setattr__
+        for field, place in places_in(self.record):
+            now = getattr(made, field.name, None)
+            before = sent.get(field.name, now)
+            is_converted = type(now) is not type(before) and type(now) not in place.classes
+            if (
+                not is_converted
+                and now is not before
+                and _COMPARISON.difference(before, now, place)
+            ):
+                store(made, field.name, before)
+        return made
+
+
+def _snapshot(value: Any) -> Any:
+    if type(value) not in SCALARS:
+        with contextlib.suppress(TypeError, copy.Error):  # it holds a lock, for example
+            return copy.deepcopy(value)
+    return value
+
+
+def _fits(form: Form, default: Any) -> bool:
+    if default is None or not form.is_native:  # no conversion of the program runs for this
+        return default is not None or NoneType in form.classes or place_of(form.hint).is_open
+    try:
+        form.complete(default)
+    except REFUSALS:
+        return False
+    return True
+
+
+def _stand_in_field(field: Field, has_defaults: bool) -> Any:
+    if field.required:
+        return msgspec.field(name=field.key)
+    if has_defaults and field.starts_empty:
+        return msgspec.field(name=field.key, default_factory=field.factory)
+    is_constant = type(field.default) in SCALARS or isinstance(field.default, enum.Enum)
+    default = field.default if has_defaults and is_constant else UNSET
+    return msgspec.field(name=field.key, default=default)

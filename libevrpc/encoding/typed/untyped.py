@@ -1,0 +1,149 @@
+"""Writes a value by its own type, where the annotation is `Any` or is not known."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator
+from itertools import chain
+from typing import Any
+from uuid import UUID
+
+import msgspec
+from msgspec.msgpack import Ext
+
+from libevrpc.encoding.typed.other_types import (
+    SCALARS,
+    TIMES,
+    has_pydantic,
+    have_whole_minutes,
+    in_whole_minutes,
+    is_array_value,
+    is_model,
+    simplified,
+)
+from libevrpc.encoding.typed.own_types import conversion_for
+from libevrpc.encoding.typed.problems import UnfitError, unsendable
+from libevrpc.encoding.typed.records import Record, record_of
+from libevrpc.encoding.typed.writing import Purpose, Writing, Written
+
+_AS_THEY_ARE = SCALARS - TIMES
+_CONTAINERS = frozenset({dict, list, tuple})
+_ARRAYS = (list, tuple, set, frozenset)
+_LEVELS_SCANNED_MAX = 8
+
+
+def are_ready(values: list[Any]) -> bool:
+    """Return True if `write_untyped` would change nothing in these values.
+
+    It looks at one level of all values at a time, which leaves most of the work to loops in C.
+    """
+    for _ in range(_LEVELS_SCANNED_MAX):
+        kinds = set(map(type, values)) - _AS_THEY_ARE
+        if kinds & TIMES and not have_whole_minutes([v for v in values if type(v) in TIMES]):
+            return False
+        if kinds <= TIMES:
+            return True
+        if not kinds - TIMES <= _CONTAINERS:
+            return False
+        # Each container counts once, or one that contains itself would multiply at each level.
+        containers = {id(each): each for each in values if type(each) in _CONTAINERS}.values()
+        maps = [each for each in containers if type(each) is dict]
+        if not {str}.issuperset(map(type, chain.from_iterable(maps))):
+            return False
+        arrays = [each for each in containers if type(each) is not dict]
+        values = list(chain.from_iterable([*map(dict.values, maps), *arrays]))
+    return False
+
+
+def write_untyped(value: Any, how: Writing) -> Any:
+    """Return a value in types that msgspec writes whole.
+
+    Raises:
+        UnfitError: a part of it cannot be sent.
+    """
+    kind = type(value)
+    if kind in _AS_THEY_ARE:
+        return value
+    if kind not in _CONTAINERS:
+        value = _outer_layer(value, how)
+        if (kind := type(value)) not in _CONTAINERS:
+            return value
+    # These loops call no helper, so that each level of a value takes one of Python's frames.
+    if kind is not dict and _AS_THEY_ARE.issuperset(map(type, value)):
+        return value
+    written: Any = value.copy() if kind is dict else list(value)
+    for key, part in value.items() if kind is dict else enumerate(value):
+        if type(part) not in _AS_THEY_ARE:
+            try:
+                written[key] = write_untyped(part, how)
+            except UnfitError as error:
+                raise error.within(key) from None
+    if kind is not dict:
+        return kind(written)  # a tuple may be a key
+    if {str}.issuperset(map(type, value)):
+        return written
+    return with_keys([write_untyped(each, how) for each in value], list(written.values()), how)
+
+
+def with_keys(keys: list[Any], values: list[Any], how: Writing) -> dict[Any, Any]:
+    """Return the dict of written keys and values.
+
+    Raises:
+        UnfitError: a key cannot be sent, or two are sent alike, such as 1 and "1" in JSON.
+    """
+    keys = [each.plain if type(each) is Written else each for each in keys]
+    try:
+        sent = msgspec.to_builtins(dict.fromkeys(keys), str_keys=how.is_json)
+    except TypeError as exc:
+        raise unsendable(f"a key: {exc}") from None
+    if len(sent) < len(keys):
+        raise unsendable("two keys would become the same")
+    return dict(zip(keys, values, strict=True))
+
+
+def _outer_layer(value: Any, how: Writing) -> Any:
+    """Return a value as a built-in container of its parts, or as one that needs no more work."""
+    kind = type(value)
+    if kind in TIMES:
+        return in_whole_minutes(value)
+    if conversion := conversion_for(value):
+        return write_untyped(conversion.encoded(value), how)
+    if isinstance(value, enum.Enum):
+        return write_untyped(value.value, how)
+    if isinstance(value, dict):
+        return dict(value.items())
+    if isinstance(value, _ARRAYS):
+        return tuple(value)
+    if isinstance(value, UUID | Ext | Written) or is_array_value(value):
+        return value
+    record = record_of(kind)
+    # Under `Any`, a dataclass of Pydantic is sent like other dataclasses.
+    if is_model(kind) or (record and record.is_pydantic and how.purpose is Purpose.BY_NAME):
+        from libevrpc.encoding.typed.models.adapter import write_by_class
+
+        return write_by_class(value, how)
+    return _fields_of(value, record) if record else _simplest(value, how)
+
+
+def _fields_of(value: Any, record: Record) -> Any:
+    """Return the fields of an object. msgspec would miss those that only its class holds."""
+    found = dict([record.tag] if record.tag else [])
+    for each in record.fields.values():
+        part = getattr(value, each.name, msgspec.UNSET)
+        if part is not msgspec.UNSET and not record.omits(each, part):
+            found[each.name if record.is_pydantic else each.key] = part
+    return tuple(found.values()) if record.is_array else found
+
+
+def _simplest(value: Any, how: Writing) -> Any:
+    try:
+        return simplified(value)
+    except UnfitError:
+        # It may be a scalar that only Pydantic knows, such as an IP address.
+        if isinstance(value, Iterator | type) or not has_pydantic():
+            raise
+        from libevrpc.encoding.typed.models.adapter import write_scalar
+
+        if (written := write_scalar(value, how)) is None:
+            raise
+        return written

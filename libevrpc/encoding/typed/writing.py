@@ -1,0 +1,142 @@
+"""What the writers of typed values share, and their last step: from plain values to bytes."""
+
+from __future__ import annotations
+
+import enum
+import json
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from msgspec.msgpack import Ext
+
+from libevrpc.encoding.typed.other_types import ARRAY_DATA, BYTES, is_array_value, simplified
+from libevrpc.encoding.typed.problems import UnfitError, unsendable
+from libevrpc.encoding.typed.records import record_of
+
+WRITE_ERRORS: Final = (TypeError, ValueError, OverflowError, AttributeError, msgspec.EncodeError)
+"""What msgspec and json raise for a value; msgspec's ValidationError is a ValueError."""
+
+
+class Purpose(enum.IntEnum):
+    """Why a value is written.
+
+    Attributes:
+        ARGUMENT: a proxy sends it, and the handler must get an equal value, with its secrets.
+        BY_NAME: likewise, but the sender does not know the annotation.
+        RESULT: a server sends it as its classes write it, in a form that a proxy can read.
+        HTTP_RESULT: likewise, but the caller is no proxy.
+    """
+
+    ARGUMENT = enum.auto()
+    BY_NAME = enum.auto()
+    RESULT = enum.auto()
+    HTTP_RESULT = enum.auto()
+
+
+class Writing(NamedTuple):
+    """The purpose and the format of the message that is being written.
+
+    Attributes:
+        in_instance: the value lies within an object of its annotated class.
+    """
+
+    purpose: Purpose
+    is_json: bool
+    in_instance: bool = False
+
+    @property
+    def is_result(self) -> bool:
+        """Whether the value goes from a server to its caller."""
+        return self.purpose is Purpose.RESULT or self.purpose is Purpose.HTTP_RESULT
+
+
+class Reading(NamedTuple):
+    """What is known about the message that is being read."""
+
+    is_result: bool
+    is_json: bool
+
+
+class Written:
+    """A part that has only JSON's types already, so that msgspec need not look at it again."""
+
+    __slots__ = ("plain",)
+
+    def __init__(self, plain: Any) -> None:
+        self.plain = plain
+
+
+def _other_type(value: Any, *, packed: bool = False) -> Any:
+    """Return a value as one that msgspec has; its `enc_hook`."""
+    if type(value) is Written:
+        return value.plain
+    if is_array_value(value):
+        from libevrpc.encoding.typed import arrays
+
+        written = arrays.write(value)
+        return written | {"data": Ext(ARRAY_DATA, written["data"])} if packed else written
+    return simplified(value)
+
+
+# A datetime becomes text here, which keeps its offset: msgspec's encoder would write a timestamp.
+_for_msgpack = partial(
+    msgspec.to_builtins,
+    builtin_types=(*BYTES, Written, Ext),
+    enc_hook=partial(_other_type, packed=True),
+)
+_for_json = partial(
+    msgspec.to_builtins, builtin_types=(Written,), str_keys=True, enc_hook=_other_type
+)
+_for_checks = partial(msgspec.to_builtins, builtin_types=(*BYTES, Written), enc_hook=_other_type)
+_unwrapped = partial(msgspec.to_builtins, builtin_types=BYTES, enc_hook=_other_type)
+_pack = msgspec.msgpack.Encoder(enc_hook=_other_type).encode
+# msgspec's encoder would turn NaN and infinity into null.
+_dump = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_other_type).encode
+
+
+def to_bytes(value: Any, is_json: bool) -> bytes:
+    """Return the message with a value that a form has written.
+
+    Raises:
+        UnfitError: the format lacks one of its parts, as JSON lacks NaN.
+    """
+    return _located(_json_of if is_json else _msgpack_of, value)  # type: ignore[no-any-return]
+
+
+def to_plain(value: Any, *, keeps_written: bool = False) -> Any:
+    """Return a value that a form has written in the types of msgpack. Raises as `to_bytes`."""
+    return _located(_for_checks if keeps_written else _unwrapped, value)
+
+
+def _json_of(value: Any) -> bytes:
+    return _dump(_for_json(value)).encode()
+
+
+def _msgpack_of(value: Any) -> bytes:
+    return _pack(_for_msgpack(value))
+
+
+def _located(write: Any, value: Any) -> Any:
+    """Return what a library's function writes. Its errors have no path, so search for the part."""
+    try:
+        return write(value)
+    except WRITE_ERRORS as exc:
+        error = exc if isinstance(exc, UnfitError) else unsendable(exc)
+    for key, part in _parts_of(value.plain if type(value) is Written else value):
+        try:
+            _located(write, part)
+        except UnfitError as inner:
+            raise inner.within(key) from None
+    raise error
+
+
+def _parts_of(value: Any) -> list[tuple[Any, Any]]:
+    if isinstance(value, dict):
+        return list(value.items())
+    if isinstance(value, list | tuple | set | frozenset):
+        return list(enumerate(value))
+    record = record_of(type(value))
+    fields = record.fields.values() if record else ()
+    parts = ((each.key, getattr(value, each.name, msgspec.UNSET)) for each in fields)
+    return [each for each in parts if each[1] is not msgspec.UNSET]
