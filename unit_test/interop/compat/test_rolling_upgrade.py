@@ -1,8 +1,6 @@
 """Centers, servers and clients of commit e0184ad, replaced one by one while clients call."""
 
 import json
-import subprocess
-import sys
 
 import pytest
 from launch.centers import CenterCluster
@@ -11,6 +9,7 @@ from launch.process import ROOT, Process
 from libevrpc.cli.main import main
 from unit_test.center.test_services import PROGRAM, services
 from unit_test.cli.test_steer import callees, load
+from unit_test.support.releases import python_with, unpacked
 from unit_test.support.rpc import wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -39,19 +38,11 @@ class MixedCluster(CenterCluster):
     def __init__(self, folder):
         super().__init__(folder)
         self.old = set(self.ids)
-        self.packages = folder / "e0184ad"
-        self.packages.mkdir()
-        words = ["git", "archive", "e0184ad", "libevrpc", "center"]
-        archive = subprocess.run(words, cwd=ROOT, capture_output=True, check=False)
-        if archive.returncode:
-            pytest.skip("this checkout lacks the commit e0184ad")
-        subprocess.run(["tar", "x"], cwd=self.packages, input=archive.stdout, check=True)
+        self.packages = unpacked("e0184ad", folder)
 
     def python(self, old, *words):
-        # Without -S, an editable installation would supply today's compiled module.
-        path = [str(self.packages if old else ROOT), *(e for e in sys.path if "-packages" in e)]
-        environment = self._environment | {"PYTHONPATH": ":".join(path)}
-        return [sys.executable, "-P", "-S", *words], environment
+        python, variables = python_with(self.packages if old else ROOT)
+        return [*python, *words], self._environment | variables
 
     def command(self, node):
         return self.python(node in self.old, *self.words(node))
