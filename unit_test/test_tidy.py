@@ -64,6 +64,8 @@ FOREIGN = {
     "msgpack": "msgpack",
     "msgspec": "msgspec",
     "numpy": "used where an annotation names it",
+    "attr": "used where an annotation names it",
+    "pydantic_core": "comes with pydantic",
     "pydantic": "used where an annotation names it",
     "watchfiles": "extra cli",
     "psutil": "psutil",

@@ -8,6 +8,7 @@ item follows as an array of one element.
 from __future__ import annotations
 
 import inspect
+import logging
 import re
 from collections import abc
 from collections.abc import Callable, Mapping
@@ -40,6 +41,13 @@ from libevrpc.encoding.typed.other_types import open_variables
 from libevrpc.encoding.typed.parts import IMPORT_IT, hints_in
 from libevrpc.errors import Errno, RpcError, UsageError
 
+log = logging.getLogger(__name__)
+
+_INJECTED = ("Depends", "Security", "Header", "Cookie")
+_NOT_INJECTED = (
+    "%s: any caller can set the parameter %s, because FastAPI's %s has no effect here; use an"
+    " interceptor or libevrpc.current_controller()"
+)
 _ASYNC_STREAMS = (abc.AsyncIterator, abc.AsyncIterable, abc.AsyncGenerator)
 _PLAIN_STREAMS = (abc.Iterator, abc.Iterable, abc.Generator)
 _CONTROLLERS = re.compile(r"Controller|Context|Any")
@@ -120,6 +128,9 @@ class MethodContract:
                 f"parameter {name}: * and ** cannot be carried; write a list or a dict"
             )
         hint, streams = self._read(name, parameter.default)
+        for mark in (parameter.default, *getattr(hint, "__metadata__", ())):
+            if type(mark).__module__ == "fastapi.params" and type(mark).__name__ in _INJECTED:
+                log.warning(_NOT_INJECTED, self.name, name, type(mark).__name__)
         if not streams:
             self.hints[name] = hint
         elif self.stream_name:

@@ -171,7 +171,8 @@ def _server_for(found: list[Any], config: str | None, settings: dict[str, Any]) 
         if found[1:] or config or settings:
             raise UsageError(
                 "an RpcServer has its services and settings already: give no other target and no"
-                " setting. It reads the variables LIBEVRPC_SERVER_*"
+                " setting. It reads the variables LIBEVRPC_SERVER_*, and takes arguments such as"
+                " RpcServer(processes=2)"
             )
         return servers[0]
     if not found:

@@ -92,7 +92,10 @@ def split_method(name: Any) -> tuple[str, str]:
         UsageError: service or method is missing, or the name is not UTF-8 text.
     """
     if not isinstance(name, str):
-        raise UsageError(f"method {name!r} is of type {type(name).__name__}: write it as text")
+        raise UsageError(
+            f"method {name!r} is of type {type(name).__name__}: write it as text, as in"
+            ' "Service.Method"'
+        )
     try:
         name.encode()
     except UnicodeEncodeError:
@@ -438,10 +441,7 @@ def _with_written_models(argument: Any) -> Any:
     from libevrpc.encoding.typed.other_types import is_model
     from libevrpc.encoding.typed.records import holds
 
-    try:
-        if not holds(argument, lambda each: is_model(type(each))):
-            return argument
-    except RecursionError:  # the codec reports it
+    if not holds(argument, lambda each: is_model(type(each))):
         return argument
     body = encode_arguments((argument,), {}, ContentType.MSGPACK)
     return decode_arguments(body, ContentType.MSGPACK)[0][0]

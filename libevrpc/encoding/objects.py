@@ -39,6 +39,7 @@ TYPED_KEY = "**typed"
 """A keyword of a request with values such as a date or a model, which only a typed service turns
 back into what they were. A plain object would get a text or a dict, so it refuses the request. The
 value of the keyword is the reason that it gives."""
+_BUILT_IN = (str, bytes, int, float, list, tuple, dict)
 _UNSENDABLE = (TypeError, ValueError, OverflowError, RecursionError, ProtocolError)
 
 
@@ -119,11 +120,12 @@ def encode_arguments(
 
 
 def _refuse_registered(body: Any) -> None:
-    """Raise TypeError for a registered class, which may look like a dataclass or a tuple."""
-    from libevrpc.encoding.typed.records import holds
+    """Raise TypeError for a registered class that msgpack or JSON would take for its base."""
+    if hidden := tuple(each for each in REGISTERED if issubclass(each, _BUILT_IN)):
+        from libevrpc.encoding.typed.records import holds
 
-    if holds(body, lambda each: isinstance(each, tuple(REGISTERED))):
-        raise TypeError("an instance of a registered class")
+        if holds(body, lambda each: isinstance(each, hidden)):
+            raise TypeError("an instance of a registered class")
 
 
 def decode_arguments(payload: bytes, content_type: int) -> tuple[list[Any], dict[str, Any]]:
@@ -193,6 +195,8 @@ def _to_plain(is_argument: bool, value: Any) -> Any:
     if isinstance(value, Message):
         text = "protobuf messages need client.stub(...), and add_service in the server"
         raise _ProtobufError(f"{with_article(type(value).__name__)}; {text}")
+    if is_argument and REGISTERED and not REGISTERED.keys().isdisjoint(type(value).__mro__):
+        raise TypeError(with_article(type(value).__name__))  # it may be a dataclass
     return to_plain(value, is_argument)
 
 

@@ -10,8 +10,9 @@ import sys
 import types
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
+from ipaddress import IPv4Network
 from pathlib import Path
-from typing import Any, ClassVar, Generic, Protocol, TypeVar
+from typing import Annotated, Any, ClassVar, Generic, Protocol, TypedDict, TypeVar
 from unittest import mock
 
 import pydantic
@@ -456,3 +457,46 @@ def test_only_undeclared_exceptions_count_against_a_server(
     assert statuses == [StatusCode.UNKNOWN if faulty else StatusCode.NOT_FOUND]
     assert [each == FAILED for each in samples] == [faulty]
     assert ("handler failed" in caplog.text) is faulty
+
+
+def test_a_dependency_of_fastapi_is_reported(caplog):
+    import fastapi
+
+    RpcServer().add_object(echo_service({"own": Annotated[str, fastapi.Depends(str)]})())
+    assert "own: any caller can set the parameter value, because FastAPI's Depends" in caplog.text
+
+
+class Account(pydantic.BaseModel):
+    item: str = "ada"
+    password: str = pydantic.Field("", exclude=True)
+
+
+@pytest.mark.parametrize("hint", [Account, Line, TypedDict("Named", {"item": str})])
+def test_an_exception_shows_no_field_of_a_model_that_is_not_sent(hint):
+    class TakenError(Exception):
+        def __init__(self, account: hint):
+            super().__init__(account)
+            self.account = account
+
+    error = DeclaredErrors([[TakenError]]).sent(TakenError(Account(password="secret")))
+    assert "ada" in error.text
+    assert "secret" not in error.text + str(error.details)
+
+
+def test_a_result_with_an_iterable_value_may_change_after_its_check():
+    subnet = dataclasses.make_dataclass("Subnet", [("id", int), ("network", IPv4Network)])
+    seen = []
+
+    def commit(call):
+        yield
+        seen[0].id = 7
+
+    kind = echo_service({"add": subnet}, seen=seen)
+    with testing.serve(kind(), interceptors=[commit]) as served:
+        assert served.client.proxy(kind).add(subnet(0, IPv4Network("127.0.0.0/8"))).id == 7
+
+
+def test_the_switch_makes_a_missing_field_of_a_converted_result_zero(monkeypatch):
+    monkeypatch.setenv("LIBEVRPC_COMPAT", "0.1")
+    with testing.serve(echo_service({"any": Any})()) as served:
+        assert served.client.call("Echoes.any", {}, result=Line) == Line("")

@@ -34,6 +34,7 @@ from libevrpc.encoding.conversion import converter
 from libevrpc.encoding.protobufs import JSON_FOR_HTTP
 from libevrpc.encoding.typed.builder import check_hint
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
+from libevrpc.encoding.typed.models.schemas import RELEASE
 from libevrpc.encoding.typed.writing import Purpose
 from unit_test.support.models import Cents, state_of
 from unit_test.support.typed import Card, Cash, Colour, File, Folder, Line, Money, Part
@@ -68,6 +69,10 @@ def failing(text):
 def one(hint, default=..., **config):
     """Return a model with the field `x`."""
     return create_model("One", x=(hint, default), __config__=config)
+
+
+Alike = create_model("Alike", weight=(int, ...))
+Open = one(Any)
 
 
 # -- types ----------------------------------------------------------------------------------
@@ -147,13 +152,14 @@ class Limited:
         (list[Said | Answered], [{"role": "bot"}, {"role": "user", "parts": [Path("a")]}]),
         (list[Red | Blue | None], [Blue(), Red(), None]),
         (Red, Red()),
+        (Annotated[bytes, Field(max_length=1)], b"\xff"),
         (Limited, Limited(2)),
         (tuple[Part, bytes, Line], (Part(weight=1), b"\xff", Line("a"))),
         (list[Part] | bytes, b"\xff"),
         (Annotated[list[Part], msgspec.Meta(max_length=1)], [Part(weight=1)]),
         (TypeAliasType("Lines", list[Line]), [Line("a")]),
         (pydantic.JsonValue, {"a": [1, None]}),
-        (pydantic.HttpUrl, pydantic.HttpUrl("http://example.invalid/")),
+        (pydantic.HttpUrl, pydantic.HttpUrl("http://localhost/")),
         (Box[pydantic.Base64Bytes], Box(b"abcd")),
         (Source | Answered, {"role": "file", "data": "a"}),
         (collections.deque[date], collections.deque([date.min])),
@@ -184,6 +190,13 @@ def test_everyday_types_arrive_in_both_directions(hint, value, kind):
         (list[str | Path], [Path()], "it[0]: a PosixPath would arrive as a str"),
         (Box[list[int]] | Paths[int], Paths([1]), "it: a Paths would arrive as a Box"),
         (dict[int | str, int], {1: 1}, "it[1]: an int would arrive as a str"),
+        (Annotated[bytes, Field(max_length=1)], b"ab", "it: Expected `bytes` of length <= 1"),
+        (Decimal | str, "007", "it: a str would arrive as a Decimal"),
+        (Part | dict[str, Any], {"weight": 1, "b": 1}, "it: a dict would arrive as a Part"),
+        (Part | Alike, Alike(weight=1), "it: an Alike would arrive as a Part"),
+        (one(int, 0), Part(weight=1), "it: a Part has none of the"),
+        (Open, Open(x={1: 1, "1": 2}), "it.x: value cannot be sent: two keys"),
+        (Line, threading.Event(), "it: Expected `Line`, got `Event`"),
         (Box[Any], Box([object()]), "it.item[0]: value cannot be sent: an object"),
         (Box[str], Box(SecretStr("a")), "it.item: a secret cannot be sent here"),
         (Part, Part.model_construct(), "it.weight: Field required"),
@@ -348,6 +361,29 @@ def test_an_argument_that_validation_would_change_is_refused():
         passed(model := one(Callable, Field(len, exclude=True)), model(x=abs))
 
 
+def test_the_usual_clean_ups_are_no_change():
+    tags = one(Annotated[list[int], AfterValidator(lambda items: list(set(items)))])
+    assert sorted(passed(tags, tags(x=[7, 15])).x) == [7, 15]
+    (name := one(str, str_strip_whitespace=True)(x="")).x = " a "
+    assert passed(type(name), name).x == "a"
+
+
+def test_a_validator_that_cannot_read_its_result_is_named():
+    words = one(Annotated[list[str], pydantic.BeforeValidator(lambda text: text.split())])
+    with failing("it: a validator fails on its own result"):
+        passed(words, words(x="a b"))
+
+
+def test_the_switch_restores_what_0_2_sent(monkeypatch):
+    base = one(Annotated[int, AfterValidator(lambda x: x + 1)], extra="allow")
+    value = create_model("Longer", __base__=base, y=(int, ...))(x=0, y=5)
+    assert shown(base, value) == {"x": 1}
+    monkeypatch.setenv("LIBEVRPC_COMPAT", "0.2")
+    assert shown(base, value) == {"x": 1, "y": 5}
+    assert passed(base, value).model_dump() == {"x": 2, "y": 5}
+    assert passed(Bill, Bill(10_000)).total == 1
+
+
 def test_a_subclass_with_other_aliases_arrives_as_its_base():
     base = create_model("Team", member_names=(list[str], []))
 
@@ -400,6 +436,65 @@ def test_a_result_is_serialised_once_and_not_validated_again():
     assert runs == ["validator", "validator", "serializer", "serializer"]
 
 
+class Price(BaseModel):
+    amount: float
+
+    @pydantic.model_validator(mode="after")
+    def in_euros(self):
+        self.amount /= 100
+        return self
+
+
+@pytest.mark.skipif(RELEASE < (2, 14), reason="an earlier Pydantic may validate it again")
+def test_an_instance_within_a_dict_is_not_validated_again():
+    price = Price(amount=1999)
+    assert (
+        shown(Page[Price], {"items": [price, {"amount": 1999}]})["items"] == [{"amount": 19.99}] * 2
+    )
+    assert price.amount == 19.99
+
+
+@pytest.mark.parametrize("is_subclass", [True, False])
+def test_what_the_class_of_a_result_holds_back_stays_on_the_server(is_subclass):
+    contact = create_model("Contact", email=(str | None, None), phone=(str, ...))
+
+    class Private(contact if is_subclass else BaseModel):
+        email: str | None = Field(None, exclude=True)
+        phone: Annotated[str, pydantic.PlainSerializer(lambda _: "***")]
+
+    page = {"items": [Private(email="a", phone="1")]}
+    assert shown(Page[contact], page) == {"items": [{"email": None, "phone": "***"}]}
+
+
+def test_a_serializer_passes_on_no_field_of_a_subclass():
+    stored = create_model("Stored", __base__=Part, password=(str, "a"))(weight=1)
+    model = one(Annotated[list[Part], pydantic.PlainSerializer(lambda parts: parts[::-1])])
+    assert shown(model, model(x=[stored, Part(weight=2)])) == {"x": [{"weight": 2}, {"weight": 1}]}
+    assert shown(pydantic.SerializeAsAny[Part], stored) == {"weight": 1, "password": "a"}
+
+
+def test_a_computed_field_fails_no_proxy():
+    class Ratio(BaseModel):
+        @pydantic.computed_field
+        def value(self) -> float:
+            return math.inf
+
+    class Picky(Ratio):
+        @pydantic.model_validator(mode="before")
+        @classmethod
+        def without_keys(cls, data):
+            assert not data
+            return data
+
+    assert (returned(Ratio, Ratio(), JSON), returned(Picky, Picky())) == (Ratio(), Picky())
+
+
+def test_a_reply_that_a_proxy_cannot_read_says_that_the_method_has_run():
+    model = one(int, Field(exclude=True))
+    with failing("it.x: Field required (the method has run"):
+        returned(model, model(x=1))
+
+
 def test_a_result_with_other_types_is_converted():
     assert shown(one(date, strict=True), {"x": "0001-01-01"}) == {"x": "0001-01-01"}
     assert shown(one(str), {"x": UUID(int=0)}) == {"x": str(UUID(int=0))}
@@ -419,6 +514,8 @@ def test_fields_that_an_orm_has_expired_are_loaded():
     for hint in Expiring, Any:
         vars(row := Expiring()).clear()
         assert shown(hint, row) == {"x": 7}
+    vars(row).clear()
+    assert shown(Open, Open(x=[row])) == {"x": [{"x": 7}]}
 
 
 def test_an_invalid_attribute_does_not_become_a_default():
@@ -483,6 +580,38 @@ def test_post_init_applies_once(kind):
     assert passed(Bill, {"total": 1999}, kind) == Bill(1999)
     with failing("it[0].total: the value would arrive changed"):
         passed(list[Bill], [Bill(1999)], kind)
+
+
+@dataclass
+class Order:
+    prices: list[int]
+    total: int = field(init=False)
+
+    def __post_init__(self):
+        self.total = sum(self.prices)
+        if self.total < 0:
+            raise ValueError("negative")
+
+
+def test_post_init_derives_and_checks_after_a_change():
+    (order := Order([1])).prices.append(2)
+    assert passed(Order, order).total == 3
+    order.prices.append(-9)
+    with failing("it: negative"):
+        shown(Order, order)
+
+
+def test_a_call_by_name_checks_the_code_of_a_dataclass():
+    @pydantic.dataclasses.dataclass
+    class User:
+        user_name: str = Field("", alias="userName")
+        visits: Annotated[int, AfterValidator(lambda count: 2 * count)] = 0
+
+    user = User(userName="ada")
+    assert Codec(list[User]).decode(objects.encode_arguments((user,), {}, MSGPACK)) == [user]
+    for given in (User(visits=1),), (Bill(1999),), (date.min, Bill(1999)):
+        with pytest.raises(RpcError, match=r"\.(visits|total): the value would arrive changed"):
+            objects.encode_arguments(given, {}, MSGPACK)
 
 
 class Bag:

@@ -3,8 +3,14 @@
 import json
 import subprocess
 import sys
+from typing import Literal
 
+import pydantic
 import pytest
+
+from libevrpc import RpcError
+from libevrpc.encoding import values
+from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
 
 pytestmark = pytest.mark.live
 PROGRAM = """
@@ -69,5 +75,49 @@ print(json.dumps(shares))
 def test_the_longest_accepted_message_and_a_longer_one_stay_within_the_limit():
     printed = subprocess.run([sys.executable, "-c", PROGRAM], stdout=subprocess.PIPE, check=True)
     shares = json.loads(printed.stdout)
-    assert {name: each for name, each in shares.items() if max(each) > 1} == {}
+    # The limit is 10 MB here, and Python takes memory from the system in arenas of 1 MiB.
+    assert {name: each for name, each in shares.items() if max(each) > 1.1} == {}
     assert min(shares[name][0] for name in ("empty sets", "models")) > 0.4  # else it is too strict
+
+
+Row = pydantic.create_model("Row", **{f"f{n}": (pydantic.NonNegativeInt, ...) for n in range(10)})
+
+
+class Sum(pydantic.BaseModel):
+    sign: Literal["+"]
+    of: "Sum | Product | int"
+
+
+class Product(pydantic.BaseModel):
+    sign: Literal["*"]
+    of: "Sum | Product | int"
+
+
+def sums(depth, last):
+    return {"sign": "+", "of": sums(depth - 1, last)} if depth else last
+
+
+@pytest.mark.parametrize("kind", [MSGPACK, JSON])
+@pytest.mark.parametrize(
+    ("hint", "valid", "costly"),
+    [
+        (Sum, sums(12, 1), sums(12, None)),
+        (dict[str, list[Row | None]], {"k" * 9000: [None] * 2000}, {"k" * 9000: [0] * 2000}),
+        (pydantic.Json[list[Row]], "[]", json.dumps([{}] * 5000)),
+        (list[Row], *([dict.fromkeys(Row.model_fields, n)] * 2500 for n in (1, -1))),
+        (list[Row | dict[str, set[int]]], [{"a": []}] * 3000, [{"a": []}] * 25000),
+    ],
+    ids=["nested unions", "long path", "JSON in a text", "constraints", "model or dict"],
+)
+def test_only_the_message_that_takes_the_memory_is_refused(hint, valid, costly, kind, monkeypatch):
+    monkeypatch.setattr(values, "VALUES_MAX", 100_000)
+    assert Codec(hint).decode(encode(valid, kind), kind) is not None
+    with pytest.raises(RpcError, match="count by the memory"):
+        Codec(hint).decode(encode(costly, kind), kind)
+
+
+def test_a_repeated_key_or_a_missing_end_hides_nothing(monkeypatch):
+    monkeypatch.setattr(values, "VALUES_MAX", 1000)
+    for end, words in (b'[]],"a":[]}', "same key twice"), (b"", "not JSON: Expecting value"):
+        with pytest.raises(RpcError, match=words):
+            Codec(dict[str, list[set[int]]]).decode(b'{"a":[' + b"[]," * 900 + end, JSON)

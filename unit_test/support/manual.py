@@ -122,7 +122,13 @@ class Reader:
         begin, printed, ended = len(self._out.read_text()), "", None
         self._type(command if background else f'{command}; echo "(the command ended with $?)"')
         for printed in self._outputs(begin):
-            if matches(shown, printed) if background else (ended := END.search(printed)):
+            # An unbuffered `print` writes its line break apart from its text.
+            is_whole = printed.endswith("\n") or not printed
+            if (
+                is_whole and matches(shown, printed)
+                if background
+                else (ended := END.search(printed))
+            ):
                 break
         printed = END.sub("", printed)
         report = f"{command}\nprinted {printed!r}\ninstead of {shown!r}\n{self._errors.read_text()}"

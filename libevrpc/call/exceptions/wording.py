@@ -9,6 +9,7 @@ from typing import Any
 
 from libevrpc.call.exceptions.classes import attributes_of, make_with, parameters_of, passes_args
 from libevrpc.call.exceptions.state import FieldValue, cut, is_plain, is_scalar, resolved
+from libevrpc.encoding.typed.records import record_of
 
 _MESSAGE_BYTES_MAX = 16 * 1024
 """Of a message that takes the place of `args`. It leaves room for the fields."""
@@ -168,26 +169,24 @@ class Wording:
 
 def names_in(value: object) -> list[str]:
     """Return the fields of a dataclass, a Struct, a model or an object of attrs; else nothing."""
-    kind = type(value)
-    for place in ("__dataclass_fields__", "__struct_fields__", "model_fields"):
-        if hasattr(kind, place):
-            return list(getattr(kind, place))
-    return [each.name for each in getattr(kind, "__attrs_attrs__", ())]
+    record = record_of(type(value))
+    return list(record.fields) if record and not isinstance(value, tuple) else []
 
 
 def _narrowed(value: Any, arrived: Any) -> Iterator[tuple[str, str]]:
     """Yield the text of each part of a value that arrives with fewer fields, and its text then."""
     parts: list[tuple[Any, Any]] = []
     if names := names_in(arrived):
-        if type(value) is not type(arrived):
-            yield repr(value), repr(arrived)
-            if type(value).__str__ is type(arrived).__str__ and str(value) != repr(value):
-                yield str(value), str(arrived)
+        if type(value) is not type(arrived) or _excludes_fields(arrived):
+            yield from _texts_of(value, arrived)
         parts = [(getattr(value, name, None), getattr(arrived, name, None)) for name in names]
     elif isinstance(value, dict) and isinstance(arrived, dict):
         if len(value) > len(arrived):  # a TypedDict
-            yield repr(value), repr(arrived)
-        parts = [(value.get(key), each) for key, each in arrived.items()]
+            yield from _texts_of(value, arrived)
+        keys = arrived if arrived.keys() <= value.keys() else value  # keys may be converted
+        parts = list(zip(map(value.get, keys), arrived.values(), strict=False))
+    elif isinstance(arrived, dict) and len(names_in(value)) > len(arrived):
+        yield from _texts_of(value, arrived)
     elif isinstance(arrived, set | frozenset):  # its order does not pair the items
         kinds = set(map(type, arrived))
         yield from (
@@ -198,6 +197,20 @@ def _narrowed(value: Any, arrived: Any) -> Iterator[tuple[str, str]]:
     for part, arrived_part in parts:
         if not is_scalar(part):
             yield from _narrowed(part, arrived_part)
+
+
+def _excludes_fields(value: Any) -> bool:
+    record = record_of(type(value))
+    return record is not None and any(each.is_excluded for each in record.fields.values())
+
+
+def _texts_of(value: Any, arrived: Any) -> Iterator[tuple[str, str]]:
+    """Yield the texts that list the fields of a value, each with that of the arrived value."""
+    yield repr(value), repr(arrived)
+    show = type(value).__str__
+    is_generated = getattr(show, "__module__", "").startswith("pydantic")
+    if (is_generated or show is type(arrived).__str__) and str(value) not in ("", repr(value)):
+        yield str(value), str(arrived)
 
 
 def _is_among(value: object, others: list[Any]) -> bool:

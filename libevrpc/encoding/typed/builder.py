@@ -7,6 +7,7 @@ Pydantic gets its own classes with the lists and dicts around them, and what msg
 from __future__ import annotations
 
 import copy
+import dataclasses
 import enum
 import inspect
 from collections import abc
@@ -203,6 +204,11 @@ class _Builder:
     def _wrapped(self, hint: Any) -> Form:
         """Return the form of an `Annotated`, a `NewType` or an alias."""
         marks = _marks_of(hint)
+        if one_layer_less(hint) is bytes and (limits := _length_limits(marks)) is not None:
+            # Pydantic would send the bytes as UTF-8 text.
+            form = self._wrapped(Annotated[bytes, msgspec.Meta(**limits)])
+            form.is_native = self.is_basic = False
+            return form
         if any(map(_is_for_pydantic, marks)):
             return self._by_pydantic(hint)
         if is_alias(hint) and _may_be_recursive(hint):
@@ -258,7 +264,7 @@ class _Builder:
             raise self._refusal(f"{record.unreadable}; {IMPORT_IT}")
         if (record, tag) in self._records:
             return self._records[record, tag]
-        form = self._records[record, tag] = RecordForm(record, tag)
+        form = self._records[record, tag] = RecordForm(record, tag, self._for_results)
         # msgspec 0.23 does not find a field whose name is not ASCII in any class but a Struct,
         # unless the process has encoded that name before (its pull request 1126).
         misses_names = not record.is_struct and not all(map(str.isascii, record.fields))
@@ -370,6 +376,14 @@ def _is_for_pydantic(mark: Any) -> bool:
     bases = (mark if isinstance(mark, type) else type(mark)).__mro__
     packages = {each.__module__.partition(".")[0] for each in bases}
     return not packages.isdisjoint({"pydantic", "annotated_types"})
+
+
+def _length_limits(marks: tuple[Any, ...]) -> dict[str, Any] | None:
+    """Return the limits of a length in Pydantic's marks; None if they say anything else."""
+    rules = [rule for each in marks for rule in (each.metadata if is_field_info(each) else [each])]
+    if not marks or any(type(each).__name__ not in ("MinLen", "MaxLen", "Len") for each in rules):
+        return None
+    return {name: value for each in rules for name, value in dataclasses.asdict(each).items()}
 
 
 def _describes_field(hint: Any) -> bool:

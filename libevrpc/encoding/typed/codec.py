@@ -8,17 +8,26 @@ from typing import Any, Final
 
 import msgspec
 
+from libevrpc import compat
 from libevrpc.encoding import values
 from libevrpc.encoding.protobufs import JSON_FOR_HTTP, ContentType
 from libevrpc.encoding.typed import other_types
-from libevrpc.encoding.typed.builder import form_of
+from libevrpc.encoding.typed.builder import check_hint, form_of
 from libevrpc.encoding.typed.comparison import Comparison
-from libevrpc.encoding.typed.forms import AnyForm, Form, PydanticForm, WireTypes, forms_in
+from libevrpc.encoding.typed.forms import (
+    AnyForm,
+    Form,
+    PydanticForm,
+    WireTypes,
+    forms_in,
+    read_other_type,
+)
 from libevrpc.encoding.typed.memory import MemoryLimit
 from libevrpc.encoding.typed.other_types import BYTES, TIMES
 from libevrpc.encoding.typed.parts import place_of
 from libevrpc.encoding.typed.problems import REFUSALS, UnfitError, unfit_for
 from libevrpc.encoding.typed.record_form import RecordForm
+from libevrpc.encoding.typed.records import KEPT_MAX, objects_in, record_of
 from libevrpc.encoding.typed.untyped import write_untyped
 from libevrpc.encoding.typed.writing import (
     WRITE_ERRORS,
@@ -29,7 +38,7 @@ from libevrpc.encoding.typed.writing import (
     to_bytes,
     to_plain,
 )
-from libevrpc.errors import Errno, RpcError
+from libevrpc.errors import Errno, RpcError, UsageError
 
 MSGPACK: Final = int(ContentType.MSGPACK)
 JSON: Final = int(ContentType.JSON)
@@ -37,6 +46,7 @@ _INVALID = (*REFUSALS, RecursionError)
 _UNFIT = (*WRITE_ERRORS, AssertionError, RecursionError)
 _PROBLEM_CHARACTERS_MAX = 300
 """msgspec quotes a wrong value in full."""
+_HAS_RUN = " (the method has run, but its annotation cannot read the reply)"
 _OF_PLAIN_CLASSES = Comparison(validated=False, in_models=False)
 _pack = msgspec.msgpack.Encoder().encode
 _subclasses_of = type.__subclasses__
@@ -57,11 +67,32 @@ def encode(value: Any, content_type: int, purpose: Purpose = Purpose.ARGUMENT) -
 
 def encode_by_name(request: list[Any], content_type: int) -> bytes:
     """Write the positional arguments and the map of keywords of a call by name; see `encode`."""
+    for each in objects_in(request):
+        check_by_name(each)
     try:
         return encode(request, content_type, Purpose.BY_NAME)
     except RpcError as error:
         text = error.text.removeprefix(f"[{len(request) - 1}].**.")
         raise RpcError.from_errno(error.errno, "arguments" * text.startswith("[") + text) from None
+
+
+def check_by_name(value: Any) -> None:
+    """Raise RpcError if the `__post_init__` of an argument's own class would change it."""
+    kind: Any = type(value)
+    if codec := _codec_for_checks(kind):
+        codec.check_arrival(value)
+
+
+@lru_cache(maxsize=KEPT_MAX)
+def _codec_for_checks(kind: type) -> Codec | None:
+    record = record_of(kind)
+    if record is None or record.is_pydantic or not record.has_post_init:
+        return None
+    try:
+        check_hint(kind)
+    except UsageError:  # only a plain object can take it
+        return None
+    return Codec(kind, kind.__name__)
 
 
 def to_builtins(value: Any, is_argument: bool) -> Any:
@@ -108,6 +139,7 @@ class Codec:
         self._packs_results = self._packs_arguments and all(
             field.required for each in records for field in each.fields
         )
+        self._checks_copies = self._has_post_init and not any(e.unfit_defaults for e in records)
         self._classes = [each.record.kind for each in records if not each.record.is_dict]
         self._memory = MemoryLimit(hint, any(isinstance(each, PydanticForm) for each in forms))
         self._may_be_deep = any(isinstance(each, AnyForm | PydanticForm) for each in forms) or any(
@@ -140,7 +172,7 @@ class Codec:
             if _is_malformed(exc):
                 text = f"body is not {ContentType(content_type).name}: {exc}"
                 raise RpcError.from_errno(self._errno, text) from None
-            raise self._error(exc) from None
+            raise self._error(exc, _HAS_RUN * self._is_result) from None
 
     def _read(self, payload: bytes, content_type: int) -> Any:
         how = Reading(self._is_result, content_type == JSON)
@@ -204,22 +236,25 @@ class Codec:
         how = _writing(Purpose.ARGUMENT, content_type, self._errno)
         try:
             payload: bytes = _write(self._form, value, how, self._to_bytes)
-            if self._has_post_init:
-                self._check_arrival(value, payload, content_type)
         except _INVALID as exc:
             raise self._error(exc) from None
+        if self._has_post_init:
+            self.check_arrival(value, payload, content_type)
         return payload
 
-    def _check_arrival(self, value: Any, payload: bytes, content_type: int) -> None:
-        """Raise UnfitError if the receiver's `__post_init__` would change an object."""
+    def check_arrival(self, value: Any, payload: bytes = b"", content_type: int = MSGPACK) -> None:
+        """Raise RpcError if the receiver's `__post_init__` would change a part of an argument."""
         try:
+            how = _writing(Purpose.ARGUMENT, content_type, self._errno)
+            payload = payload or _write(self._form, value, how, self._to_bytes)
             read = self._read(payload, content_type)
             if self._is_unchanged(read, payload, content_type):
                 return
+            difference = _OF_PLAIN_CLASSES.difference(value, read, place_of(self.hint))
         except Exception:  # noqa: BLE001 - the receiver refuses the value, and says why
             return
-        if difference := _OF_PLAIN_CLASSES.difference(value, read, place_of(self.hint)):
-            raise difference
+        if difference and not compat.like_0_2():
+            raise self._error(difference)
 
     def encode_checked(self, value: Any, content_type: int) -> bytes:
         """Validate and write a result; fields that only its subclass has are left out.
@@ -237,9 +272,13 @@ class Codec:
         else:
             how = _writing(Purpose.RESULT, content_type, self._errno)
         try:
-            return self._to_bytes(self._checked(value, how), how)
+            payload = self._to_bytes(self._checked(value, how), how)
+            # A `__post_init__` may refuse a field that was assigned, so it runs on a copy.
+            if self._checks_copies:
+                self._decoders[JSON if how.is_json else MSGPACK](payload)
         except _INVALID as exc:
             raise self._error(exc) from exc.__cause__
+        return payload
 
     def checked(self, value: Any, as_objects: bool = False) -> Any:
         """Validate a result for another encoder. Raises as `decode`.
@@ -279,8 +318,8 @@ class Codec:
     def _results(self) -> _ResultForm:
         return _ResultForm(self.hint)
 
-    def _error(self, error: Exception) -> RpcError:
-        return RpcError.from_errno(self._errno, _text_of(error, self._name, self._boxed))
+    def _error(self, error: Exception, note: str = "") -> RpcError:
+        return RpcError.from_errno(self._errno, _text_of(error, self._name, self._boxed) + note)
 
 
 class _ResultForm:
@@ -300,10 +339,14 @@ class _ResultForm:
 
 def _write(form: Form, value: Any, how: Writing, finish: Callable[[Any, Writing], Any]) -> Any:
     """Let a form write a value unless that is needless, and pass the outcome to msgspec."""
-    if form.is_always_ready or form.are_ready([value]):
+    try:
+        is_ready = form.is_always_ready or form.are_ready([value])
+    except RecursionError:  # msgspec gets deeper, and reports it if the value is too deep
+        is_ready = form.is_native
+    if is_ready:
         try:
             return finish(value, how)
-        except UnfitError:  # the form converts the part that msgspec refuses, or names it
+        except (UnfitError, RecursionError):  # the form converts, omits or names that part
             pass
     return finish(form.write(value, how), how)
 
@@ -318,9 +361,9 @@ def _decoders_of(form: Form) -> dict[int, Callable[[bytes], Any]]:
     wire_type = WireTypes(lambda form: msgspec.Raw).of(form)
     return {
         MSGPACK: msgspec.msgpack.Decoder(
-            wire_type, dec_hook=other_types.read, ext_hook=other_types.read_extension
+            wire_type, dec_hook=read_other_type, ext_hook=other_types.read_extension
         ).decode,
-        JSON: msgspec.json.Decoder(wire_type, dec_hook=other_types.read).decode,
+        JSON: msgspec.json.Decoder(wire_type, dec_hook=read_other_type).decode,
     }
 
 
@@ -330,7 +373,7 @@ def _converter(wire_type: Any, **options: Any) -> Callable[[Any], Any]:
 
     def convert(value: Any) -> Any:
         try:
-            return msgspec.convert([value], box, dec_hook=other_types.read, **options).value
+            return msgspec.convert([value], box, dec_hook=read_other_type, **options).value
         except msgspec.ValidationError as exc:
             error = unfit_for(exc)
         raise UnfitError(error.problem, error.path.removeprefix("[0]"))

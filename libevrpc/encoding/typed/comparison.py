@@ -21,8 +21,8 @@ _ARRAYS = (list, tuple, deque)
 _ABSENT = object()
 _SENT_ALIKE = "both are sent alike; use a union of classes that each have a Literal tag"
 _CHANGED = (
-    "the value would arrive changed, because the receiver validates it again; a validator or"
-    " __post_init__ must leave its own result as it is"
+    "the value would arrive changed, because it is validated again; let validators and"
+    " __post_init__ leave their own results as they are, or pass a dict in place of the object"
 )
 
 
@@ -35,16 +35,18 @@ class Comparison:
     Args:
         validated: the whole value has been validated. Otherwise only the fields of its objects
             have, and the receiver's validators may change the rest.
-        in_models: compare the instances of Pydantic's classes too.
-        only_classes: report only a value that arrives as another member of its union.
+        in_models: compare the fields of Pydantic's classes too.
+        is_lenient: allow the usual clean-ups, which a field lacks if it was assigned. It is set
+            for the fields of objects unless `validated` is.
     """
 
     def __init__(
-        self, *, validated: bool = True, in_models: bool = True, only_classes: bool = False
+        self, *, validated: bool = True, in_models: bool = True, is_lenient: bool = False
     ) -> None:
-        self._reports_changes = validated and not only_classes
+        self._reports_changes = validated
         self._in_models = in_models
-        self._in_objects = self if validated else Comparison(in_models=in_models)
+        self._is_lenient = is_lenient
+        self._in_objects = self if validated else Comparison(in_models=in_models, is_lenient=True)
 
     def difference(self, sent: Any, read: Any, place: Place) -> UnfitError | None:
         """Return the error that names the first difference; None if there is none."""
@@ -52,8 +54,7 @@ class Comparison:
         if kind in SCALARS:
             return self._of_scalars(sent, read, place)
         if (record := record_of(kind)) and not isinstance(sent, tuple):
-            is_compared = self._in_models or not record.is_pydantic
-            return self._of_objects(sent, read, place) if is_compared else None
+            return self._of_objects(sent, read, place)
         if is_secret(sent) and is_secret(read):
             return self.difference(sent.get_secret_value(), read.get_secret_value(), ANYWHERE)
         if isinstance(sent, _ARRAYS) and isinstance(read, (*_ARRAYS, Iterator)):
@@ -61,6 +62,13 @@ class Comparison:
         if isinstance(sent, Mapping) and isinstance(read, Mapping):
             return self._of_maps(sent, read, place)
         if isinstance(sent, Mapping) and (record := place.record_for(type(read))):
+            keys = {
+                path[0]
+                for each in record.fields.values()
+                for path in (each.read_path, *each.read_paths)
+            }
+            if place.keys.members and not keys >= sent.keys():  # it was meant as the union's dict
+                return _other_class(sent, read)
             return self._of_given_fields(sent, read, record)
         if isinstance(sent, Set) and isinstance(read, Set):
             declared = (each for each in sent if type(each) in place.items.classes)
@@ -72,6 +80,8 @@ class Comparison:
         if _are_equal(sent, read):
             return None
         if type(sent) is type(read):
+            if self._is_lenient and type(sent) is str and _cleaned(sent) == _cleaned(read):
+                return None
             return self._changed()
         if place.is_open or place.classes.isdisjoint(type(sent).__mro__):
             return None
@@ -89,6 +99,8 @@ class Comparison:
             if type(read) is not type(sent):
                 return _other_class(sent, read) if len(place.members) > 1 else self._changed()
             declared = record_of(type(read)) or declared  # a validator has chosen the subclass
+        if declared.is_pydantic and not self._in_models:
+            return None
         # The validators in the annotations of a plain dataclass run only when it is received.
         is_validated = declared.is_pydantic or declared.has_post_init
         comparison = self._in_objects if is_validated else self
@@ -121,6 +133,8 @@ class Comparison:
         return None
 
     def _of_arrays(self, sent: Any, read: list[Any], place: Place) -> UnfitError | None:
+        if self._is_lenient and _is_deduplicated(sent, read):
+            return None
         if len(sent) != len(read):
             return self._changed()
         if JSON_SCALARS.issuperset(map(type, sent)) and _are_equal(sent, read):
@@ -150,6 +164,18 @@ class Comparison:
 
     def _changed(self) -> UnfitError | None:
         return UnfitError(_CHANGED) if self._reports_changes else None
+
+
+def _cleaned(text: str) -> str:
+    return text.strip().casefold()
+
+
+def _is_deduplicated(sent: Any, read: list[Any]) -> bool:
+    """Return True for the outcome of `list(set(items))`, whose order may change each time."""
+    try:
+        return list(set(sent)) == read
+    except (TypeError, ValueError):  # an item has no hash
+        return False
 
 
 def _other_class(sent: Any, read: Any, reason: str = _SENT_ALIKE) -> UnfitError:

@@ -125,7 +125,7 @@ class Form:
         plain = to_plain(self.write(value, Writing(Purpose.RESULT, False)))
         try:
             wire_type = WireTypes(lambda form: Any).of(self)
-            return msgspec.convert(plain, wire_type, builtin_types=BYTES, dec_hook=other_types.read)
+            return msgspec.convert(plain, wire_type, builtin_types=BYTES, dec_hook=read_other_type)
         except msgspec.ValidationError as exc:
             raise unfit_for(exc) from None
 
@@ -469,3 +469,16 @@ def forms_in(*roots: Form) -> list[Form]:
                 seen.add(part)
                 found.append(part)
     return found
+
+
+def read_other_type(hint: Any, value: Any) -> Any:
+    """Return a received value as an `object` or as an array of numpy; a `dec_hook`.
+
+    Raises:
+        ValueError: it does not fit.
+    """
+    if hint is object:
+        return value
+    from libevrpc.encoding.typed import arrays
+
+    return arrays.read(hint, value)

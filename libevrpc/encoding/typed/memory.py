@@ -1,45 +1,42 @@
 """Limits the memory that a message takes once it has its annotated types.
 
 `VALUES_MAX` assumes 100 bytes for each value. With types, one byte of a message can become far
-more: an empty set, a dataclass with a hundred defaults, or a hundred errors of Pydantic. So the
-memory of a long message is estimated before its objects are made.
-
-The sizes below were measured with CPython 3.11 to 3.14 and Pydantic 2.11 to 2.14, and rounded up.
+more: an empty set, a dataclass with a hundred defaults, or a hundred errors of Pydantic. So a
+message that may exceed the limit is first read without types, and its memory is estimated.
 """
 
 from __future__ import annotations
 
-import enum
-from collections import deque
-from collections.abc import Hashable, Iterator, Set, Sized
-from decimal import Decimal
-from functools import lru_cache
-from types import NoneType
-from typing import Any
+import contextlib
+import json
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from operator import itemgetter
+from typing import Any, NamedTuple
 
+import msgpack
 import msgspec
 from msgspec import NODEFAULT
 
 from libevrpc.encoding import values
-from libevrpc.encoding.typed.other_types import JSON_SCALARS, SCALARS
-from libevrpc.encoding.typed.own_types import conversion_of
+from libevrpc.encoding.typed.costs import (
+    DICT,
+    DICT_ENTRY,
+    ERROR,
+    ERROR_OF_VALIDATOR,
+    PARSED,
+    PATH_STEP,
+    VALUE,
+    PlaceCosts,
+    costs_at,
+    costs_of,
+)
+from libevrpc.encoding.typed.models.unset import names_in_mark
 from libevrpc.encoding.typed.parts import ANYWHERE, Place, hints_in, place_of, places_in, records_in
-from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, found_at, record_of
+from libevrpc.encoding.typed.records import Field, Record, found_at, record_of
 
-_VALUE = 100
-"""The bytes that `VALUES_MAX` allows for a value. A field that is not sent counts as one."""
-_SCALAR, _DECIMAL, _OTHER_OBJECT = 60, 130, 600
-_LIST, _SET, _SET_ITEM, _DEQUE = 80, 290, 100, 900
-_DICT, _DICT_ENTRY = 100, 100
-_SLOTTED_OBJECT, _OBJECT, _ATTRIBUTE = 80, 420, 10
-_MODEL, _MODEL_FIELD = 550, 160
-_PARSED = 40
-"""Pydantic parses all of its JSON before it validates."""
-_ERROR, _ERROR_OF_VALIDATOR = 460, 800
-"""Pydantic collects all its errors, each with a copy of the parsed value that it concerns."""
 _PYDANTIC_DEPTH_MAX = 200
 """The limit of its parser, jiter."""
-_PLAIN_PACKAGES = ("builtins", "typing", "collections", "msgspec")
 _NO_CONTAINERS = bytes(set(range(256)) - {*range(0x80, 0xA0), *range(0xDC, 0xE0)})
 """The bytes with which no map or array of msgpack begins."""
 
@@ -58,124 +55,64 @@ class MemoryLimit:
         self._root = place_of(hint)
         self._by_pydantic = by_pydantic
         records = records_in(hint)
-        costs = [_costs_at(place_of(each)) for each in hints_in(hint)]
+        places = {place for each in records for _, place in places_in(each)}
+        costs = list(map(costs_at, places.union(map(place_of, hints_in(hint)))))
+        self._has_json = any(each.is_json for each in costs)
         self._most_for_value = max(each.scalar for each in costs) + max(c.item for c in costs)
-        self._most_for_container = max([c.array for c in costs] + [*map(_most_for, records)])
-        self._most_copies = 0
-        if by_pydantic:
-            errors = max(each.most_errors for each in costs)
-            members = max(each.members for each in costs)
-            self._most_for_value += _PARSED + _ERROR_OF_VALIDATOR * members
-            self._most_for_container += _ERROR * errors
-            self._most_copies = errors * _depth_of(self._root, {})
-        self.harmless_bytes = _budget() // self._upper_bound(1, 1, 1)
+        objects = (costs_of(each).most for each in records)
+        self._most_for_container = max([*objects, *(each.array for each in costs)])
+        self._errors_for_value = max(each.members for each in costs)
+        self._errors_for_container = max(each.most_errors for each in costs)
+        self._has_keys_in_paths = any(
+            each.takes_maps and not each.place.entries.is_open for each in costs
+        )
+        self._depth = _depth_of(self._root, {}) if by_pydantic else 0
+        self._repeats = max(each.repeats for each in costs) ** self._depth
+        self.harmless_bytes = values.VALUES_MAX
+        while self.harmless_bytes and not self._must_fit(*[self.harmless_bytes] * 3):
+            self.harmless_bytes = self.harmless_bytes * 3 // 4
 
     def check(self, payload: bytes, is_json: bool) -> None:
         """Raise BoundError if a message has too many values, or they would take too much memory."""
-        if self._most_for_container <= _VALUE >= self._most_for_value:
+        if max(self._most_for_container, self._most_for_value) <= VALUE and not self._by_pydantic:
             (values.check_json if is_json else values.check_msgpack)(payload)
             return
         count = (values.count_json if is_json else values.count_msgpack)(payload)
-        if self._upper_bound(len(payload), count, count) <= _budget():
+        if not self._has_json and (
+            self._must_fit(len(payload), count, count)
+            or self._must_fit(len(payload), count, _most_containers(payload, is_json))
+        ):
             return
-        if is_json:
-            containers = payload.count(b"{") + payload.count(b"[")
-        else:
-            containers = len(payload.translate(None, _NO_CONTAINERS))
-        if self._upper_bound(len(payload), count, containers) <= _budget():
-            return
-        untyped = (msgspec.json if is_json else msgspec.msgpack).decode(payload)
-        if self.count(untyped) > values.VALUES_MAX:
+        if self.count(_load(payload, is_json)) > values.VALUES_MAX:
             text = "objects, omitted fields and invalid values count by the memory that they take"
             raise values.BoundError(f"{values.too_many()}; {text}")
 
     def count(self, untyped: Any) -> int:
         """Return as how many values a message counts that was read without types."""
-        estimate = _Estimate(self._by_pydantic)
-        estimate.add(untyped, self._root, False, 1)
-        return -(-estimate.total // _VALUE)
+        total = _Estimate(self._by_pydantic, False).of(untyped, self._root)
+        if self._by_pydantic and total > _budget():
+            total = _Estimate(True, True).of(untyped, self._root)
+        return -(-total // VALUE)
 
-    def _upper_bound(self, length: int, count: int, containers: int) -> int:
-        made = count * self._most_for_value + containers * self._most_for_container
-        return made + self._most_copies * (2 * length + count * _PARSED)
+    def _must_fit(self, length: int, count: int, containers: int) -> bool:
+        """Return True if no message with so many bytes, values and containers exceeds the limit."""
+        most = count * self._most_for_value + containers * self._most_for_container
+        if self._by_pydantic:
+            errors = count * self._errors_for_value + containers * self._errors_for_container
+            path = 3 * PATH_STEP * self._depth + length * self._has_keys_in_paths
+            copies = self._errors_for_container * self._depth * (2 * length + count * PARSED)
+            most += self._repeats * (errors * (ERROR_OF_VALIDATOR + path) + copies)
+        return bool(most <= _budget())
 
 
 def _budget() -> int:
-    return values.VALUES_MAX * _VALUE
+    return values.VALUES_MAX * VALUE
 
 
-class _Costs:
-    """The bytes that each kind of value takes at one place, without its parts.
-
-    Attributes:
-        place: the place, with the types as which its registered classes are sent.
-        item: what each item adds to an array.
-        members, most_errors: of a union, Pydantic reports the errors of all members.
-        always_valid: the JSON types of the scalars that no validation refuses here.
-    """
-
-    def __init__(self, place: Place) -> None:
-        sent_as = [each.sent_as for each in filter(None, map(conversion_of, place.classes))]
-        self.place = place_of(*place.members, *sent_as) if sent_as else place
-        classes = self.place.classes
-        self.converted = _OTHER_OBJECT if sent_as or any(map(_is_other, classes)) else 0
-        self.scalar = self.converted or (_DECIMAL if Decimal in classes else _SCALAR)
-        is_set = any(issubclass(each, Set) for each in classes)
-        self.array = self.converted + (_DEQUE if deque in classes else _SET if is_set else _LIST)
-        self.item = _SET_ITEM if is_set else 0
-        self.members = max(1, len(set(map(id, place.members)) - {id(NoneType)}))
-        fields = (field for each in place.records.values() for field in each.fields.values())
-        self.most_errors = self.members + sum(each.required for each in fields)
-        self.takes_arrays = place.is_open or bool(self.place.items.members)
-        self.takes_maps = place.is_open or bool(self.place.keys.members)
-        plain = {each for each in place.members if isinstance(each, type)} & JSON_SCALARS
-        self.always_valid = (
-            JSON_SCALARS if place.is_open else plain | ({int} if float in plain else set())
-        )
-
-
-_costs_at = lru_cache(maxsize=KEPT_MAX)(_Costs)
-
-
-def _is_other(kind: type) -> bool:
-    """Return True for a class such as a path, a URL or an array of numpy."""
-    is_plain = kind in SCALARS or kind.__module__.partition(".")[0] in _PLAIN_PACKAGES
-    return not (is_plain or issubclass(kind, enum.Enum) or record_of(kind))
-
-
-def _size_of(record: Record) -> int:
-    """Return the bytes of an object without the values of its fields."""
-    if record.is_pydantic:
-        return _MODEL + _DICT * 2 * bool(getattr(record.kind, "__private_attributes__", ()))
-    if record.is_dict:
-        return _DICT * 2
-    return _OBJECT if record.kind.__dictoffset__ else _SLOTTED_OBJECT
-
-
-def _most_for(record: Record) -> int:
-    """Return the most bytes of an object, whichever of its fields are sent."""
-    sent = _MODEL_FIELD if record.is_pydantic else _ATTRIBUTE
-    return _size_of(record) + sum(max(sent, each) for each in _defaults_of(record).values())
-
-
-@lru_cache(maxsize=KEPT_MAX)
-def _defaults_of(record: Record) -> dict[Field, int]:
-    """Return the bytes that each field takes if it is not sent."""
-    return {field: _default_size(record, field, place, 4) for field, place in places_in(record)}
-
-
-def _default_size(record: Record, field: Field, place: Place, depth: int) -> int:
-    if field.required or record.is_dict:
-        return 0
-    # Pydantic copies a default that has no hash for each object.
-    if field.factory is None and (isinstance(field.default, Hashable) or not record.is_pydantic):
-        return _VALUE
-    items = len(field.default) if isinstance(field.default, Sized) else 0
-    sizes = [_costs_at(place).array + _SCALAR + items * _VALUE]
-    for inner in place.records.values() if depth else ():
-        defaults = (_default_size(inner, *each, depth - 1) for each in places_in(inner))
-        sizes.append(_size_of(inner) + sum(defaults))
-    return max(_VALUE, *sizes)
+def _most_containers(payload: bytes, is_json: bool) -> int:
+    if is_json:
+        return payload.count(b"{") + payload.count(b"[")
+    return len(payload.translate(None, _NO_CONTAINERS))
 
 
 def _depth_of(place: Place, known: dict[Record, int]) -> int:
@@ -189,120 +126,229 @@ def _depth_of(place: Place, known: dict[Record, int]) -> int:
     return max(map(known.__getitem__, inner), default=1)
 
 
+def _load(payload: bytes, is_json: bool) -> Any:
+    """Read a message without types.
+
+    Raises:
+        BoundError: it repeats a key. A reader with types would build each of that key's values.
+        msgspec.DecodeError: it is malformed.
+    """
+    try:
+        if is_json:
+            return json.loads(payload, object_pairs_hook=_map_of)
+        return msgpack.unpackb(payload, object_pairs_hook=_map_of, strict_map_key=False)
+    except values.BoundError:
+        raise
+    except msgpack.StackError:
+        raise RecursionError from None
+    except (ValueError, msgpack.UnpackException) as exc:
+        raise msgspec.DecodeError(str(exc) or type(exc).__name__) from None
+
+
+def _map_of(given: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
+    pairs = list(given)
+    try:
+        found = dict(pairs)
+    except TypeError:  # a key is an array
+        found = {repr(key) if isinstance(key, list | dict) else key: each for key, each in pairs}
+    if len(found) < len(pairs) and len(found) + bool(names_in_mark(pairs)) < len(pairs):
+        raise values.BoundError("a map has the same key twice")
+    return found
+
+
+class _Path(NamedTuple):
+    """The way to a value.
+
+    Attributes:
+        size: what it adds to each error.
+        repeats: how often Pydantic takes it, since it tries each member of a union.
+    """
+
+    size: int = 0
+    repeats: int = 1
+
+    def step(self, key: Any = "", repeats: int = 1) -> _Path:
+        """Return the way to a part of the value."""
+        size = PATH_STEP + (4 * len(key) if isinstance(key, str) else 0)
+        return _Path(self.size + size, self.repeats * repeats)
+
+    def errors(self, count: int, size: int) -> int:
+        """Return the bytes of so many errors. The unions on the way add errors of their own."""
+        return count * (size + self.size) * (3 * self.repeats - 2)
+
+
+_Column = tuple[list[Any], Place, Field | None, _Path]
+"""All values at one place, that place, the field whose values they are, and the way to them."""
+
+
 class _Estimate:
-    """Adds up the bytes of one message, and stops soon after they are above the limit."""
+    """Adds up the bytes of one message, and stops soon after they are above the limit.
 
-    def __init__(self, by_pydantic: bool) -> None:
-        self.total = 0
+    It takes all values of a place at a time, which leaves most of the work to loops in C.
+
+    Args:
+        validates: find out whether a scalar with constraints is valid, which is slow. Otherwise it
+            counts as an error.
+    """
+
+    def __init__(self, by_pydantic: bool, validates: bool) -> None:
         self._by_pydantic = by_pydantic
-        self._budget = _budget()
+        self._validates = validates
+        self._total = 0
 
-    def add(self, value: Any, place: Place, has_rules: bool, tries: int) -> None:
-        """Add a value.
-
-        Args:
-            has_rules: constraints or validators may refuse it although it has the right type.
-            tries: how many members of the unions around it may report it as an error.
-        """
-        left = [iter([(value, place, has_rules, tries)])]
-        while left and self.total <= self._budget:
-            if (found := next(left[-1], None)) is None:
+    def of(self, message: Any, root: Place) -> int:
+        """Return the bytes."""
+        left: list[Iterator[_Column]] = [self._add([message], root, None, _Path())]
+        while left and self._total <= _budget():
+            if (column := next(left[-1], None)) is None:
                 left.pop()
-            elif type(found[0]) is dict or type(found[0]) is list:
-                left.append(self._container(*found))
             else:
-                self.total += self._scalar(type(found[0]), *found[1:])
+                left.append(self._add(*column))
+        return self._total
 
-    def _scalar(self, kind: type, place: Place, has_rules: bool, tries: int) -> int:
-        costs = _costs_at(place)
-        if not self._by_pydantic:
-            return costs.scalar
-        if has_rules or place.is_annotated:
-            return max(costs.scalar, _ERROR_OF_VALIDATOR * costs.members)
-        if kind in costs.always_valid:
-            return costs.scalar + _PARSED
-        may_be_valid = kind is str and not place.classes <= {*place.records, int, float, bool}
-        return max(costs.scalar, _ERROR * (1 if may_be_valid else costs.members * tries))
-
-    def _container(self, value: Any, place: Place, has_rules: bool, tries: int) -> Iterator[Any]:
-        """Add a map or an array itself, and yield the arguments of `add` for its parts."""
-        costs, is_map = _costs_at(place), type(value) is dict
-        place = costs.place
-        records = place.records_for_data(value if is_map else {}) if place.records else []
-        records = [each for each in records if each.is_array != is_map or each.is_root_model]
-        tries = max(tries, costs.members)
-        if records:
-            self.total += costs.converted
-            yield from self._object(value, records, costs, tries)
-        elif not (costs.takes_maps if is_map else costs.takes_arrays) and self._by_pydantic:
-            self._add_errors(costs.most_errors if is_map else tries, value)
-            # A validator may still find models in it.
-            yield from ((each, place, False, 1) for each in (value.values() if is_map else value))
-        elif is_map:
-            key = self._scalar(str, place.keys, False, 1) - _SCALAR
-            self.total += costs.converted + _DICT + len(value) * (_DICT_ENTRY + key)
-            yield from ((each, place.entries, False, tries) for each in value.values())
-        else:
-            self.total += costs.array + len(value) * costs.item + _PARSED * self._by_pydantic
-            kinds = set(map(type, value))
-            if kinds.isdisjoint((dict, list)):
-                sizes = (self._scalar(each, place.items, False, tries) for each in kinds)
-                self.total += len(value) * max(sizes, default=0)
+    def _add(
+        self, column: list[Any], place: Place, field: Field | None, path: _Path
+    ) -> Iterator[_Column]:
+        """Add values without their parts, and yield the columns of those parts."""
+        costs, kinds = costs_at(place), set(map(type, column))
+        if costs.members > 1:
+            path = path.step(repeats=1 if field and field.is_tagged else costs.repeats)
+        for kind in kinds:
+            alike: Any = column if len(kinds) == 1 else [v for v in column if type(v) is kind]
+            if kind is dict or kind is list:
+                for record, group in _by_record(alike, costs.place).items():
+                    if record is None:
+                        yield from self._add_containers(group, costs, path)
+                    else:
+                        yield from self._add_objects(group, record, costs, path.step())
+            elif costs.is_json and kind is str:
+                yield from self._add_texts_of_json(alike, place, path)
             else:
-                yield from ((v, place.at(n, False), False, tries) for n, v in enumerate(value))
+                self._add_scalars(alike, costs, field, path)
 
-    def _object(
-        self, value: Any, records: list[Record], costs: _Costs, tries: int
-    ) -> Iterator[Any]:
-        """Add a value as the class that it fits, and of several such classes as the largest."""
-        record = records[0]
-        if len(records) > 1:
-            record = min(records, key=lambda r: (_count_missing(r, value), -_most_for(r)))
-        given = _given(record, value)
-        self.total += _size_of(record)
-        defaults = _defaults_of(record)
-        for field, place in places_in(record):
-            if field in given:
-                self.total += _MODEL_FIELD if record.is_pydantic else _ATTRIBUTE
-                yield given[field], place, field.has_rules, tries
-            else:
-                self.total += defaults[field]
+    def _add_scalars(
+        self, column: list[Any], costs: PlaceCosts, field: Field | None, path: _Path
+    ) -> None:
+        self._total += len(column) * (costs.scalar + PARSED * self._by_pydantic)
         if not self._by_pydantic:
             return
-        if len(given) < len(record.fields) and (missing := _count_missing(record, value)):
-            self._add_errors(missing if costs.members == 1 else costs.most_errors, value)
-        if type(value) is dict and len(given) < len(value) and not record.is_root_model:
-            known = set(map(id, given.values()))
-            is_error = record.config.get("extra") == "forbid"
-            self.total += (len(value) - len(given)) * (_ERROR if is_error else _DICT_ENTRY)
-            yield from ((v, ANYWHERE, False, 1) for v in value.values() if id(v) not in known)
+        if field and field.has_validator:  # it cannot be tried without its model
+            self._total += len(column) * ERROR_OF_VALIDATOR
+        if type(column[0]) in costs.always_valid:
+            return
+        size = ERROR_OF_VALIDATOR if costs.place.marks else ERROR
+        if not self._validates:
+            copied = sum(map(len, column)) // len(column) if type(column[0]) is str else 0
+            self._total += path.errors(len(column) * costs.members, size + copied)
+            return
+        for each in column:
+            if self._total <= _budget() and not costs.accepts(each):
+                copied = len(each) if type(each) is str else 0
+                self._total += path.errors(costs.members, size + copied)
 
-    def _add_errors(self, count: int, value: Any) -> None:
-        size, left = _ERROR, [value]
+    def _add_texts_of_json(self, texts: list[str], place: Place, path: _Path) -> Iterator[_Column]:
+        inner = place_of(*place.members)
+        for text in texts:
+            values.check_json(encoded := text.encode(errors="replace"))
+            try:
+                yield (
+                    [_load(encoded, True)],
+                    ANYWHERE if inner.has_mark("Json") else inner,
+                    None,
+                    path,
+                )
+            except msgspec.DecodeError:
+                self._total += path.errors(1, ERROR + len(encoded))
+
+    def _add_containers(
+        self, column: list[Any], costs: PlaceCosts, path: _Path
+    ) -> Iterator[_Column]:
+        place, is_map = costs.place, type(column[0]) is dict
+        parts = list(chain.from_iterable(map(dict.values, column) if is_map else column))
+        if self._by_pydantic and not (costs.takes_maps if is_map else costs.takes_arrays):
+            self._add_errors(costs.most_errors if is_map else costs.members, column, path)
+            yield parts, place, None, path.step()  # a validator may still find models in it
+        elif is_map:
+            self._total += len(column) * (costs.converted + DICT) + len(parts) * DICT_ENTRY
+            keys = list(chain.from_iterable(column))
+            yield parts, place.entries, None, path.step(max(map(str, keys), key=len, default=""))
+            if place.keys.hints not in ((str,), (Any,)):
+                yield keys, place.keys, None, path.step()
+        else:
+            self._total += len(column) * (costs.array + PARSED * self._by_pydantic)
+            self._total += len(parts) * costs.item
+            yield parts, place.items, None, path.step()
+
+    def _add_objects(
+        self, column: list[Any], record: Record, costs: PlaceCosts, path: _Path
+    ) -> Iterator[_Column]:
+        own, known = costs_of(record), 0
+        self._total += len(column) * (costs.converted + own.empty)
+        for field, place in places_in(record):
+            given, without = _given(column, record, field)
+            known += len(given)
+            self._total += len(given) * own.field + len(without) * own.defaults[field]
+            if without and field.required and self._by_pydantic:
+                self._add_errors(1 if costs.members == 1 else costs.most_errors, without, path)
+            yield given, place, field, path
+        is_map = type(column[0]) is dict and not record.is_root_model
+        if self._by_pydantic and is_map and known < sum(map(len, column)):
+            keys = {each.read_path for each in record.fields.values()}
+            others = [part for each in column for key, part in each.items() if (key,) not in keys]
+            size = path.errors(1, ERROR) if record.config.get("extra") == "forbid" else DICT_ENTRY
+            self._total += len(others) * size
+            yield others, ANYWHERE, None, path
+
+    def _add_errors(self, count: int, column: list[Any], path: _Path) -> None:
+        """Add so many errors for each of these values."""
+        copied, left = 0, list(column)
         for each in left:
-            size += _PARSED + (len(each.encode()) * 3 // 2 if isinstance(each, str) else 0)
-            if isinstance(each, dict | list):
+            copied += PARSED
+            if isinstance(each, str):
+                copied += len(each.encode(errors="replace")) * 3 // 2
+            elif isinstance(each, dict | list):
                 left += each
                 left += each.values() if isinstance(each, dict) else ()
-        self.total += count * size
+        self._total += path.errors(count * len(column), ERROR + copied // len(column))
 
 
-def _given(record: Record, value: Any) -> dict[Field, Any]:
-    """Return the fields of a record that a received map or array has."""
-    fields = record.fields.values()
+def _by_record(column: list[Any], place: Place) -> dict[Record | None, list[Any]]:
+    """Group maps or arrays by the class that they fit, and of several by the largest."""
+    is_map = type(column[0]) is dict
+    possible = [r for r in place.records.values() if r.is_array != is_map or r.is_root_model]
+    has_container = bool((place.keys if is_map else place.items).members) and len(place.members) > 1
+    if len(possible) + has_container < 2:
+        return {next(iter(possible), None): column}
+    groups: dict[Record | None, list[Any]] = {}
+    for value in column:
+        fitting = [r for r in place.records_for_data(value if is_map else {}) if r in possible]
+        if len(fitting) > 1 or has_container:
+            missing = {each: _count_missing(value, each) for each in fitting}
+            fitting.sort(key=lambda each: (missing[each], -costs_of(each).most))
+            if has_container and all(missing.values()):
+                fitting = []
+        groups.setdefault(next(iter(fitting), None), []).append(value)
+    return groups
+
+
+def _given(column: list[Any], record: Record, field: Field) -> tuple[list[Any], list[Any]]:
+    """Return a field's values in received maps or arrays, and those of them that lack it."""
     if record.is_root_model:
-        return dict.fromkeys(fields, value)
+        return column, []
+    paths: Any = (*field.read_paths, (field.key,))
     if record.is_array:
-        return dict(zip(fields, value[bool(record.tag) :], strict=False))
-    given = {}
-    for field in fields:
-        for path in (*field.read_paths, (field.key,)):
-            if (part := found_at(value, path, NODEFAULT)) is not NODEFAULT:
-                given[field] = part
-                break
-    return given
+        paths = [(list(record.fields).index(field.name) + bool(record.tag),)]
+    if len(paths[0]) == 1:
+        with contextlib.suppress(LookupError):
+            return list(map(itemgetter(paths[0][0]), column)), []
+    given: list[Any] = []
+    for path in dict.fromkeys(paths):
+        found = [found_at(each, path, NODEFAULT) for each in column]
+        given += (each for each in found if each is not NODEFAULT)
+        column = [each for each, part in zip(column, found, strict=True) if part is NODEFAULT]
+    return given, column
 
 
-def _count_missing(record: Record, value: Any) -> int:
-    given = _given(record, value)
-    return sum(each.required and each not in given for each in record.fields.values())
+def _count_missing(value: Any, record: Record) -> int:
+    required = (each for each in record.fields.values() if each.required)
+    return sum(len(_given([value], record, each)[1]) for each in required)

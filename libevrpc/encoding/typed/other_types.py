@@ -185,16 +185,3 @@ def is_table(value: Any) -> bool:
 def read_extension(code: int, data: memoryview) -> Any:
     """Return the value of one of msgpack's extensions; an `ext_hook`."""
     return bytearray(data) if code == ARRAY_DATA else Ext(code, bytes(data))
-
-
-def read(hint: Any, value: Any) -> Any:
-    """Return a received value as an `object` or as an array of numpy; a `dec_hook`.
-
-    Raises:
-        ValueError: it does not fit.
-    """
-    if hint is object:
-        return value
-    from libevrpc.encoding.typed import arrays
-
-    return arrays.read(hint, value)

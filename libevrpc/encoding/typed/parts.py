@@ -8,6 +8,7 @@ from types import NoneType
 from typing import Annotated, Any, Final, Literal, TypeVar, get_args, get_origin
 
 from libevrpc.encoding.hints import UNIONS, bare, one_layer_less
+from libevrpc.encoding.typed.other_types import is_model
 from libevrpc.encoding.typed.own_types import conversion_of
 from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, record_of
 
@@ -54,7 +55,7 @@ class Place:
 
     Attributes:
         members: the hints without `Annotated`, aliases and unions.
-        is_annotated: a member was `Annotated`, so it may have constraints.
+        marks: the further arguments of each `Annotated` among the hints.
         classes: of the members, without type arguments.
         is_open: the place takes any value.
         records: the members that are sent as their fields, by class.
@@ -62,10 +63,11 @@ class Place:
 
     def __init__(self, hints: tuple[Any, ...]) -> None:
         self.members: list[Any] = []
-        self.is_annotated = False
+        self.hints = hints
+        self.marks: list[Any] = []
         left = list(hints)
         for each in left:
-            self.is_annotated |= get_origin(each) is Annotated
+            self.marks += get_args(each)[1:] if get_origin(each) is Annotated else ()
             if (inner := one_layer_less(each)) is not each:
                 left.append(inner)
             elif get_origin(each) in UNIONS:
@@ -100,6 +102,38 @@ class Place:
         """Return the place of one item of an array, or of one value of a map."""
         own, others = self._in_maps if in_map else self._in_arrays
         return own.get(key, others)
+
+    def of_key(self, key: Any) -> Place:
+        """Return the place of a value in a dict, which may stand for an object."""
+        return self._fields.get(key) or self.at(key, True)
+
+    def has_mark(self, name: str) -> bool:
+        """Return True if it is annotated with the class of Pydantic that has this name."""
+        classes = (*self.classes, *(m if isinstance(m, type) else type(m) for m in self.marks))
+        return any(each.__name__ == name and "pydantic" in each.__module__ for each in classes)
+
+    @cached_property
+    def takes_only_models(self) -> bool:
+        """Whether its members are models or None, and no validator converts other values."""
+        is_converted = any(hasattr(each, "func") for each in self.marks)
+        return (
+            bool(self.records)
+            and not is_converted
+            and all(map(is_model, self.classes - {NoneType}))
+        )
+
+    @cached_property
+    def is_ambiguous(self) -> bool:
+        """Whether it has several members, unless all are classes with a `Literal` field."""
+        tagged = {record.kind for record, tags in self._tags if tags}
+        members = [each for each in self.members if each is not NoneType]
+        return len(members) > 1 and not self.classes - {NoneType} <= tagged
+
+    @cached_property
+    def _fields(self) -> dict[Any, Place]:
+        fields = (each for record in self.records.values() for each in places_in(record))
+        own = [(field.read_path[0], hint) for field, place in fields for hint in place.hints]
+        return _places(own, [])[0]
 
     @cached_property
     def items(self) -> Place:
@@ -163,7 +197,7 @@ def _places(own: list[tuple[Any, Any]], others: list[Any]) -> tuple[dict[Any, Pl
 
 
 def _joined(places: list[Place]) -> Place:
-    return place_of(*(member for place in places for member in place.members))
+    return place_of(*(hint for place in places for hint in place.hints))
 
 
 def _classes_of(hint: Any) -> Iterable[type]:
@@ -201,4 +235,7 @@ ANYWHERE: Final = place_of(Any)
 @lru_cache(maxsize=KEPT_MAX)
 def places_in(record: Record) -> list[tuple[Field, Place]]:
     """Return each field of a record with its place."""
-    return [(each, place_of(each.hint)) for each in record.fields.values()]
+    return [
+        (each, place_of(Annotated[each.hint, *each.marks] if each.marks else each.hint))
+        for each in record.fields.values()
+    ]

@@ -6,7 +6,7 @@ import contextlib
 import copy
 import enum
 import inspect
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
 from itertools import chain, count
 from operator import attrgetter
@@ -43,9 +43,10 @@ class RecordForm(Form):
         fields: those of the record without the tag. The builder adds their forms to `parts`.
     """
 
-    def __init__(self, record: Record, tag: tuple[str, Any] | None = None) -> None:
+    def __init__(self, record: Record, tag: tuple[str, Any] | None, is_for_results: bool) -> None:
         super().__init__(record.hint)
         self.record = record
+        self.is_for_results = is_for_results
         self.is_native = tag is None
         self._tag = tag or record.tag
         self.fields = [each for each in record.fields.values() if not tag or each.key != tag[0]]
@@ -135,7 +136,7 @@ class RecordForm(Form):
         kinds = set(map(type, values))
         if kinds == {dict}:
             return self._are_dicts_ready(values)
-        if kinds != self.classes:
+        if kinds != self.classes and not self._are_subclasses_ready(kinds, values):
             return False
         try:
             if self.held_by_class and not all(map(self.held_by_class.issubset, map(vars, values))):
@@ -146,6 +147,16 @@ class RecordForm(Form):
         except (AttributeError, TypeError):
             return False
         return not self.needs_writing
+
+    def _are_subclasses_ready(self, kinds: set[type], values: list[Any]) -> bool:
+        """Return True if they hold all fields. The validation of a result drops their others."""
+        names = frozenset(self.record.fields)
+        if not (self.is_for_results and self.record.has_attributes):
+            return False
+        for kind in kinds:
+            if not (issubclass(kind, self.record.kind) and kind.__dictoffset__):
+                return False
+        return all(map(names.issubset, map(vars, values)))
 
     def _are_dicts_ready(self, values: list[Any]) -> bool:
         if self.record.has_post_init or self.record.is_array or self._tag:
@@ -173,7 +184,11 @@ class RecordForm(Form):
         if how.is_result and record.has_post_init:
             value = self.complete(value)
         if (given := self._given(value, how)) is None:
+            if type(value) not in SCALARS and not isinstance(value, Collection):
+                raise self._unexpected(value)
             return write_untyped(value, how)  # the validation names what it is instead
+        if self._is_flat and JSON_SCALARS.issuperset(map(type, given.values())):
+            return self._constant_defaults | given if how.is_result else given
         if not (self.is_native or how.in_instance) and record.has_attributes:
             how = how._replace(in_instance=isinstance(value, record.kind))
         written = {self._tag[0]: given.pop(self._tag[0], self._tag[1])} if self._tag else {}
@@ -188,6 +203,22 @@ class RecordForm(Form):
         if given and (record.forbids_unknown or not how.is_result):  # the validation decides
             written |= write_untyped(given, how)
         return list(written.values()) if record.is_array else written
+
+    @cached_property
+    def _is_flat(self) -> bool:
+        """Whether scalars in all its fields need no work."""
+        has_defaults = self._keys_with_defaults == self._constant_defaults.keys()
+        is_usual = self.is_native and self.record.has_attributes and not self.unfit_defaults
+        return is_usual and has_defaults
+
+    @cached_property
+    def _constant_defaults(self) -> dict[str, Any]:
+        return {
+            each.key: each.default for each in self.fields if type(each.default) in JSON_SCALARS
+        }
+
+    def _unexpected(self, value: Any) -> UnfitError:
+        return UnfitError(f"Expected `{shown(self.hint)}`, got `{type(value).__name__}`")
 
     def _leaves_out(self, field: Field, value: Any) -> bool:
         if value is field.default and field in self.unfit_defaults and not self.record.is_array:
@@ -236,7 +267,7 @@ class RecordForm(Form):
         if not self.record.is_dict and isinstance(value, self.record.kind):
             return value
         if (given := self._given(value, Writing(Purpose.RESULT, False))) is None:
-            raise UnfitError(f"Expected `{shown(self.hint)}`, got `{type(value).__name__}`")
+            raise self._unexpected(value)
         values = dict(self._tag_values)
         for field, form in zip(self.fields, self.parts, strict=True):
             if (part := given.get(field.key, UNSET)) is not UNSET:

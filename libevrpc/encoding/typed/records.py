@@ -38,8 +38,12 @@ class Field:
         name: of the attribute.
         key: under which the class writes it.
         read_paths: where a class of Pydantic looks for it, in order.
-        is_compared: False for a dataclass's field with `compare=False`.
-        has_rules: it has constraints or validators of Pydantic, which `hint` does not show.
+        is_compared: False for a dataclass's field with `compare=False` or `init=False`, which
+            `__post_init__` may set anew.
+        marks: what Pydantic has taken out of its `Annotated` and its `Field(...)`.
+        has_validator: a method of its model validates it.
+        serializers: the marks and the methods of its model that write it.
+        is_tagged: its union has a `discriminator`.
     """
 
     name: str
@@ -50,7 +54,16 @@ class Field:
     factory: Any = None
     read_paths: tuple[KeyPath, ...] = ()
     is_compared: bool = True
-    has_rules: bool = False
+    marks: tuple[Any, ...] = ()
+    has_validator: bool = False
+    serializers: tuple[Any, ...] = ()
+    is_excluded: bool = False
+    is_tagged: bool = False
+
+    @property
+    def has_rules(self) -> bool:
+        """Whether Pydantic has constraints or validators for it that `hint` does not show."""
+        return self.has_validator or any(each not in self.serializers for each in self.marks)
 
     @property
     def read_path(self) -> KeyPath:
@@ -125,6 +138,12 @@ class Record:
         return {name: each.info for name, each in found.items()}
 
     @property
+    def looks_at_input(self) -> bool:
+        """Whether a validator of the whole model sees the input before its fields are read."""
+        found = self.kind.__pydantic_decorators__.model_validators if self.is_pydantic else {}
+        return any(each.info.mode != "after" for each in found.values())
+
+    @property
     def reads_its_keys(self) -> bool:
         """Whether it reads each field from the key under which it writes that field."""
         return all(each.read_path == (each.key,) for each in self.fields.values())
@@ -173,7 +192,12 @@ class Record:
         validators = self.kind.__pydantic_decorators__.field_validators.values()
         validated = {name for each in validators for name in each.info.fields}
         for name, each in pydantic_fields(self.kind).items():
-            rules = [m for m in each.metadata if not type(m).__name__.endswith("Serializer")]
+            serializers = [m for m in each.metadata if type(m).__name__.endswith("Serializer")]
+            serializers += (
+                getattr(method.func, "__func__", method.func)
+                for method in self.kind.__pydantic_decorators__.field_serializers.values()
+                if not {name, "*"}.isdisjoint(method.info.fields)
+            )
             has_constant = not each.is_required() and each.default_factory is None
             yield Field(
                 name,
@@ -183,7 +207,11 @@ class Record:
                 each.default if has_constant else NODEFAULT,
                 each.default_factory,
                 _read_paths(name, each.validation_alias, self.config),
-                has_rules=bool(rules or validated & {name, "*"}),
+                marks=tuple(each.metadata),
+                has_validator=not validated.isdisjoint({name, "*"}),
+                serializers=tuple(serializers),
+                is_excluded=bool(each.exclude),
+                is_tagged=each.discriminator is not None,
             )
 
     def _struct_fields(self) -> Iterator[Field]:
@@ -214,7 +242,13 @@ class Record:
             required = default is NODEFAULT and factory is None
             hint = _unqualified(hints[each.name])
             yield Field(
-                each.name, each.name, hint, required, default, factory, is_compared=each.compare
+                each.name,
+                each.name,
+                hint,
+                required,
+                default,
+                factory,
+                is_compared=each.compare and each.init,
             )
 
     def _tuple_fields(self) -> Iterator[Field]:
@@ -233,7 +267,15 @@ class Record:
             required = each.default is NOTHING
             factory = getattr(each.default, "factory", None)
             default = NODEFAULT if required or factory else each.default
-            yield Field(each.name, each.name, hint, required, default, factory, is_compared=each.eq)
+            yield Field(
+                each.name,
+                each.name,
+                hint,
+                required,
+                default,
+                factory,
+                is_compared=each.eq and each.init,
+            )
 
     def _hints(self, names: list[str]) -> dict[str, Any]:
         """Return the annotations of these fields, with their type variables filled in."""
@@ -354,16 +396,25 @@ def held(value: Any, name: str, otherwise: Any) -> Any:
     return getattr(value, name, otherwise)
 
 
+def objects_in(value: Any) -> Iterator[Any]:
+    """Yield a value, and once each part of it that is no built-in scalar."""
+    left, seen = [value], {id(value)}
+    for each in left:
+        yield each
+        parts: Any = ()
+        if isinstance(each, list | tuple | set | frozenset | deque):
+            parts = each
+        elif isinstance(each, Mapping):
+            parts = [*each, *each.values()]
+        elif record := record_of(type(each)):
+            parts = [held(each, name, None) for name in record.fields]
+            parts.append(getattr(each, "model_extra", None))
+        for part in parts:
+            if type(part) not in SCALARS and id(part) not in seen:
+                seen.add(id(part))
+                left.append(part)
+
+
 def holds(value: Any, test: Callable[[Any], bool]) -> bool:
-    """Return True if a value, or any part of it that is no built-in scalar, passes a test."""
-    if test(value):
-        return True
-    parts: Any = ()
-    if isinstance(value, Mapping):
-        parts = [*value, *value.values()]
-    elif isinstance(value, list | tuple | set | frozenset | deque):
-        parts = value
-    elif record := record_of(type(value)):
-        parts = [held(value, name, None) for name in record.fields]
-        parts.append(getattr(value, "model_extra", None))
-    return any(holds(each, test) for each in parts if type(each) not in SCALARS)
+    """Return True if one of the `objects_in` a value passes a test."""
+    return any(map(test, objects_in(value)))

@@ -21,7 +21,7 @@ from libevrpc.encoding.typed.other_types import (
     is_model,
     simplified,
 )
-from libevrpc.encoding.typed.own_types import conversion_for
+from libevrpc.encoding.typed.own_types import REGISTERED, conversion_for
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
 from libevrpc.encoding.typed.records import Record, record_of
 from libevrpc.encoding.typed.writing import Purpose, Writing, Written
@@ -43,16 +43,29 @@ def are_ready(values: list[Any]) -> bool:
             return False
         if kinds <= TIMES:
             return True
-        if not kinds - TIMES <= _CONTAINERS:
-            return False
+        for kind in kinds - TIMES - _CONTAINERS:
+            if (
+                fields := _plain_dataclass_fields(kind)
+            ) is None or REGISTERED.keys() & kind.__mro__:
+                return False
+            if not all(vars(each).keys() == fields for each in values if type(each) is kind):
+                return False
+            values = [vars(each) if type(each) is kind else each for each in values]
         # Each container counts once, or one that contains itself would multiply at each level.
         containers = {id(each): each for each in values if type(each) in _CONTAINERS}.values()
         maps = [each for each in containers if type(each) is dict]
-        if not {str}.issuperset(map(type, chain.from_iterable(maps))):
+        if set(map(type, chain.from_iterable(maps))) not in (set(), {str}, {int}):
             return False
         arrays = [each for each in containers if type(each) is not dict]
         values = list(chain.from_iterable([*map(dict.values, maps), *arrays]))
     return False
+
+
+def _plain_dataclass_fields(kind: type) -> Any:
+    """Return the names of the fields of a dataclass whose objects have a `__dict__`; else None."""
+    record = record_of(kind)
+    is_plain = record and record.has_attributes and hasattr(kind, "__dataclass_fields__")
+    return record.fields.keys() if record and is_plain and kind.__dictoffset__ else None
 
 
 def write_untyped(value: Any, how: Writing) -> Any:
@@ -80,7 +93,7 @@ def write_untyped(value: Any, how: Writing) -> Any:
                 raise error.within(key) from None
     if kind is not dict:
         return kind(written)  # a tuple may be a key
-    if {str}.issuperset(map(type, value)):
+    if set(map(type, value)) in (set(), {str}, {int}):
         return written
     return with_keys([write_untyped(each, how) for each in value], list(written.values()), how)
 

@@ -156,7 +156,9 @@ def _nature_of(kind: Any) -> _Nature:
         return _Nature.COLLECTION
     if kind is SimpleNamespace or any(hasattr(kind, mark) for mark in _RECORD_MARKS):
         return _Nature.ATTRIBUTES
-    if hasattr(kind, "__next__") or (hasattr(kind, "__iter__") and not hasattr(kind, "__len__")):
+    # A query reads its rows anew each time. A class with equality, such as a network, is a value.
+    is_value = hasattr(kind, "__len__") or kind.__eq__ is not object.__eq__
+    if hasattr(kind, "__next__") or (hasattr(kind, "__iter__") and not is_value):
         return _Nature.ITERATOR
     is_native = any(inspect.isbuiltin(vars(each).get("__new__")) for each in kind.__mro__[:-1])
     if not is_native and (kind.__dictoffset__ or _slots_of(kind)):

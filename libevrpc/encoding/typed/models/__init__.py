@@ -1,1 +1,1 @@
-"""Reads and writes values with Pydantic. Imported only where a hint or a value needs it."""
+"""Reads and writes values with Pydantic, which is loaded only if a hint or a value needs it."""

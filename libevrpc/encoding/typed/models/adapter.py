@@ -142,7 +142,7 @@ def write_by_class(value: Any, how: Writing) -> Written:
     """Return an instance of one of Pydantic's classes in JSON's types, where no hint names it."""
     adapter = adapter_of(type(value))
     if how.is_result:
-        return Written(adapter.results.write_unchecked(value, how.purpose is Purpose.RESULT))
+        return Written(adapter.results.write_unchecked(value, how))
     if how.purpose is Purpose.BY_NAME:
         return adapter.write(value, how)
     return Written(ArgumentWriter().write(value, ANYWHERE))

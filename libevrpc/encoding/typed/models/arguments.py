@@ -17,8 +17,9 @@ from typing import Any
 
 from pydantic import PydanticUserError
 
+from libevrpc import compat
 from libevrpc.encoding.typed.comparison import Comparison
-from libevrpc.encoding.typed.models.instances import is_complete
+from libevrpc.encoding.typed.models.instances import is_complete, load_fields
 from libevrpc.encoding.typed.models.schemas import (
     BINARY_BYTES,
     InvalidError,
@@ -28,6 +29,7 @@ from libevrpc.encoding.typed.models.schemas import (
     schema_of,
     to_json,
 )
+from libevrpc.encoding.typed.models.subclasses import sends_subclasses
 from libevrpc.encoding.typed.models.unset import marked
 from libevrpc.encoding.typed.other_types import (
     JSON_SCALARS,
@@ -35,6 +37,8 @@ from libevrpc.encoding.typed.other_types import (
     TIMES,
     in_whole_minutes,
     is_array_value,
+    is_model,
+    is_pydantic_class,
     is_secret,
     pydantic_fields,
     simplified,
@@ -42,10 +46,20 @@ from libevrpc.encoding.typed.other_types import (
 from libevrpc.encoding.typed.own_types import conversion_for
 from libevrpc.encoding.typed.parts import ANYWHERE, Place, literals_of, place_of, places_in
 from libevrpc.encoding.typed.problems import UnfitError, at, unsendable
-from libevrpc.encoding.typed.records import KEPT_MAX, Field, Record, held, holds, put, record_of
+from libevrpc.encoding.typed.records import (
+    KEPT_MAX,
+    Field,
+    Record,
+    held,
+    holds,
+    put,
+    record_of,
+)
+from libevrpc.errors import with_article
 
 _ARRAYS = (list, tuple, set, frozenset, deque)
 _ABSENT = object()
+_NOT_READ_AGAIN = "a validator fails on its own result; pass a dict in place of the model"
 _EXACT = Comparison()
 _OF_OBJECTS = Comparison(validated=False)
 
@@ -83,43 +97,53 @@ class ArgumentWriter:
     Args:
         by_name: the receiver's annotation is not known, and may be a base class or `Any`.
         keeps_masks: a secret is revealed only where it is read as a secret again.
+
+    Attributes:
+        iterated: each iterator that it has read, with its items, by its id.
     """
 
     def __init__(self, *, by_name: bool = False, keeps_masks: bool = False) -> None:
         self._by_name = by_name
         self._keeps_masks = keeps_masks
         self._attempt = _Attempt()
-        self._iterated: dict[int, tuple[Any, list[Any]]] = {}
+        self.iterated: dict[int, tuple[Any, list[Any]]] = {}
 
     def verified(self, value: Any, schema: Schema) -> Any:
         """Return the value in JSON's types, in a form from which the schema reads it unchanged."""
-        if _is_json(value):  # only the receiver validates it
+        if _is_json(value) and not schema.is_ambiguous:  # only the receiver validates it
             return value
         is_usual = schema.is_reversible and not self._by_name
         if is_usual and is_complete(value, schema.place, as_argument=True):
             with contextlib.suppress(TypeError, ValueError):  # a part has another type
                 return schema.dump_strictly(value, exclude_unset=True)
+        is_exact = schema.is_reversible and is_complete(value, schema.place)
         errors: list[UnfitError] = []
         changed: list[UnfitError] = []
-        invalid, validated_anew = [], []
+        unverified, validated_anew = [], []
         for plain in self._candidates(value, schema, errors):
             try:
                 read = schema.read(to_json(plain))
-                if _EXACT.difference(value, read, schema.place) is None:
+                if is_exact or _EXACT.difference(value, read, schema.place) is None:
                     return plain
                 difference = _OF_OBJECTS.difference(value, read, schema.place)
-            except Exception:  # noqa: BLE001 - a validator may raise anything
-                invalid.append(plain)
+            except Exception as exc:  # noqa: BLE001 - a validator may raise anything
+                if isinstance(exc, AttributeError | TypeError) and not _is_json(value):
+                    errors.append(UnfitError(f"{_NOT_READ_AGAIN} ({type(exc).__name__}: {exc})"))
+                unverified.append(plain)
                 continue
             if difference:
                 changed.append(difference)
+                unverified.append(plain)
             else:
                 validated_anew.append(plain)
+        # The second candidate is that of a search, which leaves only unavoidable differences.
         if validated_anew:
-            return validated_anew[0]
+            return (validated_anew[1:] or validated_anew)[0]
+        if unverified and compat.like_0_2():
+            return unverified[0]
         if changed or errors:
-            raise (changed[1:] or errors or changed)[0]  # a search leaves only the real cause
-        return invalid[0]  # the receiver refuses it, and says why
+            raise (changed[1:] or errors or changed)[0]
+        return unverified[0]  # the receiver refuses it, and says why
 
     def _candidates(self, value: Any, schema: Schema, errors: list[UnfitError]) -> Iterator[Any]:
         for self._attempt in _ATTEMPTS_BY_NAME if self._by_name else _ATTEMPTS:  # noqa: B020
@@ -128,7 +152,8 @@ class ArgumentWriter:
             except UnfitError as error:
                 errors.append(error)
         # The annotation itself may have a serializer, as `Base64Bytes` has.
-        if not self._iterated and not holds(value, is_secret):
+        would_be_lost = _needs_own_writing if errors else is_secret
+        if not self.iterated and not holds(value, would_be_lost):
             with contextlib.suppress(TypeError, ValueError):
                 yield schema.dump_strictly(value)
 
@@ -145,7 +170,7 @@ class ArgumentWriter:
         if isinstance(value, Mapping):
             return self._map(value, place, config)
         if isinstance(value, Iterator):  # it can be read only once
-            value = self._iterated.setdefault(id(value), (value, list(value)))[1]
+            value = self.iterated.setdefault(id(value), (value, list(value)))[1]
         if isinstance(value, _ARRAYS):
             items = enumerate(value)
             return [at(n, self.write, each, place.at(n, False), config) for n, each in items]
@@ -157,13 +182,10 @@ class ArgumentWriter:
             return self.write(_simplest(value), place, config)
 
     def _map(self, value: Mapping[Any, Any], place: Place, config: Any) -> dict[str, Any]:
-        # A dict may stand for a model, and hold instances for its fields.
-        records = [each for each in place.records.values() if not each.is_dict]
-        fields = {f.read_path[0]: inner for each in records for f, inner in places_in(each)}
         written = {}
         for key, each in value.items():
             text = self.write(key, place.keys, config)
-            inner = fields.get(key) or place.at(key, True)
+            inner = place.of_key(key)
             text = text if isinstance(text, str) else to_json(text)
             written[text] = at(key, self.write, each, inner, config)
         if len(written) < len(value):
@@ -179,7 +201,13 @@ class ArgumentWriter:
                 if is_read_as_model
                 else self._own_json(value, own)
             )
-        record = own if declared is None or self._attempt.sends_subclasses else declared
+        record = declared or own
+        if record is not own and (
+            self._attempt.sends_subclasses
+            or sends_subclasses(record)
+            or place.has_mark("SerializeAsAny")
+        ):
+            record = own
         if record.is_pydantic:
             return self._model(value, record)
         parts = {each.key: getattr(value, each.name, _ABSENT) for each in record.fields.values()}
@@ -189,20 +217,33 @@ class ArgumentWriter:
     def _other_model(self, value: Any, own: Record, place: Place) -> Any:
         """Write a model that stands for one of an unrelated class, by the keys of that class."""
         written = self._own_json(value, own)
-        for record in place.records.values() if isinstance(written, dict) else ():
-            for name in record.fields.keys() & own.fields.keys():
-                key, path = own.fields[name].key, record.fields[name].read_path
-                if key in written and path[0] not in written:
-                    put(written, path, written[key])
-        return written
+        if not isinstance(written, dict) or own.is_root_model:
+            return written
+        fields = [field for each in place.records.values() for field in each.fields.values()]
+        shared = [each for each in fields if each.name in own.fields]
+        if (
+            fields
+            and not shared
+            and written.keys().isdisjoint(each.read_path[0] for each in fields)
+        ):
+            raise UnfitError(f"{with_article(own.kind.__name__)} has none of the expected fields")
+        for field in shared:
+            key = own.fields[field.name].key
+            if key in written and field.read_path[0] not in written:
+                put(written, field.read_path, written[key])
+        fields_set = getattr(value, "model_fields_set", own.fields)
+        return marked(written, [each.name for each in shared if each.name not in fields_set])
 
     def _own_json(self, value: Any, record: Record) -> Any:
         """Write a model that arrives as a dict: as it writes itself, but with its secrets."""
+        if is_model(record.kind):
+            load_fields(value)
+        schema = schema_of(record.kind)
         try:
-            written = schema_of(record.kind).dump(value)
+            written = schema.dump(value)
         except (TypeError, ValueError) as exc:
             raise failed_field(value, exc) from None
-        if self._keeps_masks or not holds(value, is_secret):
+        if self._keeps_masks or not (schema.may_hold_secrets and holds(value, is_secret)):
             return written
         if record.is_root_model:
             return self.write(value.root, ANYWHERE, record.config)
@@ -237,11 +278,8 @@ class ArgumentWriter:
         ways: tuple[_Way, ...] = (_Way.SERIALIZED, _Way.HELD)
         if part is _ABSENT:
             return (_Way.OMITTED,)
-        if type(part) in JSON_SCALARS and not field.has_rules:  # nothing would undo a serializer
+        if _is_better_held(field, part):
             ways = (_Way.HELD, _Way.SERIALIZED)
-        elif type(part) not in SCALARS and holds(part, _needs_own_writing):
-            is_read_once = holds(part, lambda each: isinstance(each, Iterator))
-            ways = (_Way.HELD,) if is_read_once else (_Way.HELD, _Way.SERIALIZED)
         if record.is_root_model or field.required:
             return ways
         if is_set:  # a default is not validated, and may be a value that validation refuses
@@ -270,7 +308,7 @@ class ArgumentWriter:
 
     def _as_a_whole(self, value: Any, schema: Schema, record: Record, otherwise: Any) -> Any:
         """Return the model's own JSON if it reads that back, as with a `model_serializer`."""
-        for exclude_unset in () if self._iterated else (True, False):
+        for exclude_unset in () if self.iterated else (True, False):
             with contextlib.suppress(TypeError, ValueError):
                 written = schema.dump(value, exclude_unset=exclude_unset)
                 if not _wrong_fields(value, written, schema, record):
@@ -302,7 +340,11 @@ class _Fields:
                 try:
                     found[name] = self._as_held(name, place)
                 except UnfitError as error:
-                    found |= self._serialized({name} if _Way.SERIALIZED in ways[name] else set())
+                    if (
+                        _Way.SERIALIZED in ways[name]
+                        and not schema_of(self._record.kind).is_reversible
+                    ):
+                        found |= self._serialized({name})
                     if name not in found and _Way.OMITTED not in ways[name]:
                         raise error.within(name) from None
         return found
@@ -317,6 +359,8 @@ class _Fields:
     def _serialized(self, names: set[str]) -> dict[str, Any]:
         """Return these fields as their serializers write them, as far as that works."""
         record = self._record
+        if self._writer.iterated:  # the serializer would find these iterators empty
+            names = {each for each in names if not holds(self._parts[each], _is_iterator)}
         if not names:
             return {}
         try:
@@ -364,9 +408,21 @@ def _simplest(value: Any) -> Any:
     return value.tolist() if is_array_value(value) else simplified(value)
 
 
+def _is_better_held(field: Field, part: Any) -> bool:
+    if type(part) in JSON_SCALARS:
+        return not field.has_rules  # else a validator may undo a serializer
+    return type(part) not in SCALARS and holds(part, _needs_own_writing)
+
+
+def _is_iterator(value: Any) -> bool:
+    return isinstance(value, Iterator)
+
+
 def _needs_own_writing(value: Any) -> bool:
-    is_model = hasattr(type(value), "__pydantic_validator__")
-    return is_model or is_secret(value) or isinstance(value, Iterator)
+    has_mixed_keys = isinstance(value, dict) and len(set(map(type, value))) > 1
+    return (
+        is_pydantic_class(type(value)) or is_secret(value) or _is_iterator(value) or has_mixed_keys
+    )
 
 
 def _is_json(value: Any) -> bool:

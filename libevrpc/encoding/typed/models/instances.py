@@ -38,12 +38,24 @@ def load_fields(model: Any) -> bool:
     return bool(names <= vars(model).keys())
 
 
-def is_complete(value: Any, place: Place, *, as_argument: bool = False) -> bool:
-    """Return False for a missing field, None in place of a value, or a UTC offset with seconds.
+def has_alike_keys(value: dict[Any, Any]) -> bool:
+    """Return True if Pydantic may write two keys as the same text, as it does 1 and "1"."""
+    texts = (str(key).lower() if type(key) is bool else getattr(key, "value", key) for key in value)
+    return len(set(map(str, texts))) < len(value)
+
+
+def is_complete(
+    value: Any, place: Place, *, as_argument: bool = False, subclasses: set[Any] | None = None
+) -> bool:
+    """Return False if a value has a fault that the serializer would not notice.
+
+    These are a missing field, None in place of a value, a UTC offset with seconds, and two keys
+    that are written alike.
 
     Args:
         as_argument: also for an object that is not exactly of its annotated class, and for a field
             that was not set but that the receiver would fill otherwise.
+        subclasses: gets each subclass that stands for an annotated class, with the latter's record.
     """
     left, seen = [([value], place)], set[int]()
     for values, place in left:
@@ -57,13 +69,23 @@ def is_complete(value: Any, place: Place, *, as_argument: bool = False) -> bool:
             if len(left) > _PLACES_UNGUARDED_MAX:
                 alike = list({id(each): each for each in alike if id(each) not in seen}.values())
                 seen.update(map(id, alike))
-            if as_argument and kind not in place.classes:
+            is_declared = kind in place.classes or (place.is_open and kind in (dict, list))
+            if as_argument and not is_declared:
                 return False
             if issubclass(kind, dict):
+                if len(set(map(type, chain.from_iterable(alike)))) > 1 and any(
+                    map(has_alike_keys, alike)
+                ):
+                    return False
                 left.append((list(chain.from_iterable(map(dict.values, alike))), place.entries))
             elif issubclass(kind, list | tuple | set | frozenset):
                 left.append((list(chain.from_iterable(alike)), place.items))
-            elif (record := place.record_for(kind)) and (checks := _checks_of(record)):
+            elif (record := place.record_for(kind)) is None:
+                for each in alike if is_model(kind) else ():
+                    load_fields(each)
+            elif checks := _checks_of(record):
+                if subclasses is not None and kind is not record.kind:
+                    subclasses.add((kind, record))
                 if not checks.have_values(alike) or (
                     as_argument and not checks.have_defaults(alike)
                 ):
@@ -76,7 +98,7 @@ class _Checks:
     """The checks of the objects of one model.
 
     Attributes:
-        inner: a getter and the place of each field that may hold models or times.
+        inner: a getter and the place of each field that may hold models, times or dicts.
     """
 
     def __init__(self, record: Record) -> None:
@@ -92,7 +114,11 @@ class _Checks:
         self.inner = [
             (itemgetter(field.name), place)
             for field, place in places_in(record)
-            if any(is_model(each) or each is datetime for each in hints_in(field.hint))
+            if any(
+                is_model(each) or each in (datetime, Any, object, dict)
+                for each in hints_in(field.hint)
+            )
+            or (place.items.is_open and bool(place.items.members))
         ]
 
     def have_values(self, models: list[Any]) -> bool:

@@ -8,7 +8,7 @@ from functools import cached_property, lru_cache
 from typing import Any, Final
 
 import pydantic
-from pydantic_core import SchemaSerializer, to_jsonable_python
+from pydantic_core import SchemaSerializer, SchemaValidator, core_schema, to_jsonable_python
 
 from libevrpc.encoding.typed.parts import hints_in, place_of, records_in
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
@@ -21,7 +21,7 @@ _WRONG_TYPE = ("Pydantic serializer warnings", "Unable to serialize unknown type
 _ERRORS_READ_MAX = 1000
 """Pydantic makes a dict of each of its errors if the first one is asked for."""
 _PLAIN_NODES = {
-    *("none", "bool", "int", "float", "decimal", "str", "uuid", "literal", "enum"),
+    *("none", "bool", "int", "float", "decimal", "str", "uuid", "literal", "enum", "any"),
     *("date", "datetime", "timedelta", "list", "tuple", "dict", "default", "nullable"),
     *("model", "model-fields", "model-field", "computed-field", "definitions", "definition-ref"),
 }
@@ -34,6 +34,7 @@ _HARMLESS_OPTIONS = {
     *("validate_by_alias", "validate_by_name", "serialize_by_alias"),
 }
 """These three list names of `pydantic_core.core_schema`."""
+_NO_SCHEMAS = ("metadata", "default")
 BINARY_BYTES = (
     "Pydantic writes bytes as UTF-8 text; for binary data, give the model ser_json_bytes='base64'"
     " and val_json_bytes='base64'"
@@ -89,9 +90,12 @@ class Schema:
     def validate(self, value: Any) -> Any:
         """Validate a Python object, such as a row of an ORM, whose attributes have no aliases."""
         try:
-            return self.adapter.validate_python(value, from_attributes=True, **_BY_NAME)
+            return self._validator.validate_python(value, from_attributes=True, **_BY_NAME)
         except pydantic.ValidationError as exc:
-            raise InvalidError(exc) from None
+            error = InvalidError(exc)
+            if error.errors and exc.errors(include_url=False)[0]["input"] is None:
+                error.problem += "; it is None"
+        raise error
 
     def dump(self, value: Any, **options: Any) -> Any:
         """Return a value in JSON's types, by default in the form that `read` is meant to read."""
@@ -127,6 +131,28 @@ class Schema:
         return all(are_plain) and all(each.reads_its_keys for each in records_in(self.hint))
 
     @cached_property
+    def may_hold_secrets(self) -> bool:
+        """Whether a valid value may have a part that is written as asterisks."""
+        return not self.is_reversible or any(each["type"] == "any" for each in self.nodes)
+
+    @cached_property
+    def is_ambiguous(self) -> bool:
+        """Whether a union outside of all models may be read as another member than was written."""
+        return any(place_of(each).is_ambiguous for each in hints_in(self.hint, in_models=False))
+
+    @cached_property
+    def _validator(self) -> Any:
+        """A validator that runs no model's "after" and "wrap" validators on an instance."""
+        if not any(map(_class_validated_by, self.nodes)):
+            return self.adapter.validator
+        schema = _passing_instances(self.adapter.core_schema)
+        try:
+            # Only this private argument keeps Pydantic from using the validator that a class has.
+            return SchemaValidator(schema, _use_prebuilt=False)
+        except TypeError:  # instances in the fields of a model are then validated, as by FastAPI
+            return SchemaValidator(schema)
+
+    @cached_property
     def _serializer(self) -> SchemaSerializer:
         # Values under `Any` follow the outermost configuration, which a list of models lacks. Its
         # default would turn infinity into None.
@@ -134,6 +160,36 @@ class Schema:
         for record in filter(None, map(record_of, hints_in(self.hint, in_records=False))):
             config |= {k: v for k, v in record.config.items() if k.startswith("ser_json_")}
         return SchemaSerializer(self.adapter.core_schema, config)
+
+
+def _class_validated_by(node: dict[str, Any]) -> Any:
+    """Return the class of which a node is the outermost `model_validator`; else None."""
+    inner = node
+    while inner.get("type") in ("function-after", "function-wrap"):
+        inner = inner["schema"]
+    is_outermost = inner is not node and "ref" in node and inner["type"] in ("model", "dataclass")
+    is_trusted = inner.get("config", {}).get("revalidate_instances", "never") == "never"
+    return inner["cls"] if is_outermost and is_trusted else None
+
+
+def _passing_instances(schema: Any) -> Any:
+    """Return a copy of a core schema in which instances bypass the validators of their model."""
+    if type(schema) in (list, tuple):
+        return type(schema)(map(_passing_instances, schema))
+    if type(schema) is not dict:
+        return schema
+    is_node = isinstance(schema.get("type"), str)
+    made: Any = {
+        key: each if is_node and key in _NO_SCHEMAS else _passing_instances(each)
+        for key, each in schema.items()
+    }
+    if not (is_node and (kind := _class_validated_by(schema))):
+        return made
+    return core_schema.no_info_wrap_validator_function(
+        lambda value, validate: value if isinstance(value, kind) else validate(value),
+        made,
+        ref=made.pop("ref"),
+    )
 
 
 def _nodes_in(schema: Any) -> Iterator[dict[str, Any]]:
@@ -144,7 +200,7 @@ def _nodes_in(schema: Any) -> Iterator[dict[str, Any]]:
         seen.add(id(each))
         if isinstance(each, dict) and isinstance(each.get("type"), str):
             yield each
-            left += (part for key, part in each.items() if key not in ("metadata", "default"))
+            left += (part for key, part in each.items() if key not in _NO_SCHEMAS)
         else:
             left += each.values() if isinstance(each, dict) else each
 

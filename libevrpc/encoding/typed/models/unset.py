@@ -41,7 +41,7 @@ class _MarkedMap(dict[Any, Any]):
     """A received map, with the names in its mark."""
 
     __slots__ = ("unset",)
-    unset: list[Any]
+    unset: frozenset[str]
 
 
 def marked(data: dict[str, Any], unset: list[str]) -> dict[str, Any]:
@@ -56,13 +56,21 @@ def load_marked(message: bytes, is_json: bool) -> Any:
     return msgpack.unpackb(message, object_pairs_hook=_map_of, strict_map_key=False)
 
 
+def names_in_mark(pairs: list[tuple[Any, Any]]) -> list[str]:
+    """Return the names in the mark with which the pairs of a received map begin, if they do."""
+    match pairs:
+        case [(key, {"**unset": list(names), **rest}), (repeated, _), *_] if key == repeated:
+            return names if {str}.issuperset(map(type, names)) and not rest else []
+    return []
+
+
 def _map_of(given: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
-    match pairs := list(given):
-        case [(key, {"**unset": list(names)}), (repeated, _), *_] if key == repeated:
-            found = _MarkedMap(pairs)
-            found.unset = names
-            return found
-    return dict(pairs)
+    pairs = list(given)
+    if not (names := names_in_mark(pairs)):
+        return dict(pairs)
+    found = _MarkedMap(pairs)
+    found.unset = frozenset(names)
+    return found
 
 
 def apply_marks(data: Any, value: Any) -> None:
