@@ -87,12 +87,23 @@ class DeclaredError:
         fields = [(*each, msgspec.UNSET) for each in ({"args": list[Any]} | self.hints).items()]
         self.codec = Codec(msgspec.defstruct(self.name, fields), self.name, Errno.BAD_RESPONSE)
         self._builtin = builtin_attributes(kind)
+        self._untyped = {name for name, hint in self.hints.items() if hint is Any}
 
     def sent(self, exception: BaseException) -> RpcError:
         """Return the error that carries an exception."""
         fields = {name: getattr(exception, name) for name in self.hints if hasattr(exception, name)}
         text = self._encode(fields)
         arrived = self._decode(text)
+        # JSON gives a field without an annotation another type if it is a date, for example.
+        untyped = {
+            name: each
+            for name, each in fields.items()
+            if name in self._untyped
+            and is_plain(each)
+            and each != arrived[name]
+            and len(text) < FIELDS_BYTES_MAX // 8
+        }
+        arrived |= untyped
         wording = Wording(self.kind, exception, fields, arrived, self._unsent_records(exception))
         if (args := wording.scalar_args(bool(self._parameters))) is not None:
             text = self._encode(fields | {"args": args})
@@ -100,7 +111,7 @@ class DeclaredError:
         if len(text) > FIELDS_BYTES_MAX:
             text = f"the fields of {self.name} have {len(text)} bytes, limit {FIELDS_BYTES_MAX}"
             raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
-        state = ErrorState(message=wording.explicit_message())
+        state = ErrorState(message=wording.explicit_message(), attributes=untyped)
         # Without `args`, the receiver takes those of the constructor; see `_construct`.
         usual = [FieldValue(each) for each in self._parameters] if args is None else args
         if wording.args != usual or (args is None and passes_args(self.kind)):
@@ -155,7 +166,8 @@ class DeclaredError:
             RpcError: 2002, they do not fit.
         """
         fields = self._decode(details.get(FIELDS_KEY, "{}"))
-        state = ErrorState.read(details.get(STATE_KEY, "{}"), self._builtin)
+        state = ErrorState.read(details.get(STATE_KEY, "{}"), {*self._builtin, *self._untyped})
+        fields |= {name: each for name, each in state.attributes.items() if name in self._untyped}
         made = self._construct(fields, state)
         fields.pop("args", None)
         wrong = _differences(made, fields | dict.fromkeys(state.missing, _MISSING))

@@ -63,6 +63,12 @@ def mark_of(kind: type) -> Mark | None:
     return _marks.get(kind)
 
 
+def is_declared(name: str) -> bool:
+    """Return True if this process has a typed service of this name."""
+    classes = filter(None, (each() for each in _marks.keyrefs()))
+    return any(_marks[each].name == name for each in classes)
+
+
 def services_in(kind: type) -> list[type]:
     """Return the marked classes that a class is or implements, without their own marked bases."""
     marked = [each for each in kind.__mro__ if each in _marks]

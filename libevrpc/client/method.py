@@ -16,6 +16,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError, EncodeError
 
 from libevrpc.balancing.endpoints import Endpoint, format_address
+from libevrpc.call.service import is_declared
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionFactory, ConnectionOptions
 from libevrpc.client.status_retries import StatusRetries
@@ -171,7 +172,14 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
     service, method = split_method(name)
     label = f"{service}.{method}"
 
+    # A plain object may take a dataclass as a dict, and then runs no `__post_init__`.
+    is_typed = is_declared(service)
+    if is_typed:
+        from libevrpc.encoding.typed.codec import check_by_name
+
     def encode(request: Any) -> bytes:
+        if is_typed:
+            check_by_name(request)
         return encode_arguments(tuple(request[0]), request[1], content_type)
 
     def parse(body: bytes) -> Any:

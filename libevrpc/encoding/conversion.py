@@ -330,7 +330,8 @@ def to_plain(value: Any, is_argument: bool = False) -> Any:
             else getattr(value, attribute)
             for name, attribute, special in _written_fields(type(value))
         }
-        return _as_argument(value, fields) if is_argument and _has_own_code(type(value)) else fields
+        is_validated = is_argument and hasattr(value, "__pydantic_validator__")
+        return _as_argument(value, fields) if is_validated else fields
     if isinstance(value, SimpleNamespace):
         return vars(value)
     raise TypeError(
@@ -338,23 +339,10 @@ def to_plain(value: Any, is_argument: bool = False) -> Any:
     )
 
 
-@lru_cache(maxsize=1024)
-def _has_own_code(kind: type) -> bool:
-    return hasattr(kind, "__post_init__") or hasattr(kind, "__pydantic_validator__")
-
-
 def _as_argument(value: Any, fields: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of a dataclass whose receiver runs the code of its class again.
+    """Return the fields of a Pydantic dataclass; raise TypeError if they would arrive changed."""
+    from libevrpc.encoding.typed.codec import to_builtins
 
-    Raises:
-        RpcError: that code would change it.
-        TypeError: likewise, for a dataclass of Pydantic.
-    """
-    from libevrpc.encoding.typed.codec import check_by_name, to_builtins
-
-    check_by_name(value)
-    if not hasattr(value, "__pydantic_validator__"):
-        return fields
     if (written := to_builtins(value, True)) is value:
         raise TypeError(with_article(type(value).__name__))
     # A plain object reads the names of the fields, and a typed service their aliases.

@@ -6,6 +6,7 @@ import copy
 import dataclasses
 import errno
 import inspect
+import subprocess
 import sys
 import types
 from collections.abc import AsyncIterator, Iterator
@@ -500,3 +501,17 @@ def test_the_switch_makes_a_missing_field_of_a_converted_result_zero(monkeypatch
     monkeypatch.setenv("LIBEVRPC_COMPAT", "0.1")
     with testing.serve(echo_service({"any": Any})()) as served:
         assert served.client.call("Echoes.any", {}, result=Line) == Line("")
+
+
+def test_a_field_without_an_annotation_keeps_its_type():
+    assert carried(subprocess.CalledProcessError(1, ("a",), b"out")).output == b"out"
+
+
+def test_a_dump_in_a_message_shows_no_field_of_a_subclass():
+    class TakenError(Exception):
+        def __init__(self, account: Account):
+            super().__init__(account.model_dump_json())
+            self.account = account
+
+    stored = pydantic.create_model("Stored", __base__=Account, salt=(str, "secret"))
+    assert str(carried(TakenError(stored()))) == '{"item":"ada"}'

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from pathlib import Path, PureWindowsPath
-from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NotRequired, Self, TypeVar
 from uuid import UUID, uuid4
 
 import attrs
@@ -25,10 +25,11 @@ import pydantic
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, SecretStr, create_model
 from pydantic.alias_generators import to_camel
-from typing_extensions import TypeAliasType, TypedDict
+from typing_extensions import ReadOnly, TypeAliasType, TypedDict
 
 import libevrpc
 from libevrpc import RpcError, UsageError
+from libevrpc.client.method import object_method
 from libevrpc.encoding import objects
 from libevrpc.encoding.conversion import converter
 from libevrpc.encoding.protobufs import JSON_FOR_HTTP
@@ -585,7 +586,7 @@ def test_post_init_applies_once(kind):
 @dataclass
 class Order:
     prices: list[int]
-    total: int = field(init=False)
+    total: int = field(init=False, compare=False)
 
     def __post_init__(self):
         self.total = sum(self.prices)
@@ -601,6 +602,14 @@ def test_post_init_derives_and_checks_after_a_change():
         shown(Order, order)
 
 
+@dataclass
+class Halved:
+    total: int
+
+    def __post_init__(self):
+        self.total //= 2
+
+
 def test_a_call_by_name_checks_the_code_of_a_dataclass():
     @pydantic.dataclasses.dataclass
     class User:
@@ -609,9 +618,11 @@ def test_a_call_by_name_checks_the_code_of_a_dataclass():
 
     user = User(userName="ada")
     assert Codec(list[User]).decode(objects.encode_arguments((user,), {}, MSGPACK)) == [user]
-    for given in (User(visits=1),), (Bill(1999),), (date.min, Bill(1999)):
+    service = libevrpc.service(type("TypedBills", (), {}))
+    assert object_method("PlainBills.add", MSGPACK).encode(((Halved(8),), {}))
+    for given in (User(visits=1),), (Halved(8),), (date.min, Bill(1999)):
         with pytest.raises(RpcError, match=r"\.(visits|total): the value would arrive changed"):
-            objects.encode_arguments(given, {}, MSGPACK)
+            object_method(f"{service.__name__}.add", MSGPACK).encode((given, {}))
 
 
 class Bag:
@@ -667,3 +678,49 @@ def test_a_secret_in_the_dataclass_of_a_plain_object_arrives_only_in_arguments(k
     [sent], _ = objects.decode_arguments(objects.encode_arguments((value,), {}, kind), kind)
     assert converter(holder, lenient=True)(sent) == value
     assert b"**********" in objects.encode_value(value, kind)
+
+
+def test_a_subclass_changes_no_number_and_no_flag():
+    public = create_model("Public", price=(float, 1999), active=(bool, True))
+    stored = create_model(
+        "Stored", __base__=public, price=(Cents, 1999), active=(bool, Field(True, exclude=True))
+    )
+    assert shown(public, stored()) == {"price": 1999, "active": True}
+    assert (
+        shown(Page[public], Page[public](items=[stored(active=False)]))["items"][0]["active"]
+        is False
+    )
+    with failing("it.active: Stored excludes this field"):
+        shown(public, stored(active=False))
+
+
+def test_a_model_stands_for_a_dict_and_is_checked_within_a_dataclass():
+    assert shown(list[dict[str, int]], [Part(weight=1)]) == [{"weight": 1}]
+    model = one(Box[Part])
+    with failing("it.x.item.weight: Field required"):
+        shown(model, model.model_construct(x=Box(Part.model_construct())))
+
+
+@pytest.mark.parametrize(
+    ("change", "value"), [(lambda x: x + "\n", "a"), (lambda x: x[::-1], [1, 2])]
+)
+def test_a_change_that_resembles_a_clean_up_is_refused(change, value):
+    model = one(Annotated[type(value), AfterValidator(change)])
+    with failing("it.x"):
+        passed(model, model(x=value))
+
+
+def test_self_read_only_and_patterns():
+    link = dataclasses.make_dataclass("Link", [("rest", list[Self])])
+    assert passed(link, link([link([])])) == link([link([])])
+    assert passed(TypedDict("Fixed", {"a": ReadOnly[int]}), {"a": 1}) == {"a": 1}
+    with failing("it: value cannot be sent: a pattern with flags"):
+        passed(re.Pattern, re.compile("a", re.IGNORECASE))
+
+
+def test_calls_by_name_with_and_without_registered_classes(monkeypatch):
+    assert converter(Money)("1.5") == Money(150)
+    monkeypatch.setattr(objects, "REGISTERED", {})
+    assert objects.encode_arguments((Money(1),), {}, JSON) == b'[{"cents":1}]'
+    monkeypatch.setattr(objects, "REGISTERED", {Span: None})
+    assert objects.encode_arguments((1,), {}, JSON) == b"[1]"

@@ -15,12 +15,12 @@ from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
 pytestmark = pytest.mark.live
 PROGRAM = """
 import collections, contextlib, dataclasses, decimal, json, os, pathlib, resource
-import msgspec, pydantic
+import msgspec, psutil, pydantic
 from libevrpc import RpcError
 from libevrpc.encoding import values
 from libevrpc.encoding.typed.codec import Codec
 
-values.VALUES_MAX = 100_000
+values.VALUES_MAX = 400_000
 def model(count, field=(int, ...), prefix="f", **config):
     fields = {f"{prefix}{n}": field for n in range(count)}
     return pydantic.create_model("Model", **fields, __config__=config)
@@ -46,15 +46,19 @@ ITEMS = {
     "unions": (model(5) | model(5, prefix="g") | int, {}),
 }
 
+def peak_kib():  # without the pages of libraries, which a child maps anew as it uses them
+    mapped = psutil.Process().memory_info().shared // 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - mapped
+
 def decoded_in_a_child(codec, payload):
     reading, writing = os.pipe()
     if not os.fork():
         with contextlib.suppress(RpcError):
-            codec.decode(msgspec.msgpack.encode([item]))  # loads the pages of the libraries
-        before = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+            codec.decode(msgspec.msgpack.encode([item]))  # fills the caches
+        before = peak_kib()
         with contextlib.suppress(RpcError):
             codec.decode(payload)
-        os.write(writing, b"%d" % (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before))
+        os.write(writing, b"%d" % (peak_kib() - before))
         os._exit(0)
     os.close(writing)
     os.wait()
@@ -72,10 +76,12 @@ print(json.dumps(shares))
 """
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(240)
 def test_the_longest_accepted_message_and_a_longer_one_stay_within_the_limit():
     printed = subprocess.run([sys.executable, "-c", PROGRAM], stdout=subprocess.PIPE, check=True)
     shares = json.loads(printed.stdout)
-    # The limit is 10 MB here, and Python takes memory from the system in arenas of 1 MiB.
+    # The limit is 40 MB here, and Python takes memory from the system in arenas of 1 MiB.
     assert {name: each for name, each in shares.items() if max(each) > 1.1} == {}
     assert min(shares[name][0] for name in ("empty sets", "models")) > 0.4  # else it is too strict
 

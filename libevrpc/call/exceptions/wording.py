@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Iterator
+from dataclasses import asdict
+from operator import methodcaller
 from typing import Any
 
 from libevrpc.call.exceptions.classes import attributes_of, make_with, parameters_of, passes_args
@@ -207,6 +209,10 @@ def _excludes_fields(value: Any) -> bool:
 def _texts_of(value: Any, arrived: Any) -> Iterator[tuple[str, str]]:
     """Yield the texts that list the fields of a value, each with that of the arrived value."""
     yield repr(value), repr(arrived)
+    for dump in (methodcaller("model_dump_json"), methodcaller("model_dump"), asdict, vars):
+        with contextlib.suppress(Exception):  # the classes have no such dump
+            if (text := str(dump(value))) != "{}":
+                yield text, str(dump(arrived))
     show = type(value).__str__
     is_generated = getattr(show, "__module__", "").startswith("pydantic")
     if (is_generated or show is type(arrived).__str__) and str(value) not in ("", repr(value)):

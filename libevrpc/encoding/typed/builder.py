@@ -268,7 +268,8 @@ class _Builder:
         # msgspec 0.23 does not find a field whose name is not ASCII in any class but a Struct,
         # unless the process has encoded that name before (its pull request 1126).
         misses_names = not record.is_struct and not all(map(str.isascii, record.fields))
-        if misses_names or (self._for_results and record.has_post_init):
+        self.is_basic &= not record.has_newer_hints
+        if misses_names or record.has_newer_hints or (self._for_results and record.has_post_init):
             form.is_native = False
         label = self._label
         for field in form.fields:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from functools import cached_property, lru_cache
 from typing import Any, Final
@@ -67,8 +68,7 @@ def encode(value: Any, content_type: int, purpose: Purpose = Purpose.ARGUMENT) -
 
 def encode_by_name(request: list[Any], content_type: int) -> bytes:
     """Write the positional arguments and the map of keywords of a call by name; see `encode`."""
-    for each in objects_in(request):
-        check_by_name(each)
+    check_by_name(request)
     try:
         return encode(request, content_type, Purpose.BY_NAME)
     except RpcError as error:
@@ -76,11 +76,12 @@ def encode_by_name(request: list[Any], content_type: int) -> bytes:
         raise RpcError.from_errno(error.errno, "arguments" * text.startswith("[") + text) from None
 
 
-def check_by_name(value: Any) -> None:
+def check_by_name(request: Any) -> None:
     """Raise RpcError if the `__post_init__` of an argument's own class would change it."""
-    kind: Any = type(value)
-    if codec := _codec_for_checks(kind):
-        codec.check_arrival(value)
+    for each in objects_in(request):
+        kind: Any = type(each)
+        if codec := _codec_for_checks(kind):
+            codec.check_arrival(each)
 
 
 @lru_cache(maxsize=KEPT_MAX)
@@ -275,7 +276,8 @@ class Codec:
             payload = self._to_bytes(self._checked(value, how), how)
             # A `__post_init__` may refuse a field that was assigned, so it runs on a copy.
             if self._checks_copies:
-                self._decoders[JSON if how.is_json else MSGPACK](payload)
+                with contextlib.suppress(AttributeError):  # it parses input; a proxy reports that
+                    self._decoders[JSON if how.is_json else MSGPACK](payload)
         except _INVALID as exc:
             raise self._error(exc) from exc.__cause__
         return payload

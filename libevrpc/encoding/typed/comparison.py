@@ -80,7 +80,7 @@ class Comparison:
         if _are_equal(sent, read):
             return None
         if type(sent) is type(read):
-            if self._is_lenient and type(sent) is str and _cleaned(sent) == _cleaned(read):
+            if self._is_lenient and type(sent) is str and _is_cleaned(sent, read):
                 return None
             return self._changed()
         if place.is_open or place.classes.isdisjoint(type(sent).__mro__):
@@ -166,14 +166,16 @@ class Comparison:
         return UnfitError(_CHANGED) if self._reports_changes else None
 
 
-def _cleaned(text: str) -> str:
-    return text.strip().casefold()
+def _is_cleaned(sent: str, read: str) -> bool:
+    cases = (str, str.lower, str.upper, str.title, str.capitalize, str.casefold)
+    return any(read in (case(sent), case(sent.strip())) for case in cases)
 
 
 def _is_deduplicated(sent: Any, read: list[Any]) -> bool:
     """Return True for the outcome of `list(set(items))`, whose order may change each time."""
     try:
-        return list(set(sent)) == read
+        orders = {tuple(set(each)) for each in (sent, sent[::-1], read)}
+        return list(set(sent)) == read and (len(read) < len(sent) or len(orders) > 1)
     except (TypeError, ValueError):  # an item has no hash
         return False
 

@@ -30,7 +30,7 @@ from libevrpc.encoding.typed.own_types import Conversion
 from libevrpc.encoding.typed.parts import place_of
 from libevrpc.encoding.typed.problems import UnfitError, at, each_item, unfit_for
 from libevrpc.encoding.typed.untyped import are_ready, with_keys, write_untyped
-from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, to_plain
+from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, Written, to_plain
 
 if TYPE_CHECKING:
     from libevrpc.encoding.typed.models.adapter import Adapter
@@ -114,7 +114,8 @@ class Form:
         """Return the value to send, in types that msgspec writes whole. It is not validated."""
         if type(value) not in SCALARS and other_types.is_secret(value):
             raise UnfitError("a secret cannot be sent here; annotate it with its own class")
-        return write_untyped(value, how)
+        written = write_untyped(value, how)
+        return written.plain if type(written) is Written else written  # so that it is validated
 
     def read(self, value: Any, how: Reading) -> Any:
         """Return the annotated value for a value of the wire type."""
@@ -195,7 +196,7 @@ class ArrayForm(Form):
     def write(self, value: Any, how: Writing) -> Any:
         """See `Form`."""
         if not self.can_write(value):
-            return write_untyped(value, how)  # the validation names what it is instead
+            return super().write(value, how)  # the validation names what it is instead
         if self.is_native and type(value) in _ARRAYS and JSON_SCALARS.issuperset(map(type, value)):
             return value
         return each_item(self.parts[0].write, value, how)
@@ -278,7 +279,7 @@ class MapForm(Form):
     def write(self, value: Any, how: Writing) -> Any:
         """See `Form`."""
         if not self.can_write(value):
-            return write_untyped(value, how)
+            return super().write(value, how)
         keys, entries = self.parts
         value = value if isinstance(value, dict) else other_types.simplified(value)
         written = [at(key, entries.write, each, how) for key, each in value.items()]

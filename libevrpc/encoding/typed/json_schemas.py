@@ -115,7 +115,8 @@ def _references_in(schemas: list[Any]) -> Iterator[tuple[dict[str, str], str]]:
     for each in schemas_within(schemas):
         if "$ref" in each:
             yield each, "$ref"
-        mapping = each.get("discriminator", {}).get("mapping", {})
+        given = each.get("discriminator")  # `json_schema_extra` may set it to anything
+        mapping = given.get("mapping", {}) if isinstance(given, dict) else {}
         yield from ((mapping, key) for key in mapping if isinstance(mapping[key], str))
 
 

@@ -6,12 +6,24 @@ import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from functools import lru_cache
-from typing import Any, Final, NotRequired, Required, get_args, get_origin, get_type_hints
+from operator import is_
+from typing import (
+    Any,
+    Final,
+    NotRequired,
+    Required,
+    Self,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 import msgspec
 from msgspec import NODEFAULT
 
 from libevrpc.encoding.hints import (
+    UNIONS,
     UnreadableHintError,
     annotations_of,
     hint_of,
@@ -38,7 +50,7 @@ class Field:
         name: of the attribute.
         key: under which the class writes it.
         read_paths: where a class of Pydantic looks for it, in order.
-        is_compared: False for a dataclass's field with `compare=False` or `init=False`, which
+        is_compared: False for a dataclass's field with `compare=False`, which
             `__post_init__` may set anew.
         marks: what Pydantic has taken out of its `Annotated` and its `Field(...)`.
         has_validator: a method of its model validates it.
@@ -100,6 +112,7 @@ class Record:
         unreadable: why an annotation cannot be read, which then counts as `Any`; empty: all can.
         config: that of a class of Pydantic.
         tag: the key and the value by which a Struct differs from others in a union.
+        has_newer_hints: it uses `Self` or `ReadOnly`, which msgspec does not read.
         has_post_init: making an object runs a `__post_init__`, or validators of attrs.
     """
 
@@ -122,7 +135,14 @@ class Record:
         self._validated = [each for each in getattr(kind, "__attrs_attrs__", ()) if each.validator]
         self._post_init = getattr(kind, "__post_init__", getattr(kind, "__attrs_post_init__", None))
         self.has_post_init = bool(self._post_init or self._validated)
-        self.fields = {each.name: each for each in self._fields()}
+        written = list(self._fields())
+        self.fields = {
+            each.name: dataclasses.replace(each, hint=_with_self(each.hint, hint))
+            for each in written
+        }
+        self.has_newer_hints = any(
+            each.hint is not self.fields[each.name].hint for each in written
+        ) or bool(getattr(kind, "__readonly_keys__", ()))
 
     @property
     def has_attributes(self) -> bool:
@@ -248,7 +268,7 @@ class Record:
                 required,
                 default,
                 factory,
-                is_compared=each.compare and each.init,
+                is_compared=each.compare,
             )
 
     def _tuple_fields(self) -> Iterator[Field]:
@@ -274,7 +294,7 @@ class Record:
                 required,
                 default,
                 factory,
-                is_compared=each.eq and each.init,
+                is_compared=each.eq,
             )
 
     def _hints(self, names: list[str]) -> dict[str, Any]:
@@ -308,6 +328,17 @@ def _filled_in_dict(owner: Any, name: str, hint: Any) -> Any:
             hint = _filled_in_dict(base, name, hint)
             break
     return substituted(hint, _arguments_of(owner))
+
+
+def _with_self(hint: Any, owner: Any) -> Any:
+    """Return a hint with a class in place of `Self`."""
+    if hint is Self:
+        return owner
+    arguments = tuple(_with_self(each, owner) for each in get_args(hint))
+    if all(map(is_, arguments, get_args(hint))) or get_origin(hint) is Callable:
+        return hint
+    origin: Any = Union if get_origin(hint) in UNIONS else get_origin(hint)
+    return origin[arguments]
 
 
 def _arguments_of(hint: Any) -> dict[Any, Any]:

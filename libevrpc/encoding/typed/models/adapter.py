@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from functools import cached_property, lru_cache
 from typing import Any
@@ -17,7 +18,7 @@ from libevrpc.encoding.typed.models.schemas import RELEASE, Schema, dump_scalar,
 from libevrpc.encoding.typed.models.unset import MARK, apply_marks, load_marked
 from libevrpc.encoding.typed.other_types import is_secret
 from libevrpc.encoding.typed.parts import ANYWHERE, Place, hints_in, place_of, places_in, records_in
-from libevrpc.encoding.typed.problems import UnfitError
+from libevrpc.encoding.typed.problems import UnfitError, unsendable
 from libevrpc.encoding.typed.records import KEPT_MAX, put
 from libevrpc.encoding.typed.writing import Purpose, Reading, Writing, Written
 
@@ -64,6 +65,8 @@ class Adapter:
 
     def write(self, value: Any, how: Writing) -> Written:
         """Return a value in JSON's types. A result is validated."""
+        if type(value) is re.Pattern and value.flags != re.compile(value.pattern).flags:
+            raise unsendable("a pattern with flags; write them into it, as in (?i)")
         if how.is_result:
             return Written(self.results.write(value, how))
         writer = ArgumentWriter(by_name=how.purpose is Purpose.BY_NAME)

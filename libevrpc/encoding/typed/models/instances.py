@@ -91,6 +91,11 @@ def is_complete(
                 ):
                     return False
                 left += ((list(map(get, map(vars, alike))), inner) for get, inner in checks.inner)
+            else:
+                left += (
+                    ([getattr(each, field.name, None) for each in alike], inner)
+                    for field, inner in places_in(record)
+                )
     return True
 
 

@@ -12,7 +12,7 @@ from libevrpc.encoding.typed.models.schemas import (
     failed_field,
     to_json,
 )
-from libevrpc.encoding.typed.models.subclasses import narrow, needs_narrowing
+from libevrpc.encoding.typed.models.subclasses import narrow, needs_narrowing, outermost_in
 from libevrpc.encoding.typed.models.validation import validated_as_json, validator_of
 from libevrpc.encoding.typed.parts import records_in
 from libevrpc.encoding.typed.records import Record
@@ -72,7 +72,7 @@ class ResultWriter:
             plain = self._dumped(validated_as_json(value, schema), how, False)
             is_narrow = False
         if not is_narrow:
-            narrow(value, plain, schema.place)
+            narrow(value, plain, schema.place, outermost_in([given, value]))
         if how.purpose is Purpose.RESULT and schema.is_ambiguous and self._reads_its_keys:
             self._check_members(given, plain)
         return plain

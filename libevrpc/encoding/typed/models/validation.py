@@ -19,6 +19,7 @@ from libevrpc.encoding.typed.models.schemas import (
     schema_of,
     to_json,
 )
+from libevrpc.encoding.typed.models.subclasses import check_withheld
 from libevrpc.encoding.typed.other_types import (
     SCALARS,
     has_items,
@@ -149,6 +150,7 @@ class _View:
                 continue
             part = held(value, own.name, NODEFAULT)
             if own.is_excluded and not field.required:
+                check_withheld(value, field)
                 part = NODEFAULT
             elif own.serializers and not field.serializers and type(part) is str:
                 part = schema_of(source.kind).dump(value, include={own.name}).get(own.key, part)
