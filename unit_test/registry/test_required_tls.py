@@ -18,7 +18,7 @@ REFUSAL = "registry_tls = required"
 
 @pytest.fixture
 def address(monkeypatch):
-    """Require TLS, and yield the address of a registry to which nobody may connect."""
+    """Require TLS, and yield the address of a registry that must get no connection."""
     for section in ("CLIENT", "SERVER"):
         monkeypatch.setenv(f"LIBEVRPC_{section}_REGISTRY_TLS", "required")
     with socket.create_server(("127.0.0.1", 0)) as listener:
