@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from center.core.assignment import (
@@ -28,6 +28,7 @@ from libevrpc.cluster.clustermap import (
     ServerState,
     ServiceTable,
 )
+from libevrpc.cluster.usage import Usage
 
 __all__ = [
     "ServerWeight",
@@ -190,8 +191,11 @@ class SlotPlanner:
         policy: AssignmentPolicy = USUAL_POLICY,
         weights: WeightPolicy = USUAL_WEIGHTS,
         give_way: Callable[[], object] = lambda: None,
+        usage_of: Callable[[str], Usage | None] = lambda address: None,
     ) -> None:
         """Begin without a server; `give_way` is called between two steps, and may pause."""
+        self.reasons: Mapping[str, str] = {}
+        self._usage_of = usage_of
         self._give_way = give_way
         self._kind = kind
         self._policy = policy
