@@ -19,6 +19,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any
 
 from libevrpc.clock import monotonic_s
+from libevrpc.cluster.usage import utilisation
 from libevrpc.registry.base import LoadSample
 from libevrpc.server.calls.handler_times import MethodStatistics, advised_workers, merged
 
@@ -183,17 +184,6 @@ class LoadSampler:
         self._cpu_s, self._host = cpu_s, (idle_s, all_s)
         self._calls, self._busy_s = statistics.calls, statistics.worker_busy_s
         return min(1.0, own), busy, throttled, host_load, qps
-
-
-def utilisation(own: float, host_load: float) -> float:
-    """Return the load to report, 0..1: the server's own, up to doubled if other programs keep the
-    host busy.
-
-    Two programs that share a processor have half of it each, so the same calls keep the server busy
-    for twice as long. A factor, rather than a sum, leaves idle servers idle whatever their hosts
-    do, and keeps the order of servers on one host.
-    """
-    return own * (1.0 + host_load) / (1.0 + own * host_load)
 
 
 def _cpu_seconds() -> float:
