@@ -1,0 +1,444 @@
+"""The base class of balancers, which decide which endpoint gets the next call.
+
+Every balancer counts this client's calls in flight on each endpoint, measures their latency, and
+sets failing endpoints aside; balancers differ in how they choose among the rest. Programs subclass
+`Balancer` and override `choose`.
+
+A balancer takes no lock: **its methods are called under the client's lock**.
+
+For each call the client calls ``pick``, ``started`` and ``finished``, and ``set_aside`` where the
+connection failed. With any balancer, a call with a key goes to the owner of the key's slot, or to
+one of its backups. Of the other calls, servers with a share get that share, and the balancer
+chooses among the other servers.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect
+from collections.abc import Callable, Collection, Sequence
+from itertools import accumulate
+
+from libevrpc.balancing.backoff import Randomness
+from libevrpc.balancing.breaker import NEVER_S, BreakerPolicy
+from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.outliers import Outliers
+from libevrpc.balancing.slots import SlotTable
+from libevrpc.balancing.state import EndpointState
+from libevrpc.errors import StatusCode, UsageError
+
+MEAN_WEIGHT = 1 / 64
+"""Weight of the newest latency in the mean over all endpoints."""
+ASIDE_SHARE_MAX = 0.5
+"""Largest share of the endpoints that failed calls set aside, so that a general overload does not
+end up on one server. A failed connection always sets its endpoint aside."""
+
+HANDLER_FAULTS = (StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS)
+"""Statuses that may be caused by the server or by the request."""
+
+
+class Balancer:
+    """Chooses a server for each call. Subclass it to write your own balancing policy.
+
+    Override `choose`, and also `refreshed` if the policy prepares data for each list of servers.
+    Pass the subclass to `RpcClient` as `balancer`. The client calls both methods while it holds its
+    lock. The base class takes care of counters, circuit breakers, probes and routing keys.
+
+    Args:
+        rng: the source of random numbers.
+        policy: the thresholds of the circuit breakers.
+        probe_by_calls: probe a failed endpoint with a real call instead of a ping.
+
+    Attributes:
+        rng (random.Random): the source of random numbers for `choose`.
+        mean_s (float): the smoothed latency of all endpoints in seconds, or 0 before any reply.
+    """
+
+    # The library configures a balancer through these attributes:
+    # prefer_tags: endpoints with these tags are chosen while one of them is usable. The first tag
+    #     decides, then the second, and so on. Set it before the first `update`.
+    # on_error: receives an exception from `refreshed`. If None, `update` raises the exception.
+    # counts_every_call: if False, the client skips the balancer while there is only one endpoint.
+    # faults: the statuses that count against the server; the others are about the call.
+
+    aside_share_max = ASIDE_SHARE_MAX
+    counts_every_call = False
+    faults: tuple[StatusCode, ...] = (
+        StatusCode.UNAVAILABLE,
+        StatusCode.DEADLINE_EXCEEDED,
+        StatusCode.RESOURCE_EXHAUSTED,
+    )
+    on_error: Callable[[Exception], object] | None = None
+    prefer_tags: tuple[str, ...] = ()
+
+    def __init__(
+        self,
+        rng: Randomness,
+        *,
+        policy: BreakerPolicy | None = None,
+        probe_by_calls: bool = True,
+    ) -> None:
+        self.rng = rng
+        self.mean_s = 0.0
+        self.probe_by_calls = probe_by_calls
+        self._policy = policy or BreakerPolicy()
+        self._set = EndpointSet(())
+        self._slots: SlotTable[Endpoint] | None = None
+        self._states: dict[str, EndpointState] = {}
+        self._ready: list[EndpointState] = []
+        self._later: list[list[EndpointState]] = []
+        self._sharing: list[EndpointState] = []  # drawn by their shares; not in `_ready`
+        self._share_sums: list[float] = []
+        self._aside: list[EndpointState] = []
+        self._probe_due_s = NEVER_S
+        self._limited = False
+        self._outliers: Outliers | None = None
+        self._compared: list[EndpointState] = []  # `_ready`, and the outliers that it lacks
+
+    # -- for subclasses ---------------------------------------------------------------
+
+    def choose(self, ready: Sequence[EndpointState], now_s: float) -> EndpointState:
+        """Return the element of `ready` that receives the next call.
+
+        Args:
+            ready: the candidates; never empty. Their weights are above 0 unless all are 0. This is
+                normally the list that `refreshed` received. On a retry it holds the endpoints not
+                yet tried or, if all were tried, endpoints that lack the preferred tags.
+            now_s: the current time of the monotonic clock, in seconds.
+        """
+        return ready[int(self.rng.random() * len(ready))]
+
+    def refreshed(self, ready: Sequence[EndpointState], endpoints: EndpointSet) -> None:
+        """Prepare for a new list of endpoints to choose from.
+
+        If this method raises an exception, the client logs it and still uses the list.
+
+        Args:
+            ready: the endpoints that can receive calls.
+            endpoints: everything that the registry lists for the service.
+        """
+
+    # -- for the client ---------------------------------------------------------------
+
+    def update(self, endpoints: EndpointSet) -> None:
+        """Replace the endpoints; the counters of addresses that stay are kept. Not for users.
+
+        Raises:
+            UsageError: the slot table has an endpoint that the set lacks.
+        """
+        slots = endpoints.slots
+        addresses = {endpoint.address for endpoint in endpoints.endpoints}
+        if slots is not None and not addresses.issuperset(m.address for m in slots.members):
+            raise UsageError("the slot table of an EndpointSet names endpoints that it lacks")
+        known = self._states
+        self._states = {}
+        self._limited = any(endpoint.limit for endpoint in endpoints.endpoints)
+        for endpoint in endpoints.endpoints:
+            state = known.get(endpoint.address) or EndpointState(endpoint, self._policy)
+            state.update(endpoint, self._weight_of(endpoint))
+            if self.prefer_tags:
+                state.tier = self._tier_of(endpoint)
+            if len(endpoints.endpoints) == 1 and not (self._limited or self.counts_every_call):
+                state.in_flight = 0  # the client does not count calls where there is no choice
+            self._states[endpoint.address] = state
+        self._set = endpoints
+        self._slots = slots
+        self._refresh()
+
+    def pick(
+        self, now_s: float, key: bytes | None = None, excluded: Collection[Endpoint] = ()
+    ) -> Endpoint | None:
+        """Return the endpoint for the next call. Not for users.
+
+        In this order: an endpoint whose probe is due; the owner of the key's slot, then its
+        backups; an endpoint drawn by its share; the result of `choose`; endpoints of weight 0; of
+        those set aside the one whose probe is due soonest. `prefer_tags` counts in all steps but
+        the first and the last.
+
+        Args:
+            now_s: the present.
+            key: sends equal keys to the same endpoint.
+            excluded: endpoints that this call has tried.
+
+        Returns:
+            None if there is no endpoint that is neither excluded nor at its limit.
+        """
+        tried = excluded
+        if self._limited:
+            excluded = (*excluded, *(each.endpoint for each in self._states.values() if each.full))
+        ready: Sequence[EndpointState] = self._ready
+        if excluded:
+            ready = self._not_excluded(tried, excluded)
+        if key is not None:
+            state = self._pick_by_key(key, now_s, excluded, ready)
+            if state is not None:
+                return state.endpoint
+        elif now_s >= self._probe_due_s and self.probe_by_calls:
+            probe = self._due_probe(now_s, excluded)
+            if probe is not None:
+                return probe.endpoint
+        elif self._outliers is not None and now_s >= self._outliers.due_s and not tried:
+            return self._check_outliers(self._outliers, now_s)
+        if self._sharing and not tried:
+            drawn = bisect(self._share_sums, self.rng.random())
+            if drawn < len(self._sharing) and not self._sharing[drawn].full:
+                return self._sharing[drawn].endpoint
+        if ready:
+            return self.choose(ready, now_s).endpoint
+        return self._last_resort(now_s, excluded)
+
+    def eject_outliers(self) -> None:
+        """Compare the endpoints from now on; see `Outliers`. Not for users."""
+        self._outliers = Outliers()
+
+    def _check_outliers(self, outliers: Outliers, now_s: float) -> Endpoint | None:
+        """Return an outlier to probe, or else what `pick` does."""
+        results = [state.results for state in self._compared]
+        if outliers.check(results, now_s):
+            self._refresh()
+        while (index := outliers.probe(results, now_s)) is not None:
+            if not self._compared[index].full:
+                return self._compared[index].endpoint
+        return self.pick(now_s)
+
+    def compare(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
+        """Count a call's latency, or FAILED, for the search for outliers. Not for users."""
+        state = self._states.get(endpoint.address)
+        if state and self._outliers and self._outliers.add(state.results, latency_s, now_s):
+            state.forget_latency()
+            self._refresh()
+
+    def limit_reached(self) -> str:
+        """Return an error text if every endpoint is at its limit, otherwise an empty one.
+
+        Not for users.
+        """
+        states = self._states.values()
+        if not states or not all(state.full for state in states):
+            return ""
+        limits = sorted({state.limit for state in states})
+        allowed = f"{limits[0]}" if len(limits) == 1 else f"{limits[0]}..{limits[-1]}"
+        return (
+            f"all {len(states)} servers have as many calls of this client as they allow ({allowed})"
+        )
+
+    def started(self, endpoint: Endpoint, now_s: float) -> None:
+        """Count a call as in flight on `endpoint`. Not for users."""
+        state = self._states.get(endpoint.address)
+        if state is not None:
+            state.in_flight += 1
+            state.calls += 1
+
+    def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None) -> None:
+        """Count a started call as ended. Not for users.
+
+        Args:
+            endpoint: where it ran; one that has left the set is ignored.
+            now_s: the present.
+            latency_s: from start to end; 0: not measured (one-way, or the call waited for a
+                connection). Without an answer it counts only if it is above the endpoint's latency.
+            ok: False where the endpoint is at fault: failed connection, time-out, stopping (2003),
+                over its limit (2004). True for any other answer, an application's error too. None:
+                neither (cancelled, one-way, not sent).
+        """
+        state = self._states.get(endpoint.address)
+        if state is None:
+            return
+        if state.in_flight:
+            state.in_flight -= 1
+        if ok and latency_s > 0.0:
+            mean_s = self.mean_s
+            self.mean_s = mean_s + (latency_s - mean_s) * MEAN_WEIGHT if mean_s else latency_s
+            state.add_latency(latency_s, now_s)
+        elif not ok:
+            state.add_wait(latency_s, now_s, self.mean_s)
+            if ok is None:
+                return
+            state.failures += 1
+        may_open = ok or len(self._aside) < len(self._states) * self.aside_share_max
+        if state.breaker.result(ok, now_s, may_open):
+            self._refresh()
+        elif not state.breaker.closed:
+            self._plan_probe()
+
+    def set_aside(self, endpoint: Endpoint, now_s: float) -> None:
+        """Stop using `endpoint` at once: its connection failed, or it is stopping (2003).
+
+        Not for users.
+
+        Called before `finished`, by each call of the broken connection.
+        """
+        state = self._states.get(endpoint.address)
+        if state is None:
+            return
+        if state.breaker.trip(now_s):
+            self._refresh()
+        else:
+            self._plan_probe()
+
+    def claim_probe(self, now_s: float) -> Endpoint | None:
+        """Return an endpoint that is due to be probed, or None. Its result goes to `probed`.
+
+        Not for users.
+        """
+        if now_s < self._probe_due_s:
+            return None
+        probe = self._due_probe(now_s, ())
+        return None if probe is None else probe.endpoint
+
+    def probed(self, endpoint: Endpoint, now_s: float, ok: bool) -> None:
+        """Count the end of a ping; after a good one the endpoint is used again. Not for users.
+
+        Where calls had failed, it is used on trial: see `Breaker`.
+        """
+        state = self._states.get(endpoint.address)
+        if state is None or state.breaker.closed:
+            return
+        state.breaker.start_probe(now_s)
+        state.breaker.pinged(ok, now_s)
+        self._refresh()
+
+    def all_fail(self) -> bool:
+        """Return whether the last call to every endpoint failed. Not for users."""
+        return all(state.breaker.failing for state in self._states.values())
+
+    @property
+    def next_probe_s(self) -> float:
+        """When the next probe is due; infinity if nothing is set aside. Not for users."""
+        return self._probe_due_s
+
+    def states(self) -> list[EndpointState]:
+        """Return the states of the endpoints, in the registry's order. Not for users."""
+        return list(self._states.values())
+
+    # -- inside -----------------------------------------------------------------------
+
+    def _weight_of(self, endpoint: Endpoint) -> float:
+        """Return the weight of an endpoint in this balancer: above 0 if the endpoint's own is."""
+        return endpoint.weight
+
+    def _tier_of(self, endpoint: Endpoint) -> int:
+        """Return a bit for each preferred tag that the endpoint lacks, the first tag's highest."""
+        tier = 0
+        for tag in self.prefer_tags:
+            tier = 2 * tier + (tag not in endpoint.tags)
+        return tier
+
+    def _tiers(self, states: list[EndpointState]) -> list[list[EndpointState]]:
+        """Return the states by tier, the best first; at least one list, which may be empty."""
+        if not self.prefer_tags:
+            return [states]
+        tiers = sorted({state.tier for state in states})
+        return [[state for state in states if state.tier == tier] for tier in tiers] or [[]]
+
+    def _refresh(self) -> None:
+        states = self._states.values()
+        usable = [state for state in states if state.breaker.closed and state.weight > 0.0]
+        self._compared, *self._later = self._tiers(usable)
+        self._ready = [
+            each for each in self._compared if each.results.probe_s == NEVER_S
+        ] or self._compared
+        self._separate_shares()
+        self._aside = [state for state in states if not state.breaker.closed]
+        self._plan_probe()
+        try:
+            self.refreshed(self._ready, self._set)
+        except Exception as exc:
+            if self.on_error is None:
+                raise
+            self.on_error(exc)
+
+    def _separate_shares(self) -> None:
+        """Take the endpoints with a share out of `_ready`, which leaves them first for retries.
+
+        Shares are scaled to add up to all calls if they are more, or if no other endpoint is ready.
+        """
+        self._sharing = [each for each in self._ready if each.share]
+        if not self._sharing:
+            return
+        rest = [each for each in self._ready if not each.share]
+        sums = list(accumulate(each.share for each in self._sharing))
+        whole = max(1.0, sums[-1]) if rest else sums[-1]
+        self._share_sums = [each / whole for each in sums]
+        if rest:
+            self._ready, self._later = rest, [self._sharing, *self._later]
+
+    def _plan_probe(self) -> None:
+        """Set the time of the next probe."""
+        self._probe_due_s = min(
+            (state.breaker.probe_due_s for state in self._aside), default=NEVER_S
+        )
+
+    def _due_probe(self, now_s: float, excluded: Collection[Endpoint]) -> EndpointState | None:
+        """Start the probe of an endpoint that is due, and return the endpoint."""
+        tried = {endpoint.address for endpoint in excluded}
+        for state in self._aside:
+            if state.breaker.probe_due_s <= now_s and state.address not in tried:
+                return self._probe(state, now_s)
+        return None
+
+    def _probe(self, state: EndpointState, now_s: float) -> EndpointState:
+        state.breaker.start_probe(now_s)
+        self._plan_probe()
+        return state
+
+    def _not_excluded(
+        self, tried: Collection[Endpoint], excluded: Collection[Endpoint]
+    ) -> Sequence[EndpointState]:
+        """Return the endpoints of the best tier with any that are not excluded.
+
+        From the second retry on, tiers in which a try has failed come last: the whole zone may be
+        down, and a call has few retries.
+        """
+        tiers = [self._ready, *self._later]
+        if self._later and len(tried) > 1:
+            states = map(self._states.get, (endpoint.address for endpoint in tried))
+            failed = {state.tier for state in states if state is not None}
+            tiers.sort(key=lambda tier: tier[0].tier in failed)
+        addresses = {endpoint.address for endpoint in excluded}
+        lists = ([state for state in tier if state.address not in addresses] for tier in tiers)
+        return next(filter(None, lists), [])
+
+    def _pick_by_key(
+        self,
+        key: bytes,
+        now_s: float,
+        excluded: Collection[Endpoint],
+        ready: Sequence[EndpointState],
+    ) -> EndpointState | None:
+        """Return the usable endpoint that comes first in the ranking of the key's slot.
+
+        It is of the same tier as those in `ready`.
+        """
+        if not self._states:
+            return None
+        slots = self._slots
+        if slots is None:
+            slots = self._slots = SlotTable(self._set.endpoints)
+        slot = slots.slot_of(key)
+        state = self._states[slots.owner(slot).address]
+        if not (excluded or self._later) and state.breaker.closed and state.weight > 0.0:
+            return state
+        tier = ready[0].tier if ready else None
+        tried = {endpoint.address for endpoint in excluded}
+        for endpoint in slots.ranking(slot):
+            state = self._states[endpoint.address]
+            if state.address in tried:
+                continue
+            if not state.breaker.closed:
+                if self.probe_by_calls and state.breaker.probe_due_s <= now_s:
+                    return self._probe(state, now_s)
+            elif state.weight > 0.0 and state.tier == tier:
+                return state
+        return None
+
+    def _last_resort(self, now_s: float, excluded: Collection[Endpoint]) -> Endpoint | None:
+        """Return an endpoint of weight 0, or the one set aside whose probe is due soonest."""
+        addresses = {endpoint.address for endpoint in excluded}
+        states = [state for state in self._states.values() if state.address not in addresses]
+        unweighted = [state for state in states if state.breaker.closed]
+        if unweighted:
+            return self.choose(self._tiers(unweighted)[0], now_s).endpoint
+        if not states:
+            return None
+        soonest = min(states, key=lambda state: state.breaker.probe_due_s)
+        return self._probe(soonest, now_s).endpoint

@@ -1,0 +1,112 @@
+"""What a client has measured about one endpoint."""
+
+from __future__ import annotations
+
+from math import exp
+
+from libevrpc.balancing.breaker import NEVER_S, Breaker, BreakerPolicy
+from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.balancing.outliers import Results
+from libevrpc.balancing.tags import share_of
+
+LATENCY_TAU_S = 2.0
+"""Time constant with which a latency peak fades."""
+
+
+class EndpointState:
+    """Holds what a client has measured about one endpoint.
+
+    Read it in the methods of a `Balancer`, where the client's lock protects it.
+
+    Attributes:
+        endpoint (Endpoint): the endpoint as the registry last listed it.
+        address (str): the endpoint's address.
+        weight (float): the endpoint's weight after the balancer's adjustments. An endpoint of
+            weight 0 is called only if no other is left.
+        limit (int): the most calls that may be in flight, or 0 for no limit.
+        share (float): the fixed fraction of the calls without a key that the server has asked for,
+            or 0 if it has not asked for one.
+        in_flight (int): the number of this client's unfinished calls.
+        peak_s (float): the value of `latency_s` at the last measurement.
+        calls (int): the number of calls since the endpoint was first seen.
+        failures (int): how many of those calls failed.
+    """
+
+    # `tier` has a bit for each of `Balancer.prefer_tags` that the endpoint lacks; lower is better.
+    # `breaker` is closed while calls may go to the endpoint.
+
+    __slots__ = (
+        "_measured_s",
+        "address",
+        "breaker",
+        "calls",
+        "endpoint",
+        "failures",
+        "in_flight",
+        "limit",
+        "peak_s",
+        "results",
+        "share",
+        "tier",
+        "weight",
+    )
+
+    def __init__(self, endpoint: Endpoint, policy: BreakerPolicy) -> None:
+        self.endpoint = endpoint
+        self.address = endpoint.address
+        self.weight = endpoint.weight
+        self.limit = endpoint.limit
+        self.tier = 0
+        self.share = 0.0
+        self.in_flight = 0
+        self.calls = 0
+        self.failures = 0
+        self.breaker = Breaker(policy)
+        self.results = Results()
+        self.peak_s = 0.0
+        self._measured_s = -NEVER_S
+
+    def update(self, endpoint: Endpoint, weight: float) -> None:
+        """Set endpoint and weight; the counters stay. Not for users."""
+        self.endpoint = endpoint
+        self.weight = weight
+        self.limit = endpoint.limit
+        self.share = share_of(endpoint.tags)
+
+    @property
+    def full(self) -> bool:
+        """Whether the calls in flight have reached `limit`."""
+        return 0 < self.limit <= self.in_flight
+
+    def latency_s(self, now_s: float, mean_s: float) -> float:
+        """Return the average latency, in which a new peak counts at once and then fades.
+
+        Without new measurements it approaches `mean_s`, the mean over all endpoints: so an endpoint
+        that was slow is tried again, and a new one counts as average.
+        """
+        return mean_s + (self.peak_s - mean_s) * exp((self._measured_s - now_s) / LATENCY_TAU_S)
+
+    def add_latency(self, latency_s: float, now_s: float) -> None:
+        """Add the latency of a reply: a higher one counts at once, a lower one gradually.
+
+        Not for users.
+        """
+        if latency_s >= self.peak_s:
+            self.peak_s = latency_s
+        else:
+            keep = exp((self._measured_s - now_s) / LATENCY_TAU_S)
+            self.peak_s = latency_s + (self.peak_s - latency_s) * keep
+        self._measured_s = now_s
+
+    def forget_latency(self) -> None:
+        """Count as average again. Not for users."""
+        self.peak_s, self._measured_s = 0.0, -NEVER_S
+
+    def add_wait(self, latency_s: float, now_s: float, mean_s: float) -> None:
+        """Add the time that a call waited in vain: the latency is at least as high.
+
+        Not for users.
+        """
+        if latency_s > self.latency_s(now_s, mean_s):
+            self.peak_s = latency_s
+            self._measured_s = now_s
