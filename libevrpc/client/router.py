@@ -99,6 +99,7 @@ class Router(RouterCore):
         rng: for random delays.
         loop: the background loop, for probes.
         open_channel: makes the channel of an endpoint.
+        clock: returns the time of probes, as `loop` counts it.
 
     Attributes:
         has_endpoints: set while there is an endpoint to call.
@@ -122,6 +123,7 @@ class Router(RouterCore):
         loop: EventLoop,
         open_channel: Callable[[Endpoint], Channel],
         hedge_budget: RetryBudget | None = None,
+        clock: Callable[[], float] = monotonic_s,
     ) -> None:
         balancer.probe_by_calls = False  # a call would wait for a frozen server until its deadline
         balancer.on_error = partial(_log_balancer_error, type(balancer).__name__)
@@ -141,6 +143,7 @@ class Router(RouterCore):
         self._policy = policy
         self._rng = rng
         self._loop = loop
+        self._clock = clock
         self._open_channel = open_channel
         self._lock = Lock()
         self._endpoints: tuple[Endpoint, ...] = ()
@@ -469,7 +472,7 @@ class Router(RouterCore):
     def _probe(self) -> None:
         """Ping the endpoints that are due. Any reply, even an error, proves the server alive."""
         self._probe_at_s = _NEVER_S
-        now_s = monotonic_s()
+        now_s = self._clock()
         while True:
             with self._lock:
                 endpoint = None if self.closed else self._balancer.claim_probe(now_s)
@@ -492,5 +495,5 @@ class Router(RouterCore):
             alive = False
         log.debug("probe peer=%s alive=%s", endpoint.address, alive)
         with self._lock:
-            self._balancer.probed(endpoint, monotonic_s(), alive)
+            self._balancer.probed(endpoint, self._clock(), alive)
         self._schedule_probe()
