@@ -260,6 +260,18 @@ class Balancer:
         elif not state.breaker.closed:
             self._plan_probe()
 
+    def declined(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
+        """Count a started call as answered with an error that is no fault. Not for users.
+
+        It shows that the server works. It may show that it is slow, but never that it is fast.
+        """
+        state = self._states.get(endpoint.address)
+        if state is not None:
+            state.add_wait(latency_s, now_s, self.mean_s)
+            if state.results.probe_s < NEVER_S:  # an outlier may get no other kind of probe
+                self.compare(endpoint, now_s, latency_s)
+        self.finished(endpoint, now_s, 0.0, True)
+
     def set_aside(self, endpoint: Endpoint, now_s: float) -> None:
         """Stop using `endpoint` at once: its connection failed, or it is stopping (2003).
 

@@ -36,7 +36,7 @@ _MISTAKES = (
     "(SERVER: )?Received message larger than max",
     "Exception deserializing request!",
     # Over TinyRPC, whose errors have no status.
-    "rpc server: (can't find |service/method request ill-formed)",
+    "rpc server: (can't find method |service/method request ill-formed)",
     r"argument (of )?\S+: ",
     "arguments do not fit ",
 )
@@ -45,11 +45,17 @@ _MISTAKE = re.compile("|".join(_MISTAKES))
 
 def is_fault(error: RpcError) -> bool:
     """Return True if an error counts against the server, unlike a mistake of the caller."""
-    # A bad request has the status INTERNAL or RESOURCE_EXHAUSTED in programs written for grpcio.
-    if error.code not in _FAULT_CODES or error.errno == Errno.BAD_REQUEST:
+    return error.code in _FAULT_CODES and not is_mistake(error)
+
+
+def is_mistake(error: RpcError) -> bool:
+    """Return True if an error has the status of a fault, although the caller has caused it."""
+    if error.code not in _FAULT_CODES:
         return False
+    if error.errno == Errno.BAD_REQUEST:  # with gRPC's status, in programs written for grpcio
+        return True
     text = str(error.text)  # handlers may be written without type hints
     # A handler that passes on this refusal fails with another number, and that is a fault.
     if error.errno == Errno.LIMIT and _CONNECTION_LIMIT.match(text):
-        return False
-    return _MISTAKE.match(text) is None
+        return True
+    return _MISTAKE.match(text) is not None

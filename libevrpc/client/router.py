@@ -8,8 +8,9 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 
-from libevrpc.balancing.balancers import HANDLER_FAULTS, Balancer
+from libevrpc.balancing.balancers import Balancer
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet, second_transports
+from libevrpc.balancing.faults import is_fault, is_mistake
 from libevrpc.balancing.hangs import HangDetector
 from libevrpc.balancing.outliers import FAILED
 from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
@@ -27,7 +28,7 @@ log = get_logger(__name__)
 _LOST_LOGGED_EVERY_S = 1.0
 """How often lost one-way calls are logged, at most."""
 _REFRESH_EVERY_S = 1.0
-"""How often the registry is asked for a new list because every server fails, at most."""
+"""How often the registry is asked for a new list, at most."""
 _PROBE_S = 1.0
 """How long a probe waits for its reply."""
 _NEVER_S = float("inf")
@@ -333,6 +334,11 @@ class Router(RouterCore):
             self._balancer.compare(endpoint, now_s, latency_s)
             self._hangs.answered(endpoint.address, now_s, method, waited_s)
 
+    def is_too_short(self, method: str, timeout_s: float) -> bool:
+        """Return True if a time-out is far below the usual latency of a method."""
+        with self._lock:
+            return self._hangs.is_too_short(method, timeout_s)
+
     def cut_short(
         self, endpoint: Endpoint, method: str, now_s: float, waited_s: float, own_timeout_s: float
     ) -> None:
@@ -356,28 +362,36 @@ class Router(RouterCore):
         self, endpoint: Endpoint, error: RpcError, now_s: float, latency_s: float, broken: bool
     ) -> None:
         """Count a started call as failed; `broken`: its connection failed, or the server stops."""
-        at_fault = broken or error.code in self._balancer.faults
-        refreshes = at_fault and now_s >= self._refresh_at_s
-        cancelled = error.code is StatusCode.CANCELLED
-        if broken:
-            latency_s = 0.0  # the time until a connection breaks does not predict a latency
+        trips = broken or (error.code in self._balancer.faults and not is_mistake(error))
+        refreshes = trips and now_s >= self._refresh_at_s
         if self.only is None:
             with self._lock:
-                if broken:
-                    self._balancer.set_aside(endpoint, now_s)
-                elif not cancelled:
-                    if not at_fault:
+                balancer = self._balancer
+                if broken:  # the time until a connection breaks does not predict a latency
+                    balancer.set_aside(endpoint, now_s)
+                    balancer.finished(endpoint, now_s, 0.0, False)
+                elif trips or is_fault(error):
+                    if not trips:  # a handler has failed, as it may on every server
                         self._hangs.answered(endpoint.address, now_s)
-                    faulty = at_fault or error.code in HANDLER_FAULTS
-                    self._balancer.compare(endpoint, now_s, FAILED if faulty else latency_s)
-                self._balancer.finished(
-                    endpoint, now_s, latency_s, None if cancelled else not at_fault
-                )
-                due_s = self._balancer.next_probe_s
-                refreshes = refreshes and self._balancer.all_fail()
+                    balancer.compare(endpoint, now_s, FAILED)
+                    balancer.finished(endpoint, now_s, latency_s, False if trips else None)
+                elif error.code is StatusCode.CANCELLED:
+                    balancer.finished(endpoint, now_s, latency_s, None)
+                elif is_mistake(error):  # no handler has run, or the time is that of a long message
+                    balancer.finished(endpoint, now_s, 0.0, None)
+                else:
+                    self._hangs.answered(endpoint.address, now_s)
+                    balancer.declined(endpoint, now_s, latency_s)
+                due_s = balancer.next_probe_s
+                refreshes = refreshes and balancer.all_fail()
             if due_s < self._probe_at_s:
                 self._loop.post(self._schedule_probe)
         if refreshes:
+            self.ask_registry(now_s)
+
+    def ask_registry(self, now_s: float) -> None:
+        """Ask for a new list of endpoints, unless that has just been done."""
+        if now_s >= self._refresh_at_s:
             self._refresh_at_s = now_s + _REFRESH_EVERY_S
             self.refresh()
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from libevrpc.balancing.faults import is_fault
+from libevrpc.balancing.faults import is_fault, is_mistake
 from libevrpc.call.declared_errors import DeclaredError
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 
@@ -13,6 +13,7 @@ FAULTS = {
 
 def test_six_statuses_are_faults():
     assert {code.name for code in StatusCode if is_fault(RpcError(code, "failed"))} == FAULTS
+    assert not any(is_mistake(RpcError(code, "failed")) for code in StatusCode)
 
 
 @pytest.mark.parametrize("name", sorted(FAULTS))
