@@ -109,7 +109,7 @@ class Foo:
 @pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
 def test_what_each_protocol_delivers(wire):
     calls = [("repeat", 0, True), ("repeat", 1, False), ("pair", 1, False), ("other", 1, False)]
-    if wire != "tinyrpc":  # which closes the connection
+    if wire == "grpc":  # the others close the connection
         calls.append(("repeat", "x" * 100_000, False))
     with (
         serve(Foo(), body_bytes_max=65536, wires=("prpc", "grpc", "tinyrpc")) as served,
