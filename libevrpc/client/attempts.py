@@ -19,6 +19,7 @@ from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
 from libevrpc.channel.stream import ClientStream
 from libevrpc.client.options import CallOptions
+from libevrpc.client.service_check import ServiceCheck, reports_missing
 from libevrpc.encoding.compress import compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.observe.call_log import ClientCallLog
@@ -81,6 +82,7 @@ class Attempts:
     _extras: RequestExtras | None = None
     _log: ClientCallLog | None = None
     _endpoint: Endpoint | None = None  # of the latest try
+    _awaited: tuple[ServiceCheck, RpcError] | None = None  # decides whether that error is final
 
     def __init__(
         self,
@@ -128,6 +130,8 @@ class Attempts:
     def route(self, now_s: float) -> tuple[Endpoint, Channel] | Wait | RpcError:
         """Choose the server of the next try."""
         router = self.options.router
+        if self._awaited is not None and (step := self._after_check(*self._awaited, now_s)):
+            return step
         if self.options.waits_for is not None and not router.ready.is_set():
             if router.waiting >= _WAITING_MAX:
                 text = f"{_WAITING_MAX} calls wait for a server already"
@@ -138,6 +142,8 @@ class Attempts:
             return RpcError.from_errno(Errno.TIMED_OUT, "deadline reached before the next retry")
         try:
             picked = router.pick(self.options.key, self._tried, now_s)
+            if router.redirects and picked is not None:
+                picked = self._with_service(picked, now_s)
         except RpcError as error:  # the client is closed, or every server is at its limit
             return error
         if picked is not None:
@@ -245,6 +251,8 @@ class Attempts:
             broken: the connection failed, or the server is stopping.
         """
         options, router, endpoint = self.options, self.options.router, call.endpoint
+        if reports_missing(options.spec.service, error.errno, error.text):
+            return self._after_missing(call, error, now_s)
         waited_s = latency_s = 0.0 if self.oneway else now_s - call.started_s
         if self.stream is not None:
             waited_s, latency_s = self.stream.waited_s(self.started_s, now_s, False), 0.0
@@ -352,6 +360,55 @@ class Attempts:
         expired = wait.until_s >= self.deadline_s
         code = StatusCode.DEADLINE_EXCEEDED if expired else StatusCode.UNAVAILABLE
         return copy(error).over_grpc(code)  # other calls may have the same error
+
+    # -- servers that lack the service --------------------------------------------------
+
+    def _with_service(
+        self, picked: tuple[Endpoint, Channel], now_s: float
+    ) -> tuple[Endpoint, Channel]:
+        """Return the picked server, or another if it is known to lack the service."""
+        options, router = self.options, self.options.router
+        if not router.lacks(picked[0], options.spec.service):
+            return picked
+        router.check_service(picked[0], options.spec, options.metadata, now_s)
+        return router.redirect(picked, options.spec.service, options.key, self._tried, now_s)
+
+    def _after_missing(self, call: ClientCall, error: RpcError, now_s: float) -> Step:
+        """Return what follows from a server's report that it lacks the service."""
+        options, router, endpoint = self.options, self.options.router, call.endpoint
+        self.abandon(call, now_s)
+        router.ask_registry(now_s)
+        useless = (*router.lacking(options.spec.service), endpoint)
+        may_retry = (
+            self._retries - self._free_retries < router.retries_max
+            and not (call.has_headers or (self.stream and self.stream.connected))
+            and (router.has_untried(useless) or not router.is_listed(endpoint))
+        )
+        if not may_retry:
+            if len(router.endpoints()) > 1:  # for later calls
+                router.check_service(endpoint, options.spec, options.metadata, now_s)
+            if (retry := self._further_retry(call, error, True, now_s)) is None:
+                return error
+            self._note_retry(endpoint, error)
+            return retry
+        check = router.check_service(endpoint, options.spec, options.metadata, now_s, age_max_s=0.0)
+        if options.hedged:  # it may run twice anyway
+            self._note_retry(endpoint, error)
+            return Retry(0.0)
+        self._awaited = check, error
+        return Wait(check.done, error, min(now_s + _READY_WAIT_S, self.deadline_s))
+
+    def _after_check(
+        self, check: ServiceCheck, error: RpcError, now_s: float
+    ) -> Wait | RpcError | None:
+        """Return None if the call goes to another server now, since it has not run."""
+        router, self._awaited = self.options.router, None
+        if not (check.done.is_set() and check.missing):
+            return error
+        self._note_retry(check.endpoint, error)
+        if router.has_untried(self._tried):
+            return None
+        return self._wait(router.registry_answered, error, now_s)  # the list may be the cache's
 
     # -- the end ------------------------------------------------------------------------
 

@@ -29,6 +29,7 @@ class _OneServerRouter:
     """Stands in for a `Router` in a call that may go to one server only."""
 
     retries_max = 0
+    redirects = False
 
     def __init__(self, router: Router, endpoint: Endpoint) -> None:
         self._router = router

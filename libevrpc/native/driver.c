@@ -117,7 +117,7 @@ static PyObject *response_of(PyObject *options, PyObject *call) {
 
 PyObject *run_blocking(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
   PyObject *options = count == 2 && !keywords ? arguments[0] : NULL, *payload = options ? arguments[1] : NULL;
-  if (!IS(options, plain) || IS(options, hedged) || !PyBytes_CheckExact(payload) ||
+  if (!IS(options, plain) || IS(options, hedged) || IS(GET(options, router), redirects) || !PyBytes_CheckExact(payload) ||
       PyBytes_GET_SIZE(payload) > integer(GET(GET(options, settings), request_bytes_max)))
     return PyErr_Occurred() ? NULL : PyObject_Vectorcall(reference, arguments, count, keywords);
   PyObject *refusal = CONSTANT("errors", RpcError);
