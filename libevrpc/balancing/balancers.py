@@ -30,6 +30,18 @@ __all__ = [
     "balancer_named",
 ]
 
+SAMPLE_MAX = 10
+"""Most candidates that are compared on a retry, or while some endpoints are full."""
+
+
+def _sample(ready: Sequence[EndpointState], rng: Randomness) -> Sequence[EndpointState]:
+    """Return up to SAMPLE_MAX candidates, evenly spaced from a random one."""
+    count = len(ready)
+    if count <= SAMPLE_MAX:
+        return ready
+    start = int(rng.random() * count)
+    return [ready[start - step * count // SAMPLE_MAX] for step in range(SAMPLE_MAX)]
+
 
 class RandomBalancer(Balancer):
     """``random``: any endpoint; weights do not count."""
@@ -70,9 +82,10 @@ class WeightedBalancer(Balancer):
         self._prepared = ready
 
     def choose(self, ready: Sequence[EndpointState], now_s: float) -> EndpointState:
-        """Return the endpoint whose turn is next; on a retry the least busy one."""
+        """Return the endpoint whose turn is next; on a retry the least busy of a sample."""
         if ready is not self._prepared:
-            return min(ready, key=lambda state: (state.in_flight + 1) / (state.weight or 1.0))
+            sample = _sample(ready, self.rng)
+            return min(sample, key=lambda state: (state.in_flight + 1) / (state.weight or 1.0))
         turn, index = self._turns[0]
         state = ready[index]
         heapq.heapreplace(self._turns, (turn + 1.0 / state.weight, index))
@@ -110,12 +123,17 @@ class LarsBalancer(Balancer):
         """Return the next idle endpoint, or an overloaded one as a probe."""
         self._queues.expire(now_s)
         if ready is not self._ready:  # a retry, which is no time for a probe
-            overloaded = set(self._queues.overloaded)
-            idle = [state for state in ready if state.address not in overloaded]
+            idle = self._idle_of(_sample(ready, self.rng))
+            if not idle and len(self._queues.overloaded) < len(self._by_address):
+                idle = self._idle_of(ready)  # the few idle ones are worth a search
             return super().choose(idle or ready, now_s)
         find = self._by_address.get
         state = find(self.suggestion(now_s)) or find(self._queues.choose() or "")
         return state or super().choose(ready, now_s)
+
+    def _idle_of(self, states: Sequence[EndpointState]) -> list[EndpointState]:
+        """Return the endpoints that are not overloaded."""
+        return [state for state in states if not self._queues.is_overloaded(state.address)]
 
     def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None) -> None:
         """Count the result in the queues, too."""

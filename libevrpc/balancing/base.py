@@ -21,7 +21,9 @@ from itertools import accumulate
 from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.breaker import NEVER_S, BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.keys import EvenOrder, SlotOrder
 from libevrpc.balancing.outliers import Outliers
+from libevrpc.balancing.pool import Pool
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.balancing.state import EndpointState
 from libevrpc.errors import StatusCode, UsageError
@@ -83,6 +85,7 @@ class Balancer:
         self._policy = policy or BreakerPolicy()
         self._set = EndpointSet(())
         self._slots: SlotTable[Endpoint] | None = None
+        self._even_keys = False
         self._states: dict[str, EndpointState] = {}
         self._ready: list[EndpointState] = []
         self._later: list[list[EndpointState]] = []
@@ -90,7 +93,12 @@ class Balancer:
         self._share_sums: list[float] = []
         self._aside: list[EndpointState] = []
         self._probe_due_s = NEVER_S
-        self._limited = False
+        self._listed_limits: list[int] = []  # the distinct limits above 0, sorted
+        self._full_count = 0  # how many endpoints are at their limit
+        # These three are built when a call first needs them, and dropped by `_refresh`.
+        self._tier_pools: list[Pool] = []  # of `_ready` and `_later`
+        self._spare_pools: list[Pool] = []  # of the other endpoints that are not set aside
+        self._key_orders: dict[int | None, SlotOrder | EvenOrder] = {}  # by tier; see `_order_of`
         self._outliers: Outliers | None = None
         self._compared: list[EndpointState] = []  # `_ready`, and the outliers that it lacks
 
@@ -102,7 +110,8 @@ class Balancer:
         Args:
             ready: the candidates; never empty. Their weights are above 0 unless all are 0. This is
                 normally the list that `refreshed` received. On a retry it holds the endpoints not
-                yet tried or, if all were tried, endpoints that lack the preferred tags.
+                yet tried or, if all were tried, endpoints that lack the preferred tags. It never
+                holds an endpoint that is at its limit.
             now_s: the current time of the monotonic clock, in seconds.
         """
         return ready[int(self.rng.random() * len(ready))]
@@ -131,15 +140,20 @@ class Balancer:
             raise UsageError("the slot table of an EndpointSet names endpoints that it lacks")
         known = self._states
         self._states = {}
-        self._limited = any(endpoint.limit for endpoint in endpoints.endpoints)
+        self._listed_limits = sorted({endpoint.limit for endpoint in endpoints.endpoints} - {0})
         for endpoint in endpoints.endpoints:
             state = known.get(endpoint.address) or EndpointState(endpoint, self._policy)
             state.update(endpoint, self._weight_of(endpoint))
             if self.prefer_tags:
                 state.tier = self._tier_of(endpoint)
-            if len(endpoints.endpoints) == 1 and not (self._limited or self.counts_every_call):
+            if len(endpoints.endpoints) == 1 and not (
+                self._listed_limits or self.counts_every_call
+            ):
                 state.in_flight = 0  # the client does not count calls where there is no choice
             self._states[endpoint.address] = state
+        self._full_count = (
+            sum(state.full for state in self._states.values()) if self._listed_limits else 0
+        )
         self._set = endpoints
         self._slots = slots
         self._refresh()
@@ -162,29 +176,29 @@ class Balancer:
         Returns:
             None if there is no endpoint that is neither excluded nor at its limit.
         """
-        tried = excluded
-        if self._limited:
-            excluded = (*excluded, *(each.endpoint for each in self._states.values() if each.full))
+        tried = self._states_of(excluded) if excluded else ()
         ready: Sequence[EndpointState] = self._ready
-        if excluded:
-            ready = self._not_excluded(tried, excluded)
+        pool = None
+        if excluded or self._full_count:
+            pool = self._best_pool(tried, len(excluded))
+            ready = pool.states if pool else ()
         if key is not None:
-            state = self._pick_by_key(key, now_s, excluded, ready)
+            state = self._pick_by_key(key, now_s, tried, ready[0].tier if ready else None)
             if state is not None:
                 return state.endpoint
         elif now_s >= self._probe_due_s and self.probe_by_calls:
-            probe = self._due_probe(now_s, excluded)
+            probe = self._due_probe(now_s, self._aside_candidates(tried))
             if probe is not None:
                 return probe.endpoint
-        elif self._outliers is not None and now_s >= self._outliers.due_s and not tried:
+        elif self._outliers is not None and now_s >= self._outliers.due_s and not excluded:
             return self._check_outliers(self._outliers, now_s)
-        if self._sharing and not tried:
+        if self._sharing and not excluded:
             drawn = bisect(self._share_sums, self.rng.random())
             if drawn < len(self._sharing) and not self._sharing[drawn].full:
                 return self._sharing[drawn].endpoint
         if ready:
-            return self.choose(ready, now_s).endpoint
-        return self._last_resort(now_s, excluded)
+            return self.choose(pool.candidates(tried) if pool else ready, now_s).endpoint
+        return self._last_resort(now_s, tried)
 
     def eject_outliers(self) -> None:
         """Compare the endpoints from now on; see `Outliers`. Not for users."""
@@ -207,15 +221,18 @@ class Balancer:
             state.forget_latency()
             self._refresh()
 
+    def spread_keys_evenly(self) -> None:
+        """Use `EvenOrder` where no center assigns slots. Call it before `update`. Not for users."""
+        self._even_keys = True
+
     def limit_reached(self) -> str:
         """Return an error text if every endpoint is at its limit, otherwise an empty one.
 
         Not for users.
         """
-        states = self._states.values()
-        if not states or not all(state.full for state in states):
+        states, limits = self._states, self._listed_limits
+        if not states or self._full_count < len(states):
             return ""
-        limits = sorted({state.limit for state in states})
         allowed = f"{limits[0]}" if len(limits) == 1 else f"{limits[0]}..{limits[-1]}"
         return (
             f"all {len(states)} servers have as many calls of this client as they allow ({allowed})"
@@ -227,6 +244,8 @@ class Balancer:
         if state is not None:
             state.in_flight += 1
             state.calls += 1
+            if state.in_flight == state.limit:
+                self._set_free(state, False)
 
     def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None) -> None:
         """Count a started call as ended. Not for users.
@@ -244,6 +263,8 @@ class Balancer:
         if state is None:
             return
         if state.in_flight:
+            if state.in_flight == state.limit:
+                self._set_free(state, True)
             state.in_flight -= 1
         if ok and latency_s > 0.0:
             mean_s = self.mean_s
@@ -294,7 +315,7 @@ class Balancer:
         """
         if now_s < self._probe_due_s:
             return None
-        probe = self._due_probe(now_s, ())
+        probe = self._due_probe(now_s, self._aside)
         return None if probe is None else probe.endpoint
 
     def probed(self, endpoint: Endpoint, now_s: float, ok: bool) -> None:
@@ -306,8 +327,10 @@ class Balancer:
         if state is None or state.breaker.closed:
             return
         state.breaker.start_probe(now_s)
-        state.breaker.pinged(ok, now_s)
-        self._refresh()
+        if state.breaker.pinged(ok, now_s):
+            self._refresh()
+        else:
+            self._plan_probe()
 
     def all_fail(self) -> bool:
         """Return whether the last call to every endpoint failed. Not for users."""
@@ -350,6 +373,7 @@ class Balancer:
             each for each in self._compared if each.results.probe_s == NEVER_S
         ] or self._compared
         self._separate_shares()
+        self._tier_pools, self._spare_pools, self._key_orders = [], [], {}
         self._aside = [state for state in states if not state.breaker.closed]
         self._plan_probe()
         try:
@@ -380,11 +404,10 @@ class Balancer:
             (state.breaker.probe_due_s for state in self._aside), default=NEVER_S
         )
 
-    def _due_probe(self, now_s: float, excluded: Collection[Endpoint]) -> EndpointState | None:
+    def _due_probe(self, now_s: float, aside: list[EndpointState]) -> EndpointState | None:
         """Start the probe of an endpoint that is due, and return the endpoint."""
-        tried = {endpoint.address for endpoint in excluded}
-        for state in self._aside:
-            if state.breaker.probe_due_s <= now_s and state.address not in tried:
+        for state in aside:
+            if state.breaker.probe_due_s <= now_s:
                 return self._probe(state, now_s)
         return None
 
@@ -393,64 +416,99 @@ class Balancer:
         self._plan_probe()
         return state
 
-    def _not_excluded(
-        self, tried: Collection[Endpoint], excluded: Collection[Endpoint]
-    ) -> Sequence[EndpointState]:
-        """Return the endpoints of the best tier with any that are not excluded.
+    def _states_of(self, endpoints: Collection[Endpoint]) -> Collection[EndpointState]:
+        """Return the distinct states of those endpoints that are still listed."""
+        return {self._states[each.address] for each in endpoints if each.address in self._states}
+
+    def _aside_candidates(self, tried: Collection[EndpointState]) -> list[EndpointState]:
+        """Return the endpoints that are set aside, but neither full nor tried."""
+        return [state for state in self._aside if not state.full and state not in tried]
+
+    def _set_free(self, state: EndpointState, free: bool) -> None:
+        """Note that an endpoint leaves or reaches its limit."""
+        self._full_count += -1 if free else 1
+        for pool in self._tier_pools + self._spare_pools:
+            pool.set_free(state, free)
+        order = self._key_orders.get(state.tier)
+        if order is not None and _takes_keys(state, state.tier):
+            order.mark(state.endpoint, free)
+
+    def _best_pool(self, tried: Collection[EndpointState], tries: int) -> Pool | None:
+        """Return the best tier with an endpoint that is neither full nor tried.
 
         From the second retry on, tiers in which a try has failed come last: the whole zone may be
         down, and a call has few retries.
         """
-        tiers = [self._ready, *self._later]
-        if self._later and len(tried) > 1:
-            states = map(self._states.get, (endpoint.address for endpoint in tried))
-            failed = {state.tier for state in states if state is not None}
-            tiers.sort(key=lambda tier: tier[0].tier in failed)
-        addresses = {endpoint.address for endpoint in excluded}
-        lists = ([state for state in tier if state.address not in addresses] for tier in tiers)
-        return next(filter(None, lists), [])
-
-    def _pick_by_key(
-        self,
-        key: bytes,
-        now_s: float,
-        excluded: Collection[Endpoint],
-        ready: Sequence[EndpointState],
-    ) -> EndpointState | None:
-        """Return the usable endpoint that comes first in the ranking of the key's slot.
-
-        It is of the same tier as those in `ready`.
-        """
-        if not self._states:
-            return None
-        slots = self._slots
-        if slots is None:
-            slots = self._slots = SlotTable(self._set.endpoints)
-        slot = slots.slot_of(key)
-        state = self._states[slots.owner(slot).address]
-        if not (excluded or self._later) and state.breaker.closed and state.weight > 0.0:
-            return state
-        tier = ready[0].tier if ready else None
-        tried = {endpoint.address for endpoint in excluded}
-        for endpoint in slots.ranking(slot):
-            state = self._states[endpoint.address]
-            if state.address in tried:
-                continue
-            if not state.breaker.closed:
-                if self.probe_by_calls and state.breaker.probe_due_s <= now_s:
-                    return self._probe(state, now_s)
-            elif state.weight > 0.0 and state.tier == tier:
-                return state
+        if not self._tier_pools:
+            self._tier_pools = [Pool(tier) for tier in (self._ready, *self._later)]
+        pools = self._tier_pools
+        if self._later and tries > 1:
+            failed = {state.tier for state in tried}
+            pools = sorted(pools, key=lambda pool: pool.states[0].tier in failed)
+        for pool in pools:
+            if pool.has_candidate(tried):
+                return pool
         return None
 
-    def _last_resort(self, now_s: float, excluded: Collection[Endpoint]) -> Endpoint | None:
-        """Return an endpoint of weight 0, or the one set aside whose probe is due soonest."""
-        addresses = {endpoint.address for endpoint in excluded}
-        states = [state for state in self._states.values() if state.address not in addresses]
-        unweighted = [state for state in states if state.breaker.closed]
-        if unweighted:
-            return self.choose(self._tiers(unweighted)[0], now_s).endpoint
-        if not states:
+    def _pick_by_key(
+        self, key: bytes, now_s: float, tried: Collection[EndpointState], tier: int | None
+    ) -> EndpointState | None:
+        """Return the first endpoint in the key's order that is usable and of `tier`.
+
+        An endpoint whose probe is due counts too. `tier` is None if no tier has a usable endpoint.
+        """
+        probes = self.probe_by_calls and now_s >= self._probe_due_s
+        if tier is None and not probes:
             return None
-        soonest = min(states, key=lambda state: state.breaker.probe_due_s)
+        slots = self._slots
+        if slots is None and not self._even_keys:
+            slots = self._slots = SlotTable(self._set.endpoints)
+        if slots is not None:  # most calls go to the owner, and need no order
+            state = self._states[slots.owner(slots.slot_of(key)).address]
+            if _takes_keys(state, tier) and not (
+                state in tried or (self._full_count and state.full)
+            ):
+                return state
+        for address in self._order_of(None if probes else tier).addresses(key):
+            state = self._states[address]
+            if state in tried or state.full:
+                continue
+            if _takes_keys(state, tier):
+                return state
+            if probes and state.breaker.probe_due_s <= now_s:
+                return self._probe(state, now_s)
+        return None
+
+    def _order_of(self, tier: int | None) -> SlotOrder | EvenOrder:
+        """Return the order of the usable endpoints of a tier, or of all endpoints for None."""
+        order = self._key_orders.get(tier)
+        if order is None:
+            if self._slots is None:
+                order = EvenOrder([state.endpoint for state in self._states.values()])
+            else:
+                order = SlotOrder(self._slots)
+            self._key_orders[tier] = order
+            for state in self._states.values():
+                if tier is None or (_takes_keys(state, tier) and not state.full):
+                    order.mark(state.endpoint, True)
+        return order
+
+    def _last_resort(self, now_s: float, tried: Collection[EndpointState]) -> Endpoint | None:
+        """Return an outlier or an endpoint of weight 0, or else the next one to be probed."""
+        if not self._spare_pools:
+            others = set(self._aside).union(self._ready, *self._later)
+            spare = [state for state in self._states.values() if state not in others]
+            self._spare_pools = [Pool(tier) for tier in self._tiers(spare)]
+        for pool in self._spare_pools:
+            if pool.has_candidate(tried):
+                return self.choose(pool.candidates(tried), now_s).endpoint
+        aside = self._aside_candidates(tried)
+        if not aside:
+            return None
+        soonest = min(aside, key=lambda state: state.breaker.probe_due_s)
         return self._probe(soonest, now_s).endpoint
+
+
+def _takes_keys(state: EndpointState, tier: int | None) -> bool:
+    """Return whether an endpoint is of `tier`, and gets calls with keys while it is not full."""
+    return state.tier == tier and state.breaker.closed and state.weight > 0.0

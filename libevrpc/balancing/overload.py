@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Hashable, Iterable
+from heapq import heappop, heappush
 from math import inf
 from typing import Generic, TypeVar
 
@@ -37,7 +38,16 @@ class HostQueues(Generic[Key]):
         due_s: `expire` has nothing to do before this time.
     """
 
-    __slots__ = ("_idle", "_policy", "_since_probe", "due_s", "overloaded", "states")
+    __slots__ = (
+        "_ends",
+        "_idle",
+        "_policy",
+        "_since_probe",
+        "_windows",
+        "due_s",
+        "overloaded",
+        "states",
+    )
 
     def __init__(self, policy: AgentSettings) -> None:
         self.states: dict[Key, HostState] = {}
@@ -46,6 +56,8 @@ class HostQueues(Generic[Key]):
         self._policy = policy
         self._idle: deque[Key] = deque()
         self._since_probe = 0
+        self._ends: list[tuple[float, int, Key]] = []  # a heap; some windows have ended early
+        self._windows = 0  # numbers the entries of the heap, since hosts cannot be compared
 
     def update(self, hosts: Iterable[Key]) -> None:
         """Replace the hosts; those that stay keep their state and their turn."""
@@ -67,6 +79,10 @@ class HostQueues(Generic[Key]):
         queue.rotate(-1)
         return queue[-1]
 
+    def is_overloaded(self, host: Key) -> bool:
+        """Return whether a host is in the overload queue."""
+        return host in self.states and self.states[host].overloaded
+
     def report(self, host: Key, ok: bool, now_s: float) -> None:
         """Count the result of a call; ignore it if the host has left."""
         state, policy = self.states.get(host), self._policy
@@ -74,7 +90,7 @@ class HostQueues(Generic[Key]):
             return
         if state.ends_s == inf:
             state.ends_s = now_s + policy.idle_timeout_s
-            self.due_s = min(self.due_s, state.ends_s)
+            self._plan_end(host, state.ends_s)
         if ok:
             state.successes += 1
         else:
@@ -98,16 +114,27 @@ class HostQueues(Generic[Key]):
         if now_s < self.due_s:
             return []
         moved = []
-        for host, state in self.states.items():
-            if state.ends_s <= now_s:
+        while self._ends and self._ends[0][0] <= now_s:
+            host = heappop(self._ends)[2]
+            state = self.states.get(host)
+            if state is not None and state.ends_s <= now_s:
                 calls = state.successes + state.errors
                 if state.overloaded or state.errors / calls >= self._policy.window_err_rate:
                     self._move(host, now_s)
                     moved.append(host)
                 else:
                     self.states[host] = HostState()
-        self.due_s = min((state.ends_s for state in self.states.values()), default=inf)
+        self.due_s = self._ends[0][0] if self._ends else inf
         return moved
+
+    def _plan_end(self, host: Key, ends_s: float) -> None:
+        """Make `expire` look at a host when its new window ends."""
+        self._windows += 1
+        heappush(self._ends, (ends_s, self._windows, host))
+        self.due_s = self._ends[0][0]
+        if len(self._ends) > 2 * len(self.states):  # drop the windows that have ended early
+            ends = ((state.ends_s, each) for each, state in self.states.items())
+            self._ends = sorted((at_s, -n, each) for n, (at_s, each) in enumerate(ends))
 
     def _move(self, host: Key, now_s: float) -> None:
         """Put a host at the end of the other queue, with a new window."""
@@ -119,4 +146,4 @@ class HostQueues(Generic[Key]):
             self._idle.remove(host)
             self.overloaded.append(host)
             self.states[host] = state = HostState(True, now_s + self._policy.overload_timeout_s)
-            self.due_s = min(self.due_s, state.ends_s)
+            self._plan_end(host, state.ends_s)

@@ -11,7 +11,7 @@ import math
 import sys
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain, repeat
 from typing import Generic, Protocol, TypeVar
@@ -27,8 +27,6 @@ RING_WEIGHT_STEPS = 3
 """A ring weight is a power of two in 2**-3..2**3: weights that drift a little keep the ring."""
 SLOTS_UNASSIGNED = 1024
 """Slots of a table without a center, whose owners are those of the ring."""
-RANKINGS_KEPT_MAX = 1024
-"""Rankings that a table caches; when full, the cache is cleared."""
 MEMBERS_KEPT_MAX = MEMBERS_MAX
 """Members whose ring points a process caches, 300 bytes for each, so that a changed ring costs
 little more than its new points. When full, the cache is cleared."""
@@ -98,16 +96,17 @@ class SlotRing:
     points and their owners.
     """
 
-    __slots__ = ("_members", "_owners", "_points")
+    __slots__ = ("_names", "_owners", "_places", "points")
 
     def __init__(self, names: Sequence[str], counts: Sequence[int]) -> None:
         """Build the ring of distinct `names`, with `counts[i]` points for `names[i]`."""
-        self._members = len(names)
+        self._names = names
+        self._places: dict[str, array[int]] | None = None
         points, owners = array("Q"), array("H")
         for index, (name, count) in enumerate(zip(names, counts, strict=True)):
             points.frombytes(_points_of(name, count))
             owners.extend(repeat(index, count))
-        self._points, self._owners = array("Q"), array("H")
+        self.points, self._owners = array("Q"), array("H")
         parts = len(points) // SORTED_AT_ONCE_MAX + 1
         for part in range(parts):
             pairs = sorted(
@@ -115,18 +114,31 @@ class SlotRing:
                 for point, owner in zip(points, owners, strict=True)
                 if parts == 1 or point * parts >> _POINT_BITS == part
             )
-            self._points.extend(each >> _INDEX_BITS for each in pairs)
+            self.points.extend(each >> _INDEX_BITS for each in pairs)
             self._owners.extend(each & (1 << _INDEX_BITS) - 1 for each in pairs)
 
-    def _start_of(self, slot: int) -> int:
+    def start_of(self, slot: int) -> int:
         """Return the index of the first point behind that of `slot`."""
         chunk, at = divmod(slot, SLOTS_PER_CHUNK)
-        start = bisect_right(self._points, _points_of_slots(chunk)[at])
-        return start if start < len(self._points) else 0
+        start = bisect_right(self.points, _points_of_slots(chunk)[at])
+        return start if start < len(self.points) else 0
+
+    def name_at(self, place: int) -> str:
+        """Return the member that has the point with the index `place`."""
+        return self._names[self._owners[place]]
+
+    def places(self) -> Mapping[str, Sequence[int]]:
+        """Return the indexes of each member's points, which are computed at the first call."""
+        if self._places is None:
+            places = {name: array("I") for name in self._names}
+            for place, owner in enumerate(self._owners):
+                places[self._names[owner]].append(place)
+            self._places = places
+        return self._places
 
     def walk(self, slot: int) -> Iterator[int]:
         """Yield the indexes of all members, the best for `slot` first."""
-        start, left = self._start_of(slot), self._members
+        start, left = self.start_of(slot), len(self._names)
         seen = bytearray(left)
         for owner in chain(self._owners[start:], self._owners[:start]):
             if not seen[owner]:
@@ -138,7 +150,7 @@ class SlotRing:
 
     def first(self, slot: int) -> int:
         """Return the best member for `slot` (0..SLOTS_MAX - 1); the ring must not be empty."""
-        return self._owners[self._start_of(slot)]
+        return self._owners[self.start_of(slot)]
 
 
 _ring_of = lru_cache(maxsize=RINGS_KEPT_MAX)(SlotRing)
@@ -158,6 +170,12 @@ def slot_ring(
         return _ring_of(tuple(names), tuple(_points_for(weight, points) for weight in weights))
     halved = tuple(_points_for(weight, points // 2) for weight in weights)
     return _large_ring_of(tuple(names), halved)
+
+
+def unweighted_ring(names: Sequence[str]) -> SlotRing:
+    """Return the ring in which each name has POINTS_PER_MEMBER points, however many there are."""
+    cached = _ring_of if len(names) <= MEMBERS_OF_LARGE_RING else _large_ring_of
+    return cached(tuple(names), (POINTS_PER_MEMBER,) * len(names))
 
 
 def slots_of_client(client_id: str, count: int, slots: int) -> tuple[int, ...]:
@@ -193,12 +211,9 @@ _Member = TypeVar("_Member", bound=Member)
 
 
 class SlotTable(Generic[_Member]):
-    """The owner of each slot of one service, and the backups of the owner.
+    """The owner of each slot of one service, and the backups of the owner. Any thread."""
 
-    For one thread, or threads that hold the lock of the client's balancer: rankings are cached.
-    """
-
-    __slots__ = ("_mask", "_owners", "_rankings", "members")
+    __slots__ = ("_mask", "_owners", "_ring", "members")
 
     def __init__(self, members: Sequence[_Member], owners: bytes | None = None) -> None:
         """Store an assigned table; where `owners` is None, let the ring assign the slots.
@@ -214,6 +229,7 @@ class SlotTable(Generic[_Member]):
         self.members = tuple(members)
         if not 0 < len(self.members) <= MEMBERS_MAX:
             raise ValueError(f"{len(self.members)} members: must be 1..{MEMBERS_MAX}")
+        self._ring: SlotRing | None = None
         if owners is None:
             owners = self._owners_by_ring()
         slots, odd = divmod(len(owners), 2)
@@ -225,17 +241,19 @@ class SlotTable(Generic[_Member]):
         if max(self._owners) >= len(self.members):
             raise ValueError(f"owner {max(self._owners)} of {len(self.members)} members")
         self._mask = slots - 1
-        self._rankings: dict[int, tuple[_Member, ...]] = {}
 
     def _owners_by_ring(self) -> bytes:
-        ring = self._ring()
+        ring = self.ring()
         return b"".join(ring.first(slot).to_bytes(2, "little") for slot in range(SLOTS_UNASSIGNED))
 
-    def _ring(self) -> SlotRing:
-        return slot_ring(
-            [member.address for member in self.members],
-            [member.weight for member in self.members],
-        )
+    def ring(self) -> SlotRing:
+        """Return the ring that orders the backups."""
+        if self._ring is None:
+            self._ring = slot_ring(
+                [member.address for member in self.members],
+                [member.weight for member in self.members],
+            )
+        return self._ring
 
     def __len__(self) -> int:
         return self._mask + 1
@@ -250,12 +268,6 @@ class SlotTable(Generic[_Member]):
 
     def ranking(self, slot: int) -> tuple[_Member, ...]:
         """Return all members: the owner of the slot, then its backups in order."""
-        ranking = self._rankings.get(slot)
-        if ranking is None:
-            owner = self._owners[slot]
-            rest = (index for index in self._ring().walk(slot) if index != owner)
-            ranking = (self.members[owner], *(self.members[index] for index in rest))
-            if len(self._rankings) >= RANKINGS_KEPT_MAX:
-                self._rankings.clear()
-            self._rankings[slot] = ranking
-        return ranking
+        owner = self._owners[slot]
+        rest = (index for index in self.ring().walk(slot) if index != owner)
+        return (self.members[owner], *(self.members[index] for index in rest))

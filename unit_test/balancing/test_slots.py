@@ -128,13 +128,6 @@ def test_small_weight_drift_keeps_the_ring_and_large_weights_own_more() -> None:
     assert firsts.count(0) > 2 * firsts.count(1) > 2 * firsts.count(2) > 0
 
 
-def test_ranking_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slots, "RANKINGS_KEPT_MAX", 4)
-    table = SlotTable(members_of(3), owners_of(*[0] * 16))
-    before = [table.ranking(slot) for slot in range(16)]
-    assert [table.ranking(slot) for slot in range(16)] == before
-
-
 @settings(max_examples=50)
 @given(st.text(max_size=20), st.integers(0, 20), st.sampled_from([1, 8, 4096]))
 def test_client_slots_are_distinct_stable_and_in_range(client: str, count: int, size: int) -> None:
