@@ -353,6 +353,8 @@ class ClientBase:
             balancer = balancer_named(settings.balancer, self._rng, policy=policy)
             if settings.eject_outliers and settings.balancer != "lars":
                 balancer.eject_outliers()
+        if settings.even_keys:
+            balancer.spread_keys_evenly()
         if self._target.scheme != "direct":  # a single server without tags is no mistake
             balancer.prefer_tags = settings.prefer_tags
         return Router(

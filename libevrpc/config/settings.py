@@ -449,6 +449,11 @@ class ClientSettings(Settings):
         " target. `address` is the address that DNS returned, which lets DNS choose the identity",
         choices=("name", "address"),
     )
+    even_keys: bool = rules.setting(
+        False,
+        "spread the keys of calls evenly by weight where no center assigns them. It sends most keys"
+        " to other servers, so all clients of a service need the same value",
+    )
 
     def _check_together(self) -> None:
         for low, high in (

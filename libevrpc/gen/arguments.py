@@ -175,3 +175,5 @@ class ClientArguments(TypedDict, total=False):
     """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc)."""
     tls_dns_identity: str | None
     """What the certificates of a `dns://` target must contain. `name` is the name in the target. `address` is the address that DNS returned, which lets DNS choose the identity."""
+    even_keys: bool | None
+    """Spread the keys of calls evenly by weight where no center assigns them. It sends most keys to other servers, so all clients of a service need the same value."""

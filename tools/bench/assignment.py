@@ -7,17 +7,22 @@ from __future__ import annotations
 
 import argparse
 import json
+import random
 import time
 from collections import Counter
 from collections.abc import Callable
 
 from center.core.assignment import Assigned, assign, slots_for
 from libevrpc.balancing import slots
-from libevrpc.balancing.endpoints import parse_endpoint
+from libevrpc.balancing.base import Balancer
+from libevrpc.balancing.endpoints import EndpointSet, parse_endpoint
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 
 LOOKUPS = 200_000
+KEYS_PER_SERVER = 4000
+"""Chance alone makes the busiest of 1,000 servers get 5 % more than the mean of so many keys."""
+KEYS_COMPARED = 50_000
 
 
 def weights_of(servers: range, drift: float = 0.0) -> dict[str, float]:
@@ -54,6 +59,7 @@ def measure(count: int) -> dict[str, float]:
         "map_bytes": len(ClusterMap("c" * 32, 1, 1, entries, (table,)).encode()),
         "peak_to_mean": peak_to_mean(first, first.owners),
         "peak_to_mean_without_centers": peak_to_mean(first, None),
+        **measure_even_keys(count),
     }
 
 
@@ -62,6 +68,34 @@ def peak_to_mean(assigned: Assigned, owners: bytes | None) -> float:
     table = SlotTable([parse_endpoint(text) for text in assigned.addresses], owners)
     counts = Counter(table.owner(slot).address for slot in range(len(table)))
     return round(max(counts.values()) * len(table.members) / len(table), 2)
+
+
+def measure_even_keys(count: int) -> dict[str, float]:
+    """Return the balance of sample keys with `even_keys`, and the cost of one more server."""
+    balancer = Balancer(random.Random(1))
+    balancer.spread_keys_evenly()
+
+    def list_servers(count: int) -> None:
+        balancer.update(EndpointSet(tuple(map(parse_endpoint, weights_of(range(count))))))
+
+    def owners(keys: int) -> list[object]:
+        return [balancer.pick(0.0, b"key %d" % number) for number in range(keys)]
+
+    def add_server() -> None:
+        slots._ring_of.cache_clear()  # noqa: SLF001 - a new list has a new ring
+        list_servers(count + 1)
+
+    list_servers(count)
+    before = owners(max(KEYS_COMPARED, KEYS_PER_SERVER * count))
+    shares = [keys * count / len(before) for keys in Counter(before).values()]
+    first_key_ms = best_ms(lambda: owners(1), add_server)
+    moved = sum(old != new for old, new in zip(before, owners(KEYS_COMPARED), strict=False))
+    return {
+        "even_peak_to_mean": round(max(shares), 2),
+        "even_least_to_mean": round(min(shares), 2),
+        "even_add_moves_percent": round(100 * moved / KEYS_COMPARED, 2),
+        "even_add_ms": first_key_ms,
+    }
 
 
 def lookups_per_s(assigned: Assigned) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import threading
 from collections import Counter
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.balancing.balancers import Balancer, RandomBalancer
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
+from libevrpc.balancing.endpoints import Endpoint, EndpointSet, parse_endpoint
 from unit_test.support.net import dead_address, free_port
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -54,6 +55,18 @@ def trio() -> Iterator[Trio]:
 
 def target(trio: Trio) -> str:
     return "list://" + ",".join(server.address for server, _ in trio)
+
+
+@pytest.mark.parametrize("even_keys", [None, True])
+def test_keys_are_spread_evenly_only_on_request(trio: Trio, even_keys: bool | None) -> None:
+    names = {parse_endpoint(server.address): named.name for server, named in trio}
+    expected = Balancer(random.Random())
+    if even_keys:
+        expected.spread_keys_evenly()
+    expected.update(EndpointSet(tuple(names)))
+    with RpcClient(target(trio), balancer=RandomBalancer, even_keys=even_keys) as client:
+        for key in map(str, range(30)):
+            assert client.call("Named.who", key=key) == names[expected.pick(0.0, key.encode())]
 
 
 @pytest.mark.parametrize("balancer", ["p2c", "round_robin", "random", "weighted", "vnode"])
