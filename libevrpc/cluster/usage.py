@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+RECENT_S = 60.0
+"""The time that `RecentCalls` covers: long enough for a canary that gets a call a second."""
+
 
 class Usage(NamedTuple):
     """The load of one server over a short time, and the calls that ended in that time.
@@ -22,6 +25,19 @@ class Usage(NamedTuple):
     successes: float
     errors: float
     faults: float | None
+
+
+class RecentCalls(NamedTuple):
+    """The calls of one service that have lately ended at one server, for the service's page.
+
+    The latencies are whole microseconds, which take few bytes in a report; 0 means unknown.
+    """
+
+    calls: int = 0
+    errors: int = 0
+    mean_us: int = 0
+    p50_us: int = 0
+    p99_us: int = 0
 
 
 class UsageMeter:
@@ -53,8 +69,9 @@ class UsageMeter:
             successes: a total since the start, like `busy_s`; see `Usage`.
             errors: likewise.
             faults: likewise.
-            cpu: the share of its processors that the server used or was throttled on, 0..1.
-            host_load: the share of them that other programs took, 0..1.
+            cpu: the share of its processors that the server used or was throttled on, 0..1, or
+                the use of any scarcer resource other than the workers.
+            host_load: the share of its processors that other programs took, 0..1.
         """
         span_s = now_s - self._then_s
         had_busy_s, had_successes, had_errors, had_faults = self._totals

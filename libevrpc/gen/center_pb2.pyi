@@ -39,7 +39,7 @@ class PlacesResponse(_message.Message):
     def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReportRequest(_message.Message):
-    __slots__ = ("address", "services", "load", "weight", "tags", "draining", "session", "cpu", "memory_bytes", "in_flight", "qps", "connections", "cluster_id", "epoch", "version", "host_load", "service_rates")
+    __slots__ = ("address", "services", "load", "weight", "tags", "draining", "session", "cpu", "memory_bytes", "in_flight", "qps", "connections", "cluster_id", "epoch", "version", "host_load", "service_rates", "span_s", "successes", "errors", "faults", "waiting", "recent_calls")
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     SERVICES_FIELD_NUMBER: _ClassVar[int]
     LOAD_FIELD_NUMBER: _ClassVar[int]
@@ -57,6 +57,12 @@ class ReportRequest(_message.Message):
     VERSION_FIELD_NUMBER: _ClassVar[int]
     HOST_LOAD_FIELD_NUMBER: _ClassVar[int]
     SERVICE_RATES_FIELD_NUMBER: _ClassVar[int]
+    SPAN_S_FIELD_NUMBER: _ClassVar[int]
+    SUCCESSES_FIELD_NUMBER: _ClassVar[int]
+    ERRORS_FIELD_NUMBER: _ClassVar[int]
+    FAULTS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    RECENT_CALLS_FIELD_NUMBER: _ClassVar[int]
     address: str
     services: _containers.RepeatedScalarFieldContainer[str]
     load: float
@@ -74,7 +80,13 @@ class ReportRequest(_message.Message):
     version: int
     host_load: float
     service_rates: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ...) -> None: ...
+    span_s: float
+    successes: int
+    errors: int
+    faults: int
+    waiting: int
+    recent_calls: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, address: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., load: _Optional[float] = ..., weight: _Optional[float] = ..., tags: _Optional[_Iterable[str]] = ..., draining: _Optional[bool] = ..., session: _Optional[str] = ..., cpu: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., in_flight: _Optional[int] = ..., qps: _Optional[float] = ..., connections: _Optional[int] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., host_load: _Optional[float] = ..., service_rates: _Optional[_Iterable[float]] = ..., span_s: _Optional[float] = ..., successes: _Optional[int] = ..., errors: _Optional[int] = ..., faults: _Optional[int] = ..., waiting: _Optional[int] = ..., recent_calls: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReportResponse(_message.Message):
     __slots__ = ("not_ready", "centers", "places", "epoch", "in_map", "cluster_id", "version")
@@ -241,16 +253,26 @@ class FiguresRequest(_message.Message):
     def __init__(self, departed_within_s: _Optional[float] = ...) -> None: ...
 
 class FiguresResponse(_message.Message):
-    __slots__ = ("addresses", "ages_s", "reports", "departed")
+    __slots__ = ("addresses", "ages_s", "reports", "departed", "reasons")
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     AGES_S_FIELD_NUMBER: _ClassVar[int]
     REPORTS_FIELD_NUMBER: _ClassVar[int]
     DEPARTED_FIELD_NUMBER: _ClassVar[int]
+    REASONS_FIELD_NUMBER: _ClassVar[int]
     addresses: _containers.RepeatedScalarFieldContainer[str]
     ages_s: _containers.RepeatedScalarFieldContainer[float]
     reports: _containers.RepeatedScalarFieldContainer[bytes]
     departed: _containers.RepeatedCompositeFieldContainer[DepartedServer]
-    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ages_s: _Optional[_Iterable[float]] = ..., reports: _Optional[_Iterable[bytes]] = ..., departed: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ...) -> None: ...
+    reasons: WeightReasons
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ages_s: _Optional[_Iterable[float]] = ..., reports: _Optional[_Iterable[bytes]] = ..., departed: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ..., reasons: _Optional[_Union[WeightReasons, _Mapping]] = ...) -> None: ...
+
+class WeightReasons(_message.Message):
+    __slots__ = ("addresses", "texts")
+    ADDRESSES_FIELD_NUMBER: _ClassVar[int]
+    TEXTS_FIELD_NUMBER: _ClassVar[int]
+    addresses: _containers.RepeatedScalarFieldContainer[str]
+    texts: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., texts: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class DepartedServer(_message.Message):
     __slots__ = ("address", "service", "stopped", "age_s")

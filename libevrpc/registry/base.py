@@ -18,6 +18,7 @@ from types import MappingProxyType, ModuleType
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.cluster.usage import RecentCalls, Usage
 from libevrpc.config.settings import ClientSettings, ServerSettings, registry_tls_mode
 from libevrpc.errors import ConfigError, Errno, RpcError
 from libevrpc.net.inbox import Inbox
@@ -86,7 +87,7 @@ class LoadSample:
     """How busy a server is.
 
     Attributes:
-        utilisation: 0..1 since the previous sample: the larger of CPU use and workers in use,
+        utilisation: 0..1 since the previous sample: the highest use of CPU, workers or a loop,
             raised where other programs keep the host busy.
         cpu: 0..1 of the processors that this process can use: one under the GIL.
         memory_bytes: resident memory.
@@ -96,6 +97,9 @@ class LoadSample:
         host_load: 0..1 of the processors that this process could use: the part that other programs
             take.
         service_rates: calls and errors per second, by service.
+        usage: what the server's weight is computed from, or None until it has been measured.
+        waiting: calls that wait for a worker, or None if that is unknown.
+        recent_calls: the calls of the last minute, by service.
     """
 
     utilisation: float
@@ -106,6 +110,9 @@ class LoadSample:
     connections: int
     host_load: float = 0.0
     service_rates: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    usage: Usage | None = None
+    waiting: int | None = None
+    recent_calls: Mapping[str, RecentCalls] = field(default_factory=dict)
 
 
 class Registrar(Protocol):

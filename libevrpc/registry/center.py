@@ -50,6 +50,7 @@ from libevrpc.cluster.reporting import (
     Unregistered,
     report_answer,
 )
+from libevrpc.cluster.usage import RecentCalls
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.settings import ClientSettings, ServerSettings, registry_tls_mode
 from libevrpc.errors import Errno, RpcError, StatusCode
@@ -390,7 +391,15 @@ class CenterRegistrar(_CenterThread):
             version=self._reporter.stamp[1],
             host_load=load.host_load,
             service_rates=[rate for pair in rates for rate in pair],
+            waiting=load.waiting,
         )
+        if (usage := load.usage) is not None:
+            request.span_s = usage.span_s
+            request.successes = round(usage.successes)
+            request.errors = round(usage.errors)
+            request.faults = round(usage.faults or 0)
+            for service in services:
+                request.recent_calls.extend(load.recent_calls.get(service, RecentCalls()))
         self._link.ask(center, "Report", request, center_pb2.ReportResponse, _ASK_TIMEOUT_S, take)
 
 

@@ -17,6 +17,7 @@ from libevrpc.registry.base import Announcement, LoadSample, Registrar, open_reg
 from libevrpc.registry.targets import Target, parse_targets
 from libevrpc.server.calls.offers import Offer
 from libevrpc.server.monitoring.statistics import LoadSampler, ServerStatistics
+from libevrpc.server.monitoring.totals import Totals
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +61,7 @@ class Registration:
         listen_address: the first address that the server listens on.
         statistics: returns the counters from which the load is computed; None for a server that is
             another program, whose load is not known.
-        by_service: returns the calls and errors of each service.
+        totals: returns the further counters that a report needs.
         loopback: the server listens on loopback addresses only, whatever their names.
 
     Raises:
@@ -72,7 +73,7 @@ class Registration:
         settings: ServerSettings,
         listen_address: str,
         statistics: Callable[[], ServerStatistics] | None,
-        by_service: Callable[[], Mapping[str, tuple[int, int]]] = dict,
+        totals: Callable[[], Totals] = Totals,
         *,
         loopback: bool = False,
     ) -> None:
@@ -84,7 +85,7 @@ class Registration:
         self._registrars = [open_registrar(each, settings) for each in targets]
         self._tags: tuple[str, ...] = ()
         self._samples: list[Callable[[], LoadSample]] = [
-            LoadSampler(statistics, settings.workers, by_service).sample if statistics else _no_load
+            LoadSampler(statistics, settings.workers, totals).sample if statistics else _no_load
             for _ in targets
         ]
 

@@ -42,6 +42,7 @@ from libevrpc.server.dispatch_thread import SharedPort
 from libevrpc.server.hooks import IN_STOP_HOOK, Hook, Hooks, StartInterrupted
 from libevrpc.server.monitoring.own_pages import ChildPlace, OwnPages
 from libevrpc.server.monitoring.statistics import ServerStatistics
+from libevrpc.server.monitoring.totals import read_totals
 from libevrpc.server.pages import services_text
 from libevrpc.server.ports import Ports, Sockets, bound_addresses, bound_host
 from libevrpc.server.processes.signals import InterruptibleEvent, StopSignals
@@ -568,7 +569,7 @@ class RpcServer:
                         adjusted(self.settings, {"advertise": advertise}),
                         bound_addresses(sockets)[0],
                         self.statistics,
-                        lambda: self._threads.counts_by_service(self._methods),
+                        lambda: read_totals(self._threads.pool, self._methods),
                         loopback=loopback,
                     )
         except BaseException:

@@ -11,13 +11,13 @@ import pytest
 
 from center.core.planning import SlotPlanner
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
+from libevrpc.cluster.usage import utilisation
 from libevrpc.server.monitoring import statistics
 from libevrpc.server.monitoring.statistics import (
     REREAD_S,
     CpuQuota,
     LoadSampler,
     ServerStatistics,
-    utilisation,
 )
 
 UNLIMITED = (math.inf, 0.0)

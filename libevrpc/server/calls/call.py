@@ -101,6 +101,9 @@ class CallOwner(Protocol):
     def cancel_call(self, call: Any) -> bool:
         """End a call as cancelled, and answer it so; return False if it has ended before."""
 
+    def count_inline(self, call: Any, took_s: float) -> None:
+        """Count a slow run of an inline handler as load: it may have waited, which takes no CPU."""
+
 
 @replaceable
 class CallCore:
@@ -278,7 +281,9 @@ class ServerCall(CallCore):
         entry = self.entry
         if not entry.inline:
             entry.measured(took_s)
-        elif took_s > self.owner.settings.inline_warn_s and entry.warnings.due(self.returned_s):
+            return
+        self.owner.count_inline(self, took_s)
+        if took_s > self.owner.settings.inline_warn_s and entry.warnings.due(self.returned_s):
             text = "inline handler blocked its pool thread method=%s ms=%.1f"
             with contextlib.suppress(Exception):  # logging runs the program's filters
                 log.warning(text, entry.label, took_s * 1000.0)

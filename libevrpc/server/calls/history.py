@@ -34,6 +34,8 @@ class CallHistory:
     Attributes:
         endings: how many calls had each.
         errors: the same calls by service, method and status.
+        refusals: the refused ones by service.
+        faults: how many of the errors count against the server.
     """
 
     def __init__(self) -> None:
@@ -41,6 +43,8 @@ class CallHistory:
         self.failed: deque[PastCall] = deque(maxlen=KEPT)
         self.endings: Counter[Ending] = Counter()
         self.errors: Counter[tuple[str, str, str]] = Counter()
+        self.refusals: Counter[str] = Counter()
+        self.faults = 0
         self._lock = threading.Lock()
 
     def add_slow(self, entry: MethodEntry, peer: str, stages_s: tuple[float, float, float]) -> None:
@@ -55,6 +59,8 @@ class CallHistory:
         peer: str,
         error: RpcError,
         stages_s: tuple[float, float, float] = (0.0, 0.0, 0.0),
+        *,
+        fault: bool = False,
     ) -> None:
         """Count and keep a call. Unknown methods have no name, or callers could add metrics."""
         names = (entry.service, entry.method) if isinstance(entry, MethodEntry) else ("", "")
@@ -64,6 +70,9 @@ class CallHistory:
             self.failed.append(call)
             self.endings[ending] += 1
             self.errors[*names, code] += 1
+            self.faults += fault
+            if ending == "refused":
+                self.refusals[names[0]] += 1
 
     def after_fork(self) -> None:
         """Replace the lock in a forked child: its holder may be in the parent."""

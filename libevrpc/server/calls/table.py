@@ -13,6 +13,8 @@ from math import inf
 from time import monotonic
 from typing import Any, Protocol
 
+from libevrpc.balancing.faults import is_fault
+from libevrpc.balancing.hangs import NEARLY_ALL
 from libevrpc.call.deadlines import Deadlines
 from libevrpc.call.scope import CallScope
 from libevrpc.config.settings import ServerSettings
@@ -28,13 +30,13 @@ from libevrpc.protocols.events import Request
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import EndHooks
-from libevrpc.server.calls.history import CallHistory
+from libevrpc.server.calls.history import CallHistory, Ending
 from libevrpc.server.calls.internal import check_internal
 from libevrpc.server.calls.methods import MethodEntry, MethodTable
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.stream import ServerStream
-from libevrpc.server.executors.executors import Executors
+from libevrpc.server.executors.executors import Executors, _runs_inline
 
 log = get_logger(__name__)
 
@@ -74,6 +76,7 @@ class CallHost:
         methods: the current table, which the server replaces as a whole.
         stopping: new calls are refused.
         calls: admitted so far.
+        inline_s: the time that slow inline handlers have blocked the loop.
     """
 
     settings: ServerSettings
@@ -84,6 +87,7 @@ class CallHost:
     history: CallHistory
     stopping: bool = False
     calls: int = 0
+    inline_s: float = 0.0
     limits: tuple[int, int, float, float] = field(init=False)  # see `TableCore`
 
     def __post_init__(self) -> None:
@@ -339,8 +343,10 @@ class CallTable(TableCore):
     def refuse(self, request: Request, error: RpcError, answered: bool = False) -> None:
         """Count and answer a request whose method is not called."""
         entry = self.host.methods.find(*request.head.name, request.streams)
-        self.host.history.add_error("refused", entry, self.peer, error)
-        if not getattr(entry, "internal", False) and (call_log := self._log_request(request)):
+        internal = getattr(entry, "internal", False)
+        fault = not internal and error.errno != Errno.STOPPING and is_fault(error)
+        self.host.history.add_error("refused", entry, self.peer, error, fault=fault)
+        if not internal and (call_log := self._log_request(request)):
             call_log.on_reply(error)
         if error.code is StatusCode.UNAUTHENTICATED and error.errno == Errno.STOPPING:
             self.owner.send_goaway()  # see `PeerCredentials.check`
@@ -367,13 +373,14 @@ class CallTable(TableCore):
             outcome.on_ended()
             reason = call.cancel_error()
             expired = reason.code is StatusCode.DEADLINE_EXCEEDED
-            history.add_error(
-                "expired" if expired else "cancelled", entry, self.peer, reason, stages_s
-            )
+            ending: Ending = "expired" if expired else "cancelled"
+            fault = _ends_in_fault(call, outcome, now_s)
+            history.add_error(ending, entry, self.peer, reason, stages_s, fault=fault)
             call.cancel(reason)
         elif isinstance(outcome, RpcError):
             call.failed = True
-            history.add_error("failed", entry, self.peer, outcome, stages_s)
+            fault = _ends_in_fault(call, outcome, now_s)
+            history.add_error("failed", entry, self.peer, outcome, stages_s, fault=fault)
         elif now_s - call.arrived_s > self.settings.slow_call_s and not any(entry.streams):
             history.add_slow(entry, self.peer, stages_s)
         unanswered = isinstance(outcome, Interruption) and not outcome.answered
@@ -452,6 +459,18 @@ class CallTable(TableCore):
         """See `CallOwner`."""
         return self.finish(call, Interruption(StatusCode.CANCELLED, "cancelled by the server"))
 
+    def count_inline(self, call: ServerCall, took_s: float) -> None:
+        """See `CallOwner`."""
+        if _runs_inline(call.entry, call.request):
+            self.host.inline_s += took_s
+
+    def inline_since_s(self) -> float:
+        """Return when the inline handler began that is running, or 0 if none is."""
+        for call in list(self.in_flight.values()):
+            if call.started_s and not call.returned_s and _runs_inline(call.entry, call.request):
+                return call.started_s
+        return 0.0
+
     # -- interruptions ------------------------------------------------------------------
 
     def expect_heartbeats(self) -> None:
@@ -518,6 +537,18 @@ class CallTable(TableCore):
         self._index = self._index or _CallIndex(self.in_flight)
         self._index.update(self.last_number)
         return self._index
+
+
+def _ends_in_fault(call: ServerCall, error: RpcError, now_s: float) -> bool:
+    """Return True if the error with which a call ends counts against the server."""
+    if error.errno == Errno.STOPPING:
+        return False
+    # A caller's deadline is a little earlier than the server's, so it often arrives as a cancel.
+    overdue = now_s - call.arrived_s >= NEARLY_ALL * (call.deadline_s - call.arrived_s)
+    interrupted = isinstance(error, Interruption)
+    if overdue and (interrupted or error.code is StatusCode.DEADLINE_EXCEEDED):
+        return not (call.started_s and any(call.entry.streams))  # a stream may be meant to last
+    return not interrupted and is_fault(error)
 
 
 class _CallIndex:

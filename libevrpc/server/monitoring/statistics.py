@@ -13,15 +13,17 @@ import contextlib
 import math
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, fields, replace
+from itertools import zip_longest
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.usage import utilisation
+from libevrpc.cluster.usage import Usage, UsageMeter
 from libevrpc.registry.base import LoadSample
 from libevrpc.server.calls.handler_times import MethodStatistics, advised_workers, merged
+from libevrpc.server.monitoring.totals import ServiceMeter, Totals
 
 SPAN_MIN_S = 0.1
 """Shortest time that a load is measured over: processor times come in steps of 10 ms."""
@@ -113,59 +115,64 @@ class LoadSampler:
         self,
         statistics: Callable[[], ServerStatistics],
         workers: int,
-        by_service: Callable[[], Mapping[str, tuple[int, int]]] = dict,
+        totals: Callable[[], Totals] = Totals,
     ) -> None:
-        """Begin to measure; `by_service` returns the calls and errors of each service so far."""
-        self._by_service = by_service
-        self._counts: Mapping[str, tuple[int, int]] = {}
-        self._service_rates: dict[str, tuple[float, float]] = {}
-        self._statistics = statistics
-        self._workers = workers
+        """Begin to measure a server that has had no calls yet."""
+        self._statistics, self._totals = statistics, totals
         self._processors = _usable_processors()
         self._quota = CpuQuota()
         self._then_s = monotonic_s()
+        self._meter = UsageMeter(workers, self._then_s)
+        self._services = ServiceMeter(self._then_s)
         self._calls = 0
-        self._busy_s = 0.0
+        self._inline_s: Sequence[float] = ()
         self._cpu_s = _cpu_seconds()
         self._host = _host_seconds()
-        self._rates = (0.0, 0.0, 0.0, 0.0, 0.0)
+        self._usage: Usage | None = None
+        self._cpu = self._host_load = self._qps = 0.0
 
     def sample(self) -> LoadSample:
         """Return the load since the previous sample, or the same again within `SPAN_MIN_S`."""
         import psutil
 
-        statistics = self._statistics()
-        span_s = monotonic_s() - self._then_s
-        if span_s >= SPAN_MIN_S:
-            self._rates = self._measured(statistics, span_s)
-            self._measure_services(span_s)
-        cpu, busy, throttled, host_load, qps = self._rates
+        statistics, now_s = self._statistics(), monotonic_s()
+        if now_s - self._then_s >= SPAN_MIN_S:
+            self._measure(statistics, self._totals(), now_s)
         return LoadSample(
-            utilisation=utilisation(max(cpu, busy, throttled), host_load),
-            cpu=cpu,
+            utilisation=self._usage.load if self._usage else 0.0,
+            cpu=self._cpu,
             memory_bytes=psutil.Process().memory_info().rss,
             in_flight=statistics.in_flight,
-            qps=qps,
+            qps=self._qps,
             connections=statistics.connections,
-            host_load=host_load,
-            service_rates=self._service_rates,
+            host_load=self._host_load,
+            service_rates=self._services.rates,
+            usage=self._usage,
+            waiting=statistics.waiting,
+            recent_calls=self._services.recent,
         )
 
-    def _measure_services(self, span_s: float) -> None:
-        before, self._counts = self._counts, {**self._counts, **self._by_service()}
-        self._service_rates = {}
-        for service, (calls, errors) in self._counts.items():
-            had = before.get(service, (0, 0))
-            self._service_rates[service] = (
-                max(0, calls - had[0]) / span_s,
-                (errors - had[1]) / span_s,
-            )
+    def _measure(self, statistics: ServerStatistics, totals: Totals, now_s: float) -> None:
+        span_s = now_s - self._then_s
+        self._cpu, throttled, self._host_load = self._processor_shares(span_s)
+        # The busiest loop counts, because no other one can serve its connections.
+        loops = zip_longest(self._inline_s, totals.inline_s, fillvalue=0.0)
+        blocked = max((after - before for before, after in loops), default=0.0) / span_s
+        self._usage = self._meter.measure(
+            now_s,
+            statistics.worker_busy_s,
+            statistics.succeeded,
+            statistics.failed + statistics.refused + statistics.expired + statistics.cancelled,
+            totals.faults,
+            max(self._cpu, throttled, blocked),
+            self._host_load,
+        )
+        self._services.measure(now_s, totals.services)
+        self._qps = max(0, statistics.calls - self._calls) / span_s
+        self._then_s, self._calls, self._inline_s = now_s, statistics.calls, totals.inline_s
 
-    def _measured(
-        self, statistics: ServerStatistics, span_s: float
-    ) -> tuple[float, float, float, float, float]:
-        """Return the rates of the last `span_s`: CPU, workers in use, periods that used up a CPU
-        quota, load of the host, calls a second.
+    def _processor_shares(self, span_s: float) -> tuple[float, float, float]:
+        """Return the CPU use, the share of periods that used up a quota, and the host's load.
 
         Used-up periods are a load also of a server that did little: the kernel stops all processes
         of a control group whose quota is used up.
@@ -177,13 +184,8 @@ class LoadSampler:
         # Some sandboxes report no processor times of the host at all, not even idle ones.
         free = (idle_s - self._host[0]) / processors_s if all_s > self._host[1] else 1.0
         host_load = min(1.0, max(0.0, 1.0 - own - min(free, 1.0 - throttled)))
-        # By time: the number of calls that run at this instant says little about a whole second.
-        busy = min(1.0, (statistics.worker_busy_s - self._busy_s) / span_s / self._workers)
-        qps = max(0, statistics.calls - self._calls) / span_s
-        self._then_s += span_s
         self._cpu_s, self._host = cpu_s, (idle_s, all_s)
-        self._calls, self._busy_s = statistics.calls, statistics.worker_busy_s
-        return min(1.0, own), busy, throttled, host_load, qps
+        return min(1.0, own), throttled, host_load
 
 
 def _cpu_seconds() -> float:

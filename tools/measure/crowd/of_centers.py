@@ -149,6 +149,7 @@ class _Server(_Peer):
             address=address, services=[service], weight=1, session="0", memory_bytes=1 << 25
         )
         self.report.service_rates.extend((100.0, 0.0))
+        self.report.recent_calls.extend((6000, 0, 2000, 1800, 9000))
         self.running, self.weight = True, 1.0
         self._drift_s, self._phase = drift_s, random.random()
         loop.after(random.random(), self.connect)
@@ -162,6 +163,7 @@ class _Server(_Peer):
         """Report a load that follows the server's weight, as the load of a real one does."""
         turn = 2.0 * math.pi * (monotonic_s() / self._drift_s + self._phase)
         self.report.load = 0.5 * self.weight * (1 + DRIFT * math.sin(turn)) * random.gauss(1, 0.03)
+        self.report.span_s, self.report.successes = 1.0, round(100 * self.weight)
         if self.running:
             self.send("Report", 1, self.report)
 
