@@ -1,4 +1,4 @@
-"""Keep the metrics that servers report for the monitoring pages, and recent deregistrations."""
+"""Keep the metrics that servers report for weights and pages, and recent deregistrations."""
 
 from __future__ import annotations
 
@@ -9,10 +9,19 @@ from google.protobuf.message import DecodeError
 
 from center.core.members import SERVERS_MAX
 from libevrpc.clock import monotonic_s
+from libevrpc.cluster.reporting import ReportPolicy
+from libevrpc.cluster.usage import RecentCalls, Usage
 from libevrpc.gen.center_pb2 import FiguresResponse, ReportRequest, StatusResponse
 
 EXCHANGE_S = 2.0
-"""How often a center asks the others for their figures."""
+"""How often a center asks the others for their figures. The leader asks twice as often."""
+SPAN_MIN_S, SPAN_MAX_S = 0.001, 600.0
+"""A usage that covers a shorter or longer time is no measure of the present load."""
+RECENT_NUMBERS = len(RecentCalls._fields)
+"""Of each service in a report's `recent_calls`."""
+_RATE_MAX = 1e9
+"""No server has more calls a second. Sums and squares of such rates stay finite."""
+_USUAL_SPAN_S = ReportPolicy().period_s
 _NO_FIGURES = "address", "services", "tags", "session", "cluster_id", "epoch", "version"
 
 
@@ -30,6 +39,7 @@ class Figures:
 
     def __init__(self, expiry_s: float) -> None:
         self._expiry_s = expiry_s
+        self._others_expiry_s = expiry_s + 2 * EXCHANGE_S
         self._own: dict[str, tuple[float, bytes, int]] = {}  # time, report, see `keep`
         self._of_others: dict[str, tuple[float, bytes]] = {}
         self._goodbyes: dict[str, float] = {}
@@ -43,6 +53,8 @@ class Figures:
             return
         if len(report.service_rates) != 2 * len(report.services):
             report.ClearField("service_rates")
+        if len(report.recent_calls) != RECENT_NUMBERS * len(report.services):
+            report.ClearField("recent_calls")
         for name in _NO_FIGURES:
             report.ClearField(name)
         report.DiscardUnknownFields()
@@ -59,18 +71,35 @@ class Figures:
 
     def of(self, address: str) -> ReportRequest | None:
         """Return the figures of a server; None if they are too old, or have invalid numbers."""
-        now_s = monotonic_s()
-        at_s, encoded, _ = self._own.get(address, (-math.inf, b"", 0))
-        if now_s - at_s >= self._expiry_s:
-            at_s, encoded = self._of_others.get(address, (-math.inf, b""))
-            if now_s - at_s >= self._expiry_s + 2 * EXCHANGE_S:
-                return None
-        try:
-            found = ReportRequest.FromString(encoded)
-        except DecodeError:
+        if (found := self._newest(address)) is None:
             return None
         numbers = found.load + found.cpu + found.qps + sum(found.service_rates)
         return found if math.isfinite(numbers) else None
+
+    def usage_of(self, address: str) -> Usage | None:
+        """Return the newest usage of a server; None if it is unknown, too old or invalid."""
+        if (found := self._newest(address)) is None or not 0.0 <= found.load < math.inf:
+            return None
+        load = min(1.0, found.load)
+        if not (span_s := found.span_s):
+            return _usage_from_rates(found, load)
+        errors, faults = found.errors, found.faults
+        if not SPAN_MIN_S <= span_s <= SPAN_MAX_S or faults > errors:
+            return None
+        return Usage(span_s, load, found.successes, errors, faults)
+
+    def _newest(self, address: str) -> ReportRequest | None:
+        now_s = monotonic_s()
+        own_s, encoded, _ = self._own.get(address, (-math.inf, b"", 0))
+        fetched_s, fetched = self._of_others.get(address, (-math.inf, b""))
+        if fetched_s > own_s:
+            encoded, expired = fetched, now_s - fetched_s >= self._others_expiry_s
+        else:
+            expired = now_s - own_s >= self._expiry_s
+        try:
+            return None if expired else ReportRequest.FromString(encoded)
+        except DecodeError:
+            return None
 
     def add_to(self, status: StatusResponse) -> None:
         """Give the servers of `status` their newest loads, and their other figures."""
@@ -97,16 +126,20 @@ class Figures:
         )
 
     def take(self, answers: Iterable[FiguresResponse]) -> None:
-        """Replace the figures of the servers that report to other centers."""
-        taken: dict[str, tuple[float, bytes]] = {}
-        now_s = monotonic_s()
+        """Keep the newer figures of servers that report to other centers. One thread."""
+        taken, now_s = self._of_others, monotonic_s()
         for each in answers:
             for address, age_s, report in zip(
                 each.addresses, each.ages_s, each.reports, strict=False
             ):
-                if address not in taken or taken[address][0] < now_s - age_s:
+                if age_s >= 0.0 and (address not in taken or taken[address][0] < now_s - age_s):
                     taken[address] = now_s - age_s, report
-        self._of_others = taken
+
+    def expire(self) -> None:
+        """Forget the old figures of other centers. For the thread that calls `take`."""
+        oldest_s = monotonic_s() - self._others_expiry_s
+        for address in [key for key, (at_s, _) in self._of_others.items() if at_s < oldest_s]:
+            del self._of_others[address]
 
     def note_goodbye(self, address: str) -> None:
         """Note that a server has stopped on purpose."""
@@ -120,3 +153,17 @@ class Figures:
             self._goodbyes.pop(address, None)
             del found[address]
         return found
+
+
+def _usage_from_rates(report: ReportRequest, load: float) -> Usage | None:
+    """Estimate the usage in a report that an earlier version has sent or passed on.
+
+    Version 0.2.0 sends the rates of admitted calls and of errors, and 0.1.0 only the former.
+    """
+    if not report.memory_bytes:  # it is another program, which `libevrpc register` cannot measure
+        return None
+    calls, errors = report.qps, sum(report.service_rates[1::2])
+    if not (0.0 <= calls <= _RATE_MAX and 0.0 <= errors <= _RATE_MAX):
+        return None
+    successes = max(0.0, calls - errors)
+    return Usage(_USUAL_SPAN_S, load, successes * _USUAL_SPAN_S, errors * _USUAL_SPAN_S, None)

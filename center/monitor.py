@@ -9,6 +9,7 @@ from urllib.parse import parse_qsl, urlencode
 
 from center.core.events import NodeStatus
 from center.core.messages import State
+from center.figures import RECENT_NUMBERS
 from center.history import History
 from center.long_polls import WaitingClients
 from center.overview import (
@@ -21,6 +22,7 @@ from center.overview import (
     SUSPECT,
     UP,
     Overview,
+    Reasons,
     ServiceSummary,
     services_of,
     state_of,
@@ -30,6 +32,7 @@ from libevrpc.balancing.endpoints import UNIX_PREFIX
 from libevrpc.balancing.tags import FIXED_WEIGHT, own_tags, share_of
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ServerEntry, ServerState, tags_and_limit
+from libevrpc.cluster.usage import RecentCalls
 from libevrpc.observe.metrics import Metric, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.report import Bar, Chart, Report, Table, render
@@ -40,6 +43,16 @@ _ESTIMATED = "Ages are upper bounds; the leader's page has the exact ones."
 _SERVICE_COLUMNS = "service state up drained not_ready lost stopped calls_per_s errors_per_s"
 _CHARTS = "The charts show the last three minutes."
 _DEPARTED = "STOPPED: it left on purpose. LOST: it crashed, or no longer reports."
+_RECENT_COLUMNS = "address calls errors_percent mean_ms p50_ms p99_ms waiting in_flight tags"
+_RECENT = (
+    "This service's calls of the last minute; the percentiles are estimates."
+    " Waiting and in flight are the server's calls now, of all its services."
+)
+_NO_CALLS = {
+    DRAINING: "drained: gets no calls",
+    NOT_READY: "not ready: gets no calls",
+    SUSPECT: "suspect: its reports have stopped",
+}
 
 
 class ClusterView:
@@ -263,6 +276,7 @@ class ClusterView:
         owned = Counter(slots.owner(each).address for each in range(len(slots))) if slots else {}
         percent = {address: 100.0 * count / len(slots or ()) for address, count in owned.items()}
         largest, rows = max(percent.values(), default=0.0), []
+        reasons = self._overview.reasons()
         for entry in servers:
             load, announced = self._load_and_weight(entry)
             rates = self._overview.rates_of(entry).get(name)
@@ -279,6 +293,7 @@ class ClusterView:
                     load,
                     *((round(each, 1) for each in rates) if rates else (None, None)),
                     own_tags(entry.tags),
+                    self._explain_weight(entry, announced, reasons),
                 )
             )
         columns = "address state announced_weight used_weight weight_follows virtual_nodes_percent"
@@ -291,14 +306,63 @@ class ClusterView:
             self._service_table("service", [name]),
             Table(
                 "servers",
-                f"{columns} load calls_per_s errors_per_s tags",
+                f"{columns} load calls_per_s errors_per_s tags weight_reason",
                 rows,
                 "A call with a key goes to the server that owns the key's virtual node.",
+                self._links(servers),
+            ),
+            Table(
+                "recent_calls",
+                _RECENT_COLUMNS,
+                [self._recent_row(entry, name) for entry in servers],
+                _RECENT,
                 self._links(servers),
             ),
             self._departed(name),
         )
         return Report(f"Service {name}", facts, tables, ("name", name))
+
+    def _explain_weight(self, entry: ServerEntry, announced: float | None, reasons: Reasons) -> str:
+        """Return why a server has its weight."""
+        if text := _NO_CALLS.get(state_of(entry)) or reasons.by_address.get(entry.address):
+            return text
+        if share := _share_percent(entry):
+            return f"set for {share:g} % of the calls"
+        if FIXED_WEIGHT in entry.tags:
+            return "fixed: adapt_weight is off"
+        if announced is None or self._overview.figures.usage_of(entry.address) is None:
+            return "no figures from this server"
+        if abs(entry.weight - announced) < 0.001:  # a map has three decimals
+            return "as configured"
+        if reasons.unknown:
+            return f"unknown: {reasons.unknown}"
+        return "adjusted relative to the other servers"
+
+    def _recent_row(self, entry: ServerEntry, service: str) -> tuple[Any, ...]:
+        figures = self._overview.figures.of(entry.address)
+        recent = waiting = in_flight = None
+        if figures is not None:
+            recent = _recent_calls(figures.recent_calls, entry.services, service)
+            waiting = figures.waiting if figures.HasField("waiting") else None
+            in_flight = figures.in_flight if figures.memory_bytes else None
+        calls, errors, *latencies_us = recent or RecentCalls()
+        return (
+            entry.address,
+            None if recent is None else calls,
+            round(100.0 * errors / calls, 2) if calls else None,
+            *(float(f"{each / 1000.0:.3g}") or None for each in latencies_us),
+            waiting,
+            in_flight,
+            own_tags(entry.tags),
+        )
+
+
+def _recent_calls(numbers: Sequence[int], services: Sequence[str], name: str) -> RecentCalls | None:
+    """Return one service's part of a report's `recent_calls`, unless they do not fit the map."""
+    if name not in services or len(numbers) != RECENT_NUMBERS * len(services):
+        return None
+    first = RECENT_NUMBERS * services.index(name)
+    return RecentCalls(*numbers[first : first + RECENT_NUMBERS])
 
 
 def _share_percent(entry: ServerEntry) -> float | None:

@@ -1,7 +1,7 @@
 """The cluster by service: its servers' states and rates, their recent course, and who has left.
 
-A server reports to one center. So that each center can show all, the thread `center-overview` asks
-the others for their figures, at their ports for clients. Nothing here is stored or committed.
+A server reports to one center. So that each center can show all, and the leader can weigh them, the
+thread `center-overview` asks the others for their figures. Nothing here is stored or committed.
 """
 
 from __future__ import annotations
@@ -12,25 +12,25 @@ import threading
 from array import array
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import ExitStack
+from contextlib import closing
 from dataclasses import dataclass, field
+from itertools import cycle
 from typing import Any, NamedTuple
 
+from center.core.messages import State
+from center.exchange import ASK_S, Exchange
 from center.figures import EXCHANGE_S, Figures
 from center.served_snapshot import ServedSnapshot
 from libevrpc import RpcError, ServerController, StatusCode
 from libevrpc.balancing.tags import withheld_services
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState
-from libevrpc.errors import EvrpcError
 from libevrpc.gen import center_pb2
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.failures import get_logger
 
 log = get_logger(__name__)
 
-ASK_S = 1.0
-"""How long another center may take to send its figures."""
 POINTS = 90
 """Of a chart, one for each exchange: three minutes."""
 DEPARTED_S = 900.0
@@ -51,7 +51,22 @@ STATES = UP, SUSPECT, LOST, NOT_READY, DRAINING, LEFT, STOPPED
 """Of a server in a service. The service has the first state that one of its servers has."""
 
 _NAMES = {each: each.name for each in ServerState}
-OVERVIEW = center_pb2.DESCRIPTOR.services_by_name["CenterOverview"]
+
+
+class Reasons(NamedTuple):
+    """Why the leader has changed weights, by address; or why that is `unknown`."""
+
+    by_address: Mapping[str, str]
+    unknown: str = ""
+
+
+_NOT_FETCHED = Reasons({}, "no answer from a leader")
+
+
+def _reasons_in(answer: center_pb2.FiguresResponse) -> Reasons:
+    if not answer.HasField("reasons"):
+        return Reasons({}, "the leader is of an earlier version")
+    return Reasons(dict(zip(answer.reasons.addresses, answer.reasons.texts, strict=False)))
 
 
 class Departed(NamedTuple):
@@ -167,13 +182,12 @@ class Overview:
     Args:
         snapshot: returns the current snapshot.
         figures: of the servers.
-        others: the client address of each other center, by its id.
-        credentials: the arguments of a client that calls them.
+        others, credentials, tls_optional: see `Exchange`.
+        reasons: returns `SlotPlanner.reasons` while this center leads.
 
     Attributes:
         charts: by service, the last POINTS numbers of servers that are up, of calls and of errors a
             second. It is replaced, never changed.
-        missing: by id, why another center's figures are missing. The same.
     """
 
     def __init__(
@@ -182,16 +196,16 @@ class Overview:
         figures: Figures,
         others: Mapping[int, str],
         credentials: Mapping[str, Any],
+        tls_optional: bool = False,
+        reasons: Callable[[], Mapping[str, str]] = dict,
     ) -> None:
         self.figures = figures
         self.departures = Departures()
         self.charts: Mapping[str, tuple[array[float], ...]] = {}
-        self.missing: Mapping[int, str] = {}
         self._snapshot = snapshot
-        self._others = others
-        self._credentials = credentials
-        self._calls: dict[int, Any] = {}
-        self._answered_s: dict[int, float] = {}
+        self._exchange = Exchange(others, credentials, tls_optional)
+        self._own_reasons = reasons
+        self._fetched_reasons: tuple[int, Reasons] = 0, _NOT_FETCHED  # with the leader's id
         self._answers = SerialThread("center-figures")
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="center-overview", daemon=True)
@@ -204,6 +218,19 @@ class Overview:
         """End the thread and its connections. Once, after `start`."""
         self._stopping.set()
         self._thread.join(2 * ASK_S)
+
+    @property
+    def missing(self) -> Mapping[int, str]:
+        """See `Exchange`."""
+        return self._exchange.missing
+
+    def reasons(self) -> Reasons:
+        """Return the reasons of the current leader."""
+        snapshot = self._snapshot()
+        if snapshot.state is State.LEADING:
+            return Reasons(self._own_reasons())
+        center, fetched = self._fetched_reasons
+        return fetched if center == snapshot.leader and center not in self.missing else _NOT_FETCHED
 
     def note_departures(self, old: ClusterMap, new: ClusterMap) -> None:
         """Compare two maps that have followed each other here."""
@@ -245,6 +272,10 @@ class Overview:
 
     def _own_figures(self, within_s: float) -> center_pb2.FiguresResponse:
         answer = self.figures.own()
+        reasons = self._own_reasons() if self._snapshot().state is State.LEADING else {}
+        answer.reasons.SetInParent()
+        answer.reasons.addresses.extend(reasons.keys())
+        answer.reasons.texts.extend(reasons.values())
         now_s = monotonic_s()
         for address, at_s in self.figures.goodbyes(RECENT_S).items():
             answer.departed.add(address=address, stopped=True, age_s=now_s - at_s)
@@ -259,20 +290,29 @@ class Overview:
     # -- the thread -----------------------------------------------------------------------
 
     def _run(self) -> None:
-        with ExitStack() as clients:
+        with closing(self._exchange):
             due_s = monotonic_s() + EXCHANGE_S * random.uniform(0.5, 1.0)  # not all at once
-            while not self._stopping.wait(max(0.0, due_s - monotonic_s())):
-                due_s = monotonic_s() + EXCHANGE_S
+            for regular in cycle((True, False)):
+                if self._stopping.wait(max(0.0, due_s - monotonic_s())):
+                    return
+                due_s = monotonic_s() + EXCHANGE_S / 2
                 try:
-                    self._exchange(clients)
-                    self._extend_charts()
+                    # The leader's weights need every report, and servers send one each second.
+                    if regular or self._snapshot().state is State.LEADING:
+                        self._collect()
+                    if regular:
+                        self._extend_charts()
                 except Exception:
                     log.exception("collecting the figures of the cluster failed")
 
-    def _exchange(self, clients: ExitStack) -> None:
-        asked_s = monotonic_s()
-        answers = self._ask_others(clients, asked_s)
-        self.figures.take(answers)
+    def _collect(self) -> None:
+        asked_s, served, answers = monotonic_s(), self._snapshot().map, []
+        for center, answer in self._exchange.ask(asked_s, served.centers if served else ()):
+            self.figures.take([answer])
+            answers.append(answer)
+            if center == self._snapshot().leader:
+                self._fetched_reasons = center, _reasons_in(answer)
+        self.figures.expire()
         snapshot, goodbyes = self._snapshot(), self.figures.goodbyes(RECENT_S)
         for each in (each for answer in answers for each in answer.departed):
             # Counted from the question, a departure never seems later than the server's return.
@@ -284,41 +324,6 @@ class Overview:
                 self.departures.add(each.service, address, departed)
         self.departures.settle(goodbyes, asked_s)
         self.departures.expire(snapshot.offers, monotonic_s())
-
-    def _ask_others(self, clients: ExitStack, asked_s: float) -> list[center_pb2.FiguresResponse]:
-        """Return the answer of each center that has one."""
-        futures, missing, answers = {}, {}, []
-        for center in self._others:
-            within_s = min(ORPHANED_S, asked_s - self._answered_s.get(center, -math.inf))
-            request = center_pb2.FiguresRequest(departed_within_s=within_s + 2 * EXCHANGE_S)
-            try:
-                futures[center] = self._call_of(center, clients).future(request)
-            except EvrpcError as exc:  # the token file is unreadable by now
-                missing[center] = str(exc)
-        for center, future in futures.items():
-            # A raised error would form a cycle with this frame, and keep the answers in memory.
-            if (error := future.exception()) is not None:
-                missing[center] = getattr(error, "text", str(error))
-            else:
-                answers.append(future.result())
-                self._answered_s[center] = asked_s
-        self.missing = missing
-        return answers
-
-    def _call_of(self, center: int, clients: ExitStack) -> Any:
-        if center not in self._calls:
-            from libevrpc import RpcClient  # a single center does not need its memory
-
-            client = RpcClient(
-                self._others[center],
-                timeout_s=ASK_S,
-                retries_max=0,
-                wire="prpc",
-                keep_freed_bytes=0,
-                **self._credentials,
-            )
-            self._calls[center] = clients.enter_context(client).stub(OVERVIEW).Figures
-        return self._calls[center]
 
     def _extend_charts(self) -> None:
         charts, empty = {}, (array("f"),) * 3

@@ -15,8 +15,9 @@ import logging
 import os
 import random
 import threading
+import weakref
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib.util import find_spec
@@ -55,11 +56,12 @@ from center.core.node import Node
 from center.core.planning import SlotPlanner, WeightPolicy
 from center.core.record import MapRecord, Record, Voters
 from center.dials import Dials
+from center.exchange import OVERVIEW
 from center.figures import Figures
 from center.history import History
 from center.keys import open_key_ring
 from center.long_polls import LongPolls
-from center.overview import OVERVIEW, Overview
+from center.overview import Overview
 from center.precedence import Precedence
 from center.served_snapshot import ServedSnapshot
 from center.service import WAIT_MAX_S, CenterService, status_message
@@ -396,8 +398,8 @@ class Runner:
         self._precedence = Precedence()
         self.give_way = self._precedence.give_way
         self._figures = Figures(settings.expiry_s)
-        others = {each: address for each, address in self._addresses.items() if each != center_id}
-        self._overview = Overview(self.snapshot, self._figures, others, credentials_of(settings))
+        self._planner: Callable[[], SlotPlanner | None] = lambda: None
+        self._overview = self._make_overview()
         self._history = History(self._overview.note_departures)
         self._stopping = False
         self._stopped = False
@@ -428,6 +430,16 @@ class Runner:
         self._dials = Dials(self._mailbox.put)
         self._main = threading.Thread(target=self._run, name="center-main", daemon=True)
 
+    def _make_overview(self) -> Overview:
+        return Overview(
+            self.snapshot,
+            self._figures,
+            {each: address for each, address in self._addresses.items() if each != self._id},
+            credentials_of(self._settings),
+            tls_optional=tls_mode(self._settings) == "optional",
+            reasons=self._reasons,
+        )
+
     def _make_node(self, data_dir: Path, new_cluster: bool) -> Node:
         loaded = self._store.load()
         if loaded.damaged:
@@ -441,19 +453,31 @@ class Runner:
         )
         if loaded.record is not None:
             _require_same_list(loaded.record, voters, data_dir)
-        kind = AssignmentKind(settings.assignment)
-        weights = WeightPolicy(slow_start_s=settings.slow_start_s)
         return Node(
             self._id,
             voters,
             loaded.record,
             boottime_s(),
             rng=random.SystemRandom(),
-            planner=lambda: SlotPlanner(kind, weights=weights, give_way=self.give_way),
+            planner=self._make_planner,
             timing=timing_of(settings),
             damaged=bool(loaded.damaged),
             new_cluster=new_cluster,
         )
+
+    def _make_planner(self) -> SlotPlanner:
+        planner = SlotPlanner(
+            AssignmentKind(self._settings.assignment),
+            weights=WeightPolicy(slow_start_s=self._settings.slow_start_s),
+            give_way=self.give_way,
+            usage_of=self._figures.usage_of,
+        )
+        self._planner = weakref.ref(planner)  # its memory is freed when the leadership ends
+        return planner
+
+    def _reasons(self) -> Mapping[str, str]:
+        planner = self._planner()
+        return {} if planner is None else planner.reasons
 
     def _make_xds(self) -> Discovery:
         from center.xds.service import Discovery  # it loads asyncio, which takes memory

@@ -1,5 +1,6 @@
 """What the history and the page of a center make of given maps."""
 
+import json
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -8,12 +9,14 @@ import pytest
 from center import history
 from center.core.events import CenterStatus, NodeStatus
 from center.core.messages import State
+from center.exchange import Exchange
 from center.figures import Figures
 from center.long_polls import WaitingClients
 from center.monitor import ClusterView
 from center.overview import Overview
 from center.served_snapshot import ServedSnapshot
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
+from libevrpc.gen.center_pb2 import FiguresResponse, ReportRequest
 from libevrpc.protocols.http.report import render
 
 
@@ -96,3 +99,60 @@ def test_the_history_names_what_a_server_has_changed(changes, tags, services, wh
     changed = replace(before.servers[0], tags=tags, services=services)
     after = replace(before, servers=(changed, before.servers[1]))
     assert changes(before, after)[0][1] == (f"127.7.7.7:1 {why}",)
+
+
+ADDRESS = "127.7.7.7:1"
+NO_REASONS = {1: FiguresResponse(reasons={})}
+FAILING = FiguresResponse(reasons={"addresses": [ADDRESS], "texts": ["failing"]})
+
+
+@pytest.fixture
+def service_page(monkeypatch):
+    """Give a function that returns a server's rows at a follower of center 1."""
+
+    def rows(fields, answers=NO_REASONS, **reported):
+        monkeypatch.setattr(Exchange, "ask", lambda *_: answers.items())
+        served = map_of(1)
+        served = replace(served, servers=(replace(served.servers[0], **fields),))
+        snapshot = ServedSnapshot({}, state=State.FOLLOWING, leader=1, map=served)
+        status = NodeStatus(2, State.FOLLOWING, 1, 1, 1, 1, (1, 1), 0, "c", True, (), (), "")
+        overview = Overview(lambda: snapshot, Figures(600.0), {}, {})
+        overview.figures.keep(ADDRESS, ReportRequest(**reported))
+        overview._collect()  # noqa: SLF001
+        view = ClusterView(status, snapshot, WaitingClients(lambda: snapshot), overview)
+        head = SimpleNamespace(
+            path="/service", query="name=S", headers={"accept": "application/json"}
+        )
+        page = json.loads(view.page(SimpleNamespace(head=head), None, []).body)
+        return page["servers"][0] | page["recent_calls"][0]
+
+    return rows
+
+
+@pytest.mark.parametrize(
+    ("fields", "answers", "reason"),
+    [
+        ({}, NO_REASONS, "as configured"),
+        ({"weight": 0.1}, {1: FAILING}, "failing"),
+        ({"weight": 1.2}, NO_REASONS, "adjusted"),
+        ({"weight": 0.1}, {1: FiguresResponse()}, "unknown: the leader is of an earlier version"),
+        ({"weight": 0.1}, {3: FAILING}, "unknown: no answer from a leader"),
+        ({"tags": ("evrpc-fixed-weight",)}, {}, "fixed"),
+        ({"tags": ("evrpc-share=5",)}, {}, "set for 5 %"),
+        ({"state": ServerState.DRAINING}, {1: FAILING}, "drained"),
+        ({"state": ServerState.SUSPECT}, {}, "suspect"),
+        ({"services": (), "tags": ("evrpc-not-ready=S",)}, {}, "not ready"),
+    ],
+)
+def test_each_weight_is_explained(service_page, fields, answers, reason):
+    assert service_page(fields, answers, span_s=1.0)["weight_reason"].startswith(reason)
+
+
+def test_the_recent_calls_are_those_of_the_service_or_unknown(service_page):
+    names = "calls", "errors_percent", "mean_ms", "p50_ms", "p99_ms", "waiting"
+    both = {"services": ("A", "S")}
+    row = service_page(both, **both, waiting=3, recent_calls=[1] * 5 + [8, 2, 1234, 50, 90_000])
+    assert [row[each] for each in names] == [8, 25.0, 1.23, 0.05, 90.0, 3]
+    row = service_page(both)
+    assert {row[each] for each in names} == {None}
+    assert row["weight_reason"] == "no figures from this server"

@@ -9,6 +9,7 @@ import pytest
 
 from center import figures as module
 from center.figures import Figures
+from libevrpc.cluster.usage import Usage
 from libevrpc.gen import center_pb2
 
 EXPIRY_S = 3.0
@@ -102,7 +103,7 @@ def test_other_centers_get_the_figures_without_names(monkeypatch: pytest.MonkeyP
     keep(old, report(qps=1.0))
     now_s += 1.0
     keep(new, report(qps=2.0, services=["x" * 4000], service_rates=[2, 1], cluster_id="y" * 4000))
-    keep(new, report("b:1", services=["x"], service_rates=[1] * 1000))
+    keep(new, report("b:1", services=["x"], service_rates=[1] * 1000, recent_calls=[1] * 1000))
     assert new.own().ByteSize() < 100
     for answers in ([old.own(), new.own()], [new.own(), old.own()]):
         reader.take(answers)
@@ -112,3 +113,48 @@ def test_other_centers_get_the_figures_without_names(monkeypatch: pytest.MonkeyP
     assert reader.of("a:1") is None
     reader.take([center_pb2.FiguresResponse(addresses=["a:1"], ages_s=[0], reports=[b"\xff"])])
     assert reader.of("a:1") is None
+
+
+USED = {"span_s": 2.0, "successes": 7, "errors": 3, "faults": 2}
+RATES = {"memory_bytes": 1, "qps": 10.0, "services": ["a", "b"]}
+
+
+@pytest.mark.parametrize(
+    ("sent", "usage"),
+    [
+        (USED, Usage(2.0, 0.5, 7, 3, 2)),
+        ({**USED, "load": 7.0}, Usage(2.0, 1.0, 7, 3, 2)),
+        ({**RATES, "service_rates": [6, 1, 4, 2]}, Usage(1.0, 0.5, 7, 3, None)),  # 0.2.0
+        ({**RATES, "service_rates": [6, 50, 4, 0]}, Usage(1.0, 0.5, 0, 50, None)),  # refusals
+        (RATES, Usage(1.0, 0.5, 10, 0, None)),  # 0.1.0
+        ({}, None),
+        ({**USED, "faults": 4}, None),
+        *(({**USED, "span_s": each}, None) for each in (-1.0, 1e-300, 1e6, math.nan)),
+        *(({**USED, "load": each}, None) for each in (-1.0, math.inf, math.nan)),
+        *(({**RATES, "qps": each}, None) for each in (-1.0, 1e300, math.nan)),
+        ({**RATES, "service_rates": [0, -1, 0, 0]}, None),
+    ],
+)
+def test_the_usage_is_valid_and_the_same_at_every_center(sent, usage):
+    own, other = Figures(EXPIRY_S), Figures(EXPIRY_S)
+    own.keep("a:1", center_pb2.ReportRequest(**{"load": 0.5, **sent}))
+    other.take([own.own()])
+    assert own.usage_of("a:1") == other.usage_of("a:1") == usage
+    assert own.usage_of("b:1") is None
+
+
+def test_the_newest_usage_counts_until_it_expires(monkeypatch):
+    now_s = 100.0
+    monkeypatch.setattr(module, "monotonic_s", lambda: now_s)
+    leader, follower = Figures(EXPIRY_S), Figures(EXPIRY_S)
+    keep(leader, report(span_s=1.0, successes=1))
+    now_s += 1.0
+    keep(follower, report(span_s=1.0, successes=2))
+    leader.take([follower.own()])
+    leader.take([center_pb2.FiguresResponse()])  # of a third center
+    leader.expire()
+    assert leader.usage_of("a:1").successes == 2
+    now_s += 60.0
+    assert leader.usage_of("a:1") is None
+    leader.expire()
+    assert not leader._of_others  # noqa: SLF001
