@@ -7,7 +7,12 @@ from collections.abc import Callable
 
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.channel.connection import Connection
-from libevrpc.channel.interface import ClientConnection, ConnectionFactory, ConnectionOptions
+from libevrpc.channel.interface import (
+    ClientConnection,
+    ConnectionFactory,
+    ConnectionOptions,
+    Recall,
+)
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
@@ -31,6 +36,7 @@ class Channel:
 
     Attributes:
         on_change: called on any thread when `ready` or `failure` may have changed.
+        on_late: see `ConnectionState`; set before the first call.
         failure: why the latest connection has ended, if its server had not answered on it.
     """
 
@@ -47,6 +53,7 @@ class Channel:
     ) -> None:
         self.endpoint = endpoint
         self.on_change: Callable[[], object] | None = None
+        self.on_late: Callable[[Recall], object] | None = None
         self.failure: CallFailure | None = None
         self._factory = factory
         self._on_down = on_down
@@ -124,7 +131,7 @@ class Channel:
 
     def _new_connection(self) -> ClientConnection:
         made = self._factory(self.endpoint, self._loop, self._options.renewed(), self._report_down)
-        made.on_answer = self._report_change
+        made.on_answer, made.on_late = self._report_change, self.on_late
         return made
 
     def _report_change(self) -> None:

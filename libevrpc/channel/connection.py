@@ -23,6 +23,7 @@ from libevrpc.channel.pending import (
 )
 from libevrpc.channel.shared_reader import SharedReader
 from libevrpc.channel.unanswered import Unanswered
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.net.dialer import DialOptions, Outcome
@@ -35,6 +36,7 @@ from libevrpc.protocols.events import (
     GoAway,
     Headers,
     Hello,
+    LateCalls,
     MessagesLost,
     Reply,
     Returned,
@@ -259,6 +261,8 @@ class Connection(ConnectionState):
                 text = "the server takes no more calls on this connection"
                 self.pending.settle(call, CallFailure(Errno.STOPPING, text, False, self.stale))
                 self._close_if_drained()
+            case LateCalls() if self.on_late is not None:
+                self._loop.post(partial(self.on_late, partial(self._recall, event)))
             case MessagesLost(reason):
                 self._unanswered.report_loss(reason)
             case Unauthenticated(text):
@@ -266,6 +270,15 @@ class Connection(ConnectionState):
             case Broken(error, by_peer=by_peer):
                 errno = Errno.FAILED_SOCKET if by_peer else Errno.BAD_RESPONSE
                 self.end(CallFailure(errno, f"{self.peer}: {error}", sent=True))
+
+    def _recall(self, late: LateCalls) -> None:
+        """Ask for calls back. They stay in flight: only its reply shows that a call has not run."""
+        offered = map(self.pending.calls.get, late.correlation_ids)
+        calls = [call for call in offered if call is not None and not call.pinned]
+        for call in calls:
+            call.drain_ends_s = monotonic_s() + late.drain_s
+        if calls and self._binding is not None:
+            self._binding.act(self._engine.recall, [call.correlation_id for call in calls])
 
     def on_eof(self) -> None:
         """End the connection: the server has closed it."""

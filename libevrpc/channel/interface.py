@@ -14,6 +14,9 @@ from libevrpc.net.dialer import DialOptions
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.events import MessageLimits
 
+Recall = Callable[[], object]
+"""Asks a stopping server for the calls that it has offered to return. Any thread."""
+
 
 @dataclass(frozen=True, slots=True)
 class ConnectionOptions:
@@ -54,9 +57,10 @@ class ConnectionState:
         answered: the server has sent something in the protocol. A socket alone proves little: a
             proxy accepts one although its server is down.
         on_answer: called when `answered` is set, on any thread.
+        on_late: called on the loop when a stopping server offers to return calls.
     """
 
-    __slots__ = ("answered", "down", "going_away", "next_id", "on_answer", "open", "run")
+    __slots__ = ("answered", "down", "going_away", "next_id", "on_answer", "on_late", "open", "run")
 
     run: Callable[[ClientCall, Any], None]
 
@@ -64,6 +68,7 @@ class ConnectionState:
         self.down: CallFailure | None = None
         self.open = self.going_away = self.answered = False
         self.on_answer: Callable[[], object] | None = None
+        self.on_late: Callable[[Recall], object] | None = None
         self.next_id: Callable[[], int] = itertools.count(1).__next__
 
 
@@ -79,6 +84,7 @@ class ClientConnection(Protocol):
     open: bool
     answered: bool
     on_answer: Callable[[], object] | None
+    on_late: Callable[[Recall], object] | None
     next_id: Callable[[], int]
     run: Callable[[ClientCall, Any], None]
 

@@ -105,6 +105,8 @@ class ClientCall:
         stage: what the caller's thread is doing.
         on_headers: gets the server's initial metadata, on the reader's thread.
         has_headers: that metadata has arrived.
+        pinned: it must stay with its server, like the calls of a broadcast.
+        drain_ends_s: if it was recalled from a stopping server: when the drain of that ends.
     """
 
     correlation_id: int
@@ -126,6 +128,8 @@ class ClientCall:
     stage: CallStage = CallStage.RUNNING
     on_headers: Callable[[Mapping[str, str]], object] | None = None
     has_headers: bool = False
+    pinned: bool = False
+    drain_ends_s: float = 0.0
 
 
 NEW_CALL = ClientCall(0, 0.0)

@@ -38,6 +38,8 @@ _WAITING_MAX = 100_000
 """Futures and coroutines that may wait for one service to be ready; further ones fail."""
 _READY_RETRY_S = 0.05
 """The pause of a call that waits for a ready server, after a try that no server has taken."""
+_RECALLED_RETRY_S = 0.2
+"""The mean pause of a recalled call after a try that no server has taken."""
 _SENT = Reply(0, 0, "", b"")
 """The end of a one-way call."""
 
@@ -77,6 +79,7 @@ class Attempts:
     _retries = 0
     _free_retries = 0  # after tries on unlisted endpoints; `retries_max` does not count them
     _status_retries = 0  # by the method's own policy; `retries_max` does not count them either
+    _drain_ends_s = 0.0  # of the server from which the call was recalled
     _idle_connection_met = False
     _tried: tuple[Endpoint, ...] = ()
     _extras: RequestExtras | None = None
@@ -127,7 +130,7 @@ class Attempts:
 
     # -- one try ------------------------------------------------------------------------
 
-    def route(self, now_s: float) -> tuple[Endpoint, Channel] | Wait | RpcError:
+    def route(self, now_s: float) -> tuple[Endpoint, Channel] | Retry | Wait | RpcError:
         """Choose the server of the next try."""
         router = self.options.router
         if self._awaited is not None and (step := self._after_check(*self._awaited, now_s)):
@@ -145,9 +148,11 @@ class Attempts:
             if router.redirects and picked is not None:
                 picked = self._with_service(picked, now_s)
         except RpcError as error:  # the client is closed, or every server is at its limit
-            return error
+            return self._pause_recalled(now_s) or error
         if picked is not None:
             return picked
+        if pause := self._pause_recalled(now_s):
+            return pause
         # The event is set already if the balancer chooses none of the endpoints.
         wait = self._wait(router.has_endpoints, None, now_s)
         return wait if now_s < wait.until_s else self.wait_error(wait)
@@ -173,6 +178,7 @@ class Attempts:
             timeout_ms = max(1, math.ceil((self.deadline_s - now_s) * 1000.0))
         if options.idempotent:  # the last try stays with a silent server
             call.repeatable = self._retries - self._free_retries < options.router.retries_max
+        call.pinned = not options.router.retries_max
         if extras is not None:
             call.oneway, call.stream = self.oneway, self.stream
         if self._log is not None:
@@ -270,6 +276,10 @@ class Attempts:
             if router.has_untried(self._tried):
                 return Retry(0.0)
             return self._wait(router.registry_answered, error, now_s)
+        if retry := self._retry_recalled(call, kind_of(error, sent), now_s):
+            self._free_retries += 1
+            self._note_retry(endpoint, error)
+            return retry
         unreached = call.dialled and not sent and error.errno != Errno.STOPPING
         unreached = unreached and options.settings.fails_fast
         # An endpoint that comes again ends the call: the balancer may choose no other.
@@ -292,6 +302,23 @@ class Attempts:
             self._note_retry(endpoint, error)
             return step
         return _joined(error, router.registry_error() if broken and not sent else None)
+
+    def _retry_recalled(self, call: ClientCall, kind: FailureKind, now_s: float) -> Retry | None:
+        """Return the free retry of a call that was recalled from a stopping server."""
+        if kind not in (FailureKind.NEVER_EXECUTED, FailureKind.OVERLOAD):
+            return None
+        if call.drain_ends_s and now_s < self.deadline_s:
+            self._drain_ends_s = max(self._drain_ends_s, call.drain_ends_s)
+            return Retry(0.0)
+        return self._pause_recalled(now_s)
+
+    def _pause_recalled(self, now_s: float) -> Retry | None:
+        """Let a recalled call wait for a server, as long as it could have waited in its queue."""
+        router = self.options.router
+        if now_s >= self._drain_ends_s or router.closed:
+            return None
+        delay_s = _RECALLED_RETRY_S * (0.5 + router.random())
+        return Retry(delay_s) if now_s + delay_s < self.deadline_s else None
 
     def _further_retry(
         self, call: ClientCall, error: RpcError, sent: bool, now_s: float

@@ -15,6 +15,7 @@ from libevrpc.balancing.hangs import HangDetector
 from libevrpc.balancing.outliers import FAILED
 from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
 from libevrpc.channel.channel import Channel
+from libevrpc.channel.interface import Recall
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.method import MethodSpec
 from libevrpc.client.service_check import (
@@ -593,9 +594,28 @@ class Router(RouterCore):
         if channel is None:
             channel = self._channels[endpoint.address] = self._open_channel(endpoint)
             channel.on_change = lambda: self.on_change()
+            channel.on_late = partial(self._recall_if_served, endpoint)
         return channel
 
     # -- probes: loop thread ------------------------------------------------------------
+
+    def _recall_if_served(self, stopping: Endpoint, recall: Recall) -> None:
+        """Recall the calls that a stopping server offers, if another server answers a ping.
+
+        A listed server may be dead, or stopping too. The offer is repeated, so one ping is enough.
+        """
+        with self._lock:
+            others = [each for each in self._endpoints if each.address != stopping.address]
+            if not (others and self.retries_max):
+                return
+            channel = self._channel(self._rng.choice(others))
+        connection = channel.connection()
+
+        def on_done(ping: ClientCall) -> None:
+            if ping.reply is not None and not (ping.reply.error_code or connection.going_away):
+                recall()
+
+        connection.probe(ClientCall(connection.next_id(), monotonic_s() + _PROBE_S, on_done))
 
     def _schedule_probe(self) -> None:
         with self._lock:

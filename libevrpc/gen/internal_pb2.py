@@ -25,11 +25,13 @@ DESCRIPTOR = descriptor_pool.Default().AddSerializedFile(
     b"\x09\x12\x11\x0a\x09signature\x18\x04 \x01(\x09\x12\x14\x0a\x0ctakes_base64\x18\x05 \x01("
     b"\x08\x12\x18\x0a\x10streams_requests\x18\x06 \x01(\x08\x12\x19\x0a\x11streams_responses"
     b"\x18\x07 \x01(\x08\x12\x0b\x0a\x03doc\x18\x08 \x01(\x09\x12\x0f\x0a\x07example\x18\x09 "
-    b"\x01(\x09\x12\x0d\x0a\x05types\x18\x0a \x03(\x0d2\xe3\x01\x0a\x08Internal\x12/\x0a\x04Ping"
-    b"\x12\x12.evrpc.PingRequest\x1a\x13.evrpc.PingResponse\x125\x0a\x06Cancel\x12\x14.evrpc.Can"
-    b"celRequest\x1a\x15.evrpc.CancelResponse\x12;\x0a\x08Describe\x12\x16.evrpc.DescribeRequest"
-    b"\x1a\x17.evrpc.DescribeResponse\x122\x0a\x05Steer\x12\x13.evrpc.SteerRequest\x1a\x14.evrpc"
-    b".SteerResponseb\x06proto3"
+    b"\x01(\x09\x12\x0d\x0a\x05types\x18\x0a \x03(\x0d\x22(\x0a\x0dRecallRequest\x12\x17\x0a\x0f"
+    b"correlation_ids\x18\x01 \x03(\x03\x22\x10\x0a\x0eRecallResponse2\x9a\x02\x0a\x08Internal"
+    b"\x12/\x0a\x04Ping\x12\x12.evrpc.PingRequest\x1a\x13.evrpc.PingResponse\x125\x0a\x06Cancel"
+    b"\x12\x14.evrpc.CancelRequest\x1a\x15.evrpc.CancelResponse\x12;\x0a\x08Describe\x12\x16.evr"
+    b"pc.DescribeRequest\x1a\x17.evrpc.DescribeResponse\x122\x0a\x05Steer\x12\x13.evrpc.SteerReq"
+    b"uest\x1a\x14.evrpc.SteerResponse\x125\x0a\x06Recall\x12\x14.evrpc.RecallRequest\x1a\x15.ev"
+    b"rpc.RecallResponseb\x06proto3"
 )
 
 _MESSAGES = DESCRIPTOR.message_types_by_name
@@ -44,3 +46,5 @@ SteerResponse = message_factory.GetMessageClass(_MESSAGES["SteerResponse"])
 ServiceDescription = message_factory.GetMessageClass(_MESSAGES["ServiceDescription"])
 TypeDescription = message_factory.GetMessageClass(_MESSAGES["TypeDescription"])
 MethodDescription = message_factory.GetMessageClass(_MESSAGES["MethodDescription"])
+RecallRequest = message_factory.GetMessageClass(_MESSAGES["RecallRequest"])
+RecallResponse = message_factory.GetMessageClass(_MESSAGES["RecallResponse"])

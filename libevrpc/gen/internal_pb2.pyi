@@ -123,3 +123,13 @@ class MethodDescription(_message.Message):
     example: str
     types: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, name: _Optional[str] = ..., input_type: _Optional[str] = ..., output_type: _Optional[str] = ..., signature: _Optional[str] = ..., takes_base64: _Optional[bool] = ..., streams_requests: _Optional[bool] = ..., streams_responses: _Optional[bool] = ..., doc: _Optional[str] = ..., example: _Optional[str] = ..., types: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class RecallRequest(_message.Message):
+    __slots__ = ("correlation_ids",)
+    CORRELATION_IDS_FIELD_NUMBER: _ClassVar[int]
+    correlation_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, correlation_ids: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class RecallResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

@@ -7,7 +7,7 @@ lock. After each step the binding sends `data_to_send` and passes on `take_event
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
@@ -327,6 +327,9 @@ class ServerEngine(Engine):
         """Ask the peer to close the connection; return False if that is not possible now."""
         return False
 
+    def offer_back(self, correlation_ids: Sequence[int], drain_s: float) -> None:
+        """Send `LateCalls`, if the protocol has a way to."""
+
     def announce_close(self) -> None:
         """Tell the peer which requests were taken: the server closes the connection next."""
 
@@ -441,6 +444,9 @@ class ClientEngine(Engine):
 
     def cancel(self, correlation_id: int, expired: bool) -> None:
         """Give up a call; the server needs no notice if it knows that the call has `expired`."""
+
+    def recall(self, correlation_ids: Sequence[int]) -> None:
+        """Ask the server to refuse these calls of one `LateCalls`, unless it has started them."""
 
     def end_stream(self, stream_id: int) -> None:
         """Send no more messages, and go on receiving."""

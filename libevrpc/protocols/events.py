@@ -248,6 +248,18 @@ class GoAway:
 
 
 @dataclass(frozen=True, slots=True)
+class LateCalls:
+    """A stopping server offers to return these calls, which it may not finish in time.
+
+    Attributes:
+        drain_s: how much longer it runs calls.
+    """
+
+    correlation_ids: tuple[int, ...]
+    drain_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class Unauthenticated:
     """The server refuses the token of the connection, and so all its calls."""
 
@@ -310,6 +322,7 @@ Event = (
     | Handshake
     | Hello
     | GoAway
+    | LateCalls
     | Unauthenticated
     | Dropped
     | Broken

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import random
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from math import inf
 
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, StatusCode
@@ -178,6 +178,17 @@ class Lifetime:
         if any(sent) and self._goaway_sent_s is None:
             self._goaway_sent_s = self._transport.loop.now_s
         return any(sent)
+
+    def offer_back(self, late: Container[ServerCall], drain_s: float) -> None:
+        """Offer a client its calls that are `late`. Only it knows if it has another server."""
+        # Heartbeats identify our clients. Offers are repeated, and must not fill the send buffer.
+        if not self.timers.heartbeats or self._transport.unsent_bytes:
+            return
+        calls = [call for call in list(self._calls.in_flight.values()) if call in late]
+        for binding in self._engines.bindings:
+            requests = (call.request for call in calls if call.returnable)
+            if ids := [each.correlation_id for each in requests if each.engine is binding.engine]:
+                binding.act(binding.engine.offer_back, ids, drain_s)
 
     def close_between_calls(self) -> None:
         """Close the idle connection of a stopping server if its protocol has no hello.

@@ -139,6 +139,15 @@ class PoolThread:
             drained.set()
         return drained
 
+    def offer_back(self, late: set[ServerCall], drain_s: float) -> None:
+        """Do `Lifetime.offer_back` for each connection. Thread-safe."""
+
+        def offer() -> None:
+            for session in list(self.sessions):
+                session.lifetime.offer_back(late, drain_s)
+
+        self.loop.post(offer)
+
     def close_connections(self) -> threading.Event:
         """Close idle connections whose peers do not; the event is set once none is left.
 

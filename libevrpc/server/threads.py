@@ -18,6 +18,8 @@ from libevrpc.server.calls.call import ServerCall, running_call
 from libevrpc.server.calls.methods import MethodTable
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
+from libevrpc.server.executors.executors import calls_of
+from libevrpc.server.executors.forecast import Forecast
 from libevrpc.server.executors.workers import WorkerPool
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.ports import Sockets
@@ -35,6 +37,8 @@ _INTERPRETER_SWITCH_S = 0.005
 """CPython's default switch interval. It is lowered; a program that has set another keeps it."""
 _JOIN_S = 5.0
 """How long a stop waits for a thread that should end at once."""
+_OFFER_EVERY_S = 0.1
+"""How often a stopping server offers its clients the calls that it may not finish."""
 _LEAVE_S = 1.0
 """How long a drained server waits for its peers to close their connections."""
 
@@ -136,7 +140,7 @@ class ServerThreads:
         drained = [thread.drain(own_call) for thread in self.pool]
         self._policy.stop_notice.set()
         until_s = monotonic_s() + drain_s
-        _wait_for_all(drained, until_s, hurry)
+        self._drain(drained, until_s, hurry)
         closed = [thread.close_connections() for thread in self.pool]
         _wait_for_all(closed, min(until_s, monotonic_s() + _LEAVE_S), hurry)
         _wait_for_all(drained, until_s, hurry)  # a further call may have begun in the meantime
@@ -151,6 +155,23 @@ class ServerThreads:
         if self.runner is not None:
             self.runner.stop(0.0 if hurry.is_set() else _JOIN_S)
         self._policy.callbacks.finish(0.0 if hurry.is_set() else _JOIN_S)
+
+    def _drain(
+        self, drained: list[threading.Event], until_s: float, hurry: threading.Event
+    ) -> None:
+        """Wait like `_wait_for_all`, and offer the late calls to their clients meanwhile."""
+        forecast = Forecast(self._settings.workers, until_s)
+        # No offer comes at once: servers that are stopped together must all have begun to stop.
+        offers_from_s = monotonic_s() + _OFFER_EVERY_S
+        while not (hurry.is_set() or all(event.is_set() for event in drained)):
+            if (now_s := monotonic_s()) >= until_s:
+                return
+            running, waiting = self._workers.snapshot()
+            late = set(forecast.late_calls(calls_of(running), calls_of(waiting), now_s))
+            if late and now_s >= offers_from_s:
+                for thread in self.pool:
+                    thread.offer_back(late, until_s - now_s)
+            _wait_for_all(drained, min(until_s, monotonic_s() + _OFFER_EVERY_S), hurry)
 
     def abandon(self) -> None:
         """Leave ports, connections and calls to the parent process. In a forked child."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -36,9 +37,11 @@ from libevrpc.protocols.prpc.extensions import (
     GOAWAY_FIELD,
     HELLO_FIELD,
     INTERNAL_SERVICE,
+    LATE_FIELD,
     PING_ID,
     hello_field,
     read_hello,
+    read_late,
 )
 from libevrpc.protocols.prpc.streams import DATA, RST, PrpcEngine, StreamState
 
@@ -106,8 +109,10 @@ class PrpcClient(PrpcEngine, ClientEngine):
         return with_hello if self._hello_sent else prepared
 
     def ping(self, call: Sender | None) -> Frame:
-        """See `ClientEngine`."""
-        return _internal("Ping", PING_ID if call is None else call.correlation_id, b"")
+        """See `ClientEngine`. A probe carries the hello too, so it learns of a stop."""
+        if call is None:
+            return _internal("Ping", PING_ID, b"")
+        return self.request(call, _internal("Ping", call.correlation_id, b""))
 
     def cancel(self, correlation_id: int, expired: bool) -> None:
         """See `ClientEngine`."""
@@ -123,6 +128,13 @@ class PrpcClient(PrpcEngine, ClientEngine):
             body = CancelRequest(correlation_id=self._cancelled.pop(0)).SerializeToString()
             self._output.append(_internal("Cancel", PING_ID, body))
 
+    def recall(self, correlation_ids: Sequence[int]) -> None:
+        """See `ClientEngine`."""
+        from libevrpc.gen.internal_pb2 import RecallRequest
+
+        body = RecallRequest(correlation_ids=correlation_ids).SerializeToString()
+        self._output.append(_internal("Recall", PING_ID, body))
+
     # -- replies ------------------------------------------------------------------------
 
     def _on_event(self, event: Event) -> None:
@@ -137,6 +149,8 @@ class PrpcClient(PrpcEngine, ClientEngine):
                 self._send_cancels()
             if GOAWAY_FIELD in fields:
                 self._events.append(GoAway(stale=fields[GOAWAY_FIELD] == IDLE))
+            if late := read_late(fields.get(LATE_FIELD, "")):
+                self._events.append(late)
 
     # -- streams ------------------------------------------------------------------------
 

@@ -3,7 +3,8 @@
 A client sends a *hello* in the user_fields of the first request of a connection. A server that
 supports it answers with a notice: a reply to `NOTICE_ID`, a correlation id that no call has. Other
 peers ignore both. Only after that answer does the client use the other extensions: heartbeats
-and cancels. The server announces with a GOAWAY notice that it takes no more calls.
+and cancels. The server announces with a GOAWAY notice that it takes no more calls. While it
+stops, further notices offer the calls that it may not finish, which the client can recall.
 
 A brpc server that copies the metadata of its requests to calls of its own sends our fields, too.
 So a field alone does not prove that its sender supports the extensions.
@@ -11,10 +12,10 @@ So a field alone does not prove that its sender supports the extensions.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
-from libevrpc.protocols.engine import Features, Oneway, TokenPlace
-from libevrpc.protocols.events import Request
+from libevrpc.protocols.engine import NO_DEADLINE_S, Features, Oneway, TokenPlace
+from libevrpc.protocols.events import LateCalls, Request
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, ONEWAY_FIELD
 
 FEATURES = Features(
@@ -37,6 +38,9 @@ OWN_PREFIX = "evrpc-"
 HELLO_FIELD = "evrpc-hello"
 GOAWAY_FIELD = "evrpc-goaway"
 """Its value is the reason: `STOPPING` or `IDLE`."""
+LATE_FIELD = "evrpc-late"
+LATE_IDS_MAX = 400
+"""Calls in one such notice. Their recall fits into a request of the internal service."""
 INTERNAL_SERVICE = "evrpc.Internal"
 
 NOTICE_ID = -1
@@ -72,6 +76,21 @@ def read_hello(user_fields: Mapping[str, str] | None) -> float | None:
     if numbers.get("version") != HELLO_VERSION or not 0 < timeout_ms <= _CLIENT_TIMEOUT_MS_MAX:
         return None
     return timeout_ms / 1000.0
+
+
+def late_field(correlation_ids: Sequence[int], drain_s: float) -> str:
+    """Return the value of a notice of `LateCalls`."""
+    drain_ms = int(min(drain_s, NO_DEADLINE_S) * 1000.0)
+    return " ".join(map(str, (drain_ms, *correlation_ids)))
+
+
+def read_late(text: str) -> LateCalls | None:
+    """Read the value of `late_field`; None: it is invalid."""
+    try:
+        drain_ms, *correlation_ids = map(int, text.split())
+        return LateCalls(tuple(correlation_ids), drain_ms / 1000.0)
+    except (ValueError, OverflowError):
+        return None
 
 
 def is_oneway(request: Request) -> bool:

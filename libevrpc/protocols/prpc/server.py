@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -34,11 +34,14 @@ from libevrpc.protocols.prpc.codec import (
 from libevrpc.protocols.prpc.extensions import (
     GOAWAY_FIELD,
     HELLO_FIELD,
+    LATE_FIELD,
+    LATE_IDS_MAX,
     NOTICE_ID,
     OWN_PREFIX,
     PING_ID,
     hello_field,
     is_oneway,
+    late_field,
     read_hello,
 )
 from libevrpc.protocols.prpc.streams import CLOSE, DATA, FEEDBACK, PrpcEngine, StreamState
@@ -133,6 +136,12 @@ class PrpcServer(PrpcEngine, ServerEngine):
         if self._greeted:
             self._notify({GOAWAY_FIELD: reason})
         return self._greeted
+
+    def offer_back(self, correlation_ids: Sequence[int], drain_s: float) -> None:
+        """See `ServerEngine`."""
+        for first in range(0, len(correlation_ids), LATE_IDS_MAX):
+            some = correlation_ids[first : first + LATE_IDS_MAX]
+            self._notify({LATE_FIELD: late_field(some, drain_s)})
 
     def _notify(self, fields: dict[str, str]) -> None:
         self._output.append(encode_reply(NOTICE_ID, b"", user_fields=fields))

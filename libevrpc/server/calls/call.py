@@ -244,6 +244,11 @@ class ServerCall(CallCore):
         return not (self.request.oneway or (self.replied_early and self.deadline_s < inf))
 
     @property
+    def returnable(self) -> bool:
+        """True if its client may recall it while it waits: it is neither one-way nor a stream."""
+        return not self.request.oneway and self.stream is None
+
+    @property
     def ended(self) -> bool:
         """True once it has its outcome. Thread-safe."""
         return self.number not in self.owner.in_flight

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _COMMANDS_WAITING_MAX = 64
 _INTERNAL_BYTES_MAX = 4096
-"""Longest request of the internal service, whose messages hold a number or a name."""
+"""Longest request of the internal service, whose messages hold numbers or a name."""
 
 BlockingAnswer = Callable[[Callable[[object], None]], None]
 """What a handler returns if it must block: it is called with a function that sends the response,
@@ -41,6 +41,9 @@ class Peer(Protocol):
 
     def cancel(self, correlation_id: int) -> bool:
         """End its calls with this id; return False if there are none."""
+
+    def recall(self, correlation_ids: Collection[int]) -> None:
+        """Refuse those of its calls with these ids that still wait for a worker."""
 
 
 def internal_entries(
@@ -66,6 +69,10 @@ def internal_entries(
     def cancel(request: internal_pb2.CancelRequest, peer: Peer) -> internal_pb2.CancelResponse:
         return internal_pb2.CancelResponse(found=peer.cancel(request.correlation_id))
 
+    def recall(request: internal_pb2.RecallRequest, peer: Peer) -> internal_pb2.RecallResponse:
+        peer.recall(set(request.correlation_ids))
+        return internal_pb2.RecallResponse()
+
     def describe(
         request: internal_pb2.DescribeRequest, peer: Peer
     ) -> internal_pb2.DescribeResponse:
@@ -81,7 +88,13 @@ def internal_entries(
 
     descriptor = internal_pb2.DESCRIPTOR.services_by_name["Internal"]
     assert descriptor.full_name == INTERNAL_SERVICE
-    handlers = {"Ping": ping, "Cancel": cancel, "Describe": describe, "Steer": command}
+    handlers = {
+        "Ping": ping,
+        "Cancel": cancel,
+        "Describe": describe,
+        "Steer": command,
+        "Recall": recall,
+    }
     entries = service_entries(descriptor, handlers, inline=True)
     for entry in entries:
         entry.internal = entry.screened = True

@@ -5,7 +5,7 @@ Each rule about which calls run and how they end is written here, for all protoc
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
@@ -482,6 +482,16 @@ class CallTable(TableCore):
         ended = Interruption.silent("cancelled by the caller")
         calls = self._indexed().pop_id(correlation_id)
         return sum(self.finish(call, ended) for call in calls) > 0
+
+    def recall(self, correlation_ids: Collection[int]) -> None:
+        """Refuse the calls with these ids that still wait for a worker, if the server stops."""
+        if not self.host.stopping:
+            return
+        for call in list(self.in_flight.values()):
+            wanted = call.request.correlation_id in correlation_ids and call.returnable
+            if wanted and self.host.executors.withdraw(call):
+                self.finish(call, Interruption.from_errno(Errno.STOPPING, STOPPING))
+                call.after_run(None)
 
     def interrupt(self, reason_for: Callable[[ServerCall], Interruption | None]) -> None:
         """End the calls for which the function returns a reason, the newest first.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import Context
 from dataclasses import dataclass
 from itertools import chain
@@ -16,7 +16,7 @@ from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls.call import CallOwner, ServerCall
 from libevrpc.server.calls.methods import MethodEntry
-from libevrpc.server.executors.workers import WorkerPool
+from libevrpc.server.executors.workers import Job, WorkerPool
 
 log = get_logger(__name__)
 
@@ -88,6 +88,10 @@ class Executors:
             self._handover.recall()  # first: without it, nothing would empty `_inline`
             self._inline.setdefault(call.owner, []).append(call)
         self._loop.call_after_turns(self.end_turn)
+
+    def withdraw(self, call: ServerCall) -> bool:
+        """See `WorkerPool.withdraw`."""
+        return self._workers.withdraw(call)
 
     def uncork_after_calls(self, transport: Transport) -> None:
         """Uncork a transport once the calls have run that this thread runs next."""
@@ -221,6 +225,12 @@ class _Uncork:
         except MemoryError:  # the held replies may be lost, and their callers would wait
             self.transport.close("its replies could not be sent")
             log_failure(log, "replies cannot be sent peer=%s", self.transport.peer)
+
+
+def calls_of(jobs: Iterable[Job]) -> list[ServerCall]:
+    """Return the calls that these jobs of workers stand for. Any thread."""
+    found = (job.overdue if isinstance(job, _Handover) else job for job in jobs)
+    return [each for each in found if isinstance(each, ServerCall)]
 
 
 def _runs_inline(entry: MethodEntry, request: Request) -> bool:

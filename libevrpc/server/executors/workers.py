@@ -178,6 +178,21 @@ class WorkerPool:
 
     # -- the end ------------------------------------------------------------------------
 
+    def snapshot(self) -> tuple[list[Job], list[Job]]:
+        """Return the latest job of each worker that is awake, and the jobs that wait."""
+        with self._lock:  # workers take jobs without it, so both are copied in one step each
+            taken, waiting = self._taken.copy(), self._jobs.copy()
+        return [job for job in taken.values() if job is not None], list(waiting)
+
+    def withdraw(self, job: Job) -> bool:
+        """Remove a job from the queue, so that it never runs; return False if it is not there."""
+        try:
+            with self._lock:
+                self._jobs.remove(job)  # atomic, like the `popleft` of a worker
+        except ValueError:
+            return False
+        return True
+
     def stop(self, timeout_s: float | None = None) -> None:
         """Run what is queued, then end the threads. May be called again.
 
