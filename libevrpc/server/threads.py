@@ -5,7 +5,6 @@ from __future__ import annotations
 import resource
 import sys
 import threading
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
 
@@ -181,16 +180,6 @@ class ServerThreads:
         for thread in self.pool:
             thread.abandon()
         self._workers.abandon()
-
-    def counts_by_service(self, methods: MethodTable) -> dict[str, tuple[int, int]]:
-        """Return the calls and the errors of each service so far. Thread-safe."""
-        calls, errors = Counter[str](), Counter[str]()
-        for entry in methods.by_name.values():
-            calls[entry.service] += entry.calls
-        for thread in self.pool:
-            for (service, _, _), count in dict(thread.calls.history.errors).items():
-                errors[service] += count
-        return {service: (count, errors[service]) for service, count in calls.items()}
 
     def statistics(self, methods: MethodTable) -> ServerStatistics:
         """Return a snapshot of the counters. Thread-safe."""

@@ -36,7 +36,7 @@ from libevrpc.server.calls.methods import MethodEntry, MethodTable
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.stream import ServerStream
-from libevrpc.server.executors.executors import Executors, _runs_inline
+from libevrpc.server.executors.executors import Executors, runs_inline
 
 log = get_logger(__name__)
 
@@ -461,13 +461,13 @@ class CallTable(TableCore):
 
     def count_inline(self, call: ServerCall, took_s: float) -> None:
         """See `CallOwner`."""
-        if _runs_inline(call.entry, call.request):
+        if runs_inline(call.entry, call.request):
             self.host.inline_s += took_s
 
     def inline_since_s(self) -> float:
         """Return when the inline handler began that is running, or 0 if none is."""
         for call in list(self.in_flight.values()):
-            if call.started_s and not call.returned_s and _runs_inline(call.entry, call.request):
+            if call.started_s and not call.returned_s and runs_inline(call.entry, call.request):
                 return call.started_s
         return 0.0
 

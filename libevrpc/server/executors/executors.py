@@ -63,7 +63,7 @@ class Executors:
         """Return False if the call would have to wait for a worker, and too many do."""
         if self._workers.has_room(len(self._batch)) or entry.is_async:
             return True
-        return _runs_inline(entry, request) or (entry.fast and self._loop.poller.takes_jobs)
+        return runs_inline(entry, request) or (entry.fast and self._loop.poller.takes_jobs)
 
     def count_postponed(self, owner: CallOwner) -> int:
         """Count the inline calls of a connection that wait until the loop is given back."""
@@ -77,7 +77,7 @@ class Executors:
             return
         if entry.is_async:
             self._coroutines.append(call)
-        elif not _runs_inline(entry, call.request):
+        elif not runs_inline(entry, call.request):
             poller.takes_jobs = False  # later calls must not start before this one
             self._batch.append(call)
         elif self._handover is None:
@@ -233,7 +233,7 @@ def calls_of(jobs: Iterable[Job]) -> list[ServerCall]:
     return [each for each in found if isinstance(each, ServerCall)]
 
 
-def _runs_inline(entry: MethodEntry, request: Request) -> bool:
+def runs_inline(entry: MethodEntry, request: Request) -> bool:
     """Return True for an inline method, unless decoding may take long."""
     if not entry.inline or request.compress_type:  # a few bytes may inflate to the limit
         return False
