@@ -5,7 +5,8 @@ A service has a table of slots (virtual nodes); clients hash a key to a slot, an
 ``slots`` (the usual kind): each server owns as many slots as its weight asks for, and few slots
 change their owner from one map to the next. For each slot, consistent hashing ranks the servers.
 The slots of a removed server go to the next servers of their rankings that own too few. Besides,
-at most a small share of the slots moves per map, from servers that own too many.
+at most a small share of the slots moves per map, from servers that own too many. A server that has
+given slots away for a while (`Loan`) gets those back before any others.
 
 ``ring``: each slot belongs to the first server of its ranking, whatever the previous table was.
 """
@@ -15,7 +16,7 @@ from __future__ import annotations
 import heapq
 import struct
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from itertools import islice
@@ -27,6 +28,7 @@ __all__ = [
     "Assigned",
     "AssignmentKind",
     "AssignmentPolicy",
+    "Loan",
     "assign",
     "slots_for",
 ]
@@ -61,6 +63,32 @@ class Assigned:
     addresses: tuple[str, ...]
     owners: bytes
 
+    def slots_by_owner(self) -> dict[str, list[int]]:
+        """Return the slots of each server, by its address."""
+        found: dict[str, list[int]] = {address: [] for address in self.addresses}
+        for slot, (owner,) in enumerate(struct.iter_unpack("<H", self.owners)):
+            found[self.addresses[owner]].append(slot)
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class Loan:
+    """The slots that a server owned before it was drained or lost weight.
+
+    Attributes:
+        slots: their numbers in a table of `table_size` slots.
+        due: the server has its whole weight again.
+    """
+
+    slots: tuple[int, ...]
+    table_size: int
+    due: bool = False
+
+    def slots_in(self, table_size: int) -> list[int]:
+        """Return the slots of the same keys in a table that may have grown."""
+        starts = range(0, table_size, self.table_size)
+        return [start + slot for start in starts for slot in self.slots]
+
 
 @dataclass(frozen=True, slots=True)
 class AssignmentPolicy:
@@ -71,9 +99,6 @@ class AssignmentPolicy:
             this share. With equal weights the band is 0, since nothing was measured.
         moved_share_max: 0..1, share of all slots that may move in a round. The slots of removed
             servers do not count.
-
-    Weights have a band of their own (`WeightPolicy.band`, 10 %), and the two add up. With a
-    `moved_share_max` of 1 % the table follows a drift of weights too slowly, and moves more slots.
     """
 
     band: float = 0.05
@@ -96,6 +121,7 @@ def assign(
     weights: Mapping[str, float],
     policy: AssignmentPolicy = USUAL_POLICY,
     kind: AssignmentKind = AssignmentKind.SLOTS,
+    loans: Mapping[str, Loan] | None = None,
 ) -> Assigned:
     """Compute the next table; equal arguments give equal tables on every center.
 
@@ -106,6 +132,7 @@ def assign(
             0 they count as equal.
         policy: see `AssignmentPolicy`.
         kind: see the top of this module.
+        loans: by the address of the lender, the oldest first.
 
     Returns:
         A table over the addresses in their order; empty without any.
@@ -123,11 +150,17 @@ def assign(
     owners = _inherited(previous, addresses, slots)
     table = _Table(owners, _quotas(shares, slots))
     band = policy.band if len(set(shares)) > 1 else 0.0
-    if table.unowned or any(table.outside(band)):
-        ring = slot_ring(addresses, shares)
-        if table.unowned:
-            table.assign_unowned(ring)
-        table.rebalance(ring, band, int(slots * policy.moved_share_max))
+    moves = int(slots * policy.moved_share_max)
+    if table.unowned:
+        table.assign_unowned(slot_ring(addresses, shares))
+    if loans:
+        index_of = {address: index for index, address in enumerate(addresses)}
+        lent = {index_of[each]: loan for each, loan in loans.items() if each in index_of}
+        for slot, taker in islice(table.moves_of_loans(lent, band), moves):
+            table.move(slot, taker)
+            moves -= 1
+    if any(table.outside(band)):
+        table.rebalance(slot_ring(addresses, shares), band, moves)
     return _packed(addresses, table.owners)
 
 
@@ -226,6 +259,41 @@ class _Table:
             else:
                 return index
 
+    def move(self, slot: int, taker: int) -> None:
+        """Give a slot to another server."""
+        self.counts[self.owners[slot]] -= 1
+        self.counts[taker] += 1
+        self.owners[slot] = taker
+
+    def moves_of_loans(self, loans: Mapping[int, Loan], band: float) -> Iterator[tuple[int, int]]:
+        """Yield lent slots and their next owners. The caller makes each move before the next.
+
+        Lenders take their slots back as their weights allow. If they need more, they take those
+        of other lenders, so that the remaining servers keep their own.
+        """
+        counts, quotas, owners = self.counts, self.quotas, self.owners
+        taken: set[int] = set()
+        still_lent: dict[int, None] = {}
+        for lender, loan in loans.items():
+            slots = [slot for slot in loan.slots_in(len(owners)) if slot not in taken]
+            takes_all = loan.due and len(slots) <= quotas[lender] * (1.0 + band) + 1
+            for slot in slots:
+                owner = owners[slot]
+                evens_out = counts[lender] < quotas[lender] and counts[owner] > quotas[owner]
+                if owner != lender and (takes_all or evens_out):
+                    yield slot, lender
+                if owners[slot] == lender:
+                    taken.add(slot)
+                else:
+                    still_lent[slot] = None
+        outside = self.outside(band)
+        takers = [each for each in loans if outside[each] and counts[each] < quotas[each]]
+        for slot in still_lent:
+            if takers and slot not in taken and counts[owners[slot]] > quotas[owners[slot]]:
+                yield slot, takers[-1]
+                if counts[takers[-1]] == quotas[takers[-1]]:
+                    takers.pop()
+
     def rebalance(self, ring: SlotRing, band: float, moves_max: int) -> None:
         """Move up to `moves_max` slots from servers with too many to servers with too few.
 
@@ -235,8 +303,6 @@ class _Table:
         """
         excess = [count - quota for count, quota in zip(self.counts, self.quotas, strict=True)]
         outside = self.outside(band)
-        if not any(outside):
-            return
 
         def rank(index: int) -> tuple[bool, float, int]:
             return (not outside[index], -abs(excess[index]) / (self.quotas[index] or 0.5), index)

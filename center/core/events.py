@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Hashable, Mapping
-from dataclasses import dataclass, field, fields
+from collections.abc import Callable, Collection, Hashable
+from dataclasses import dataclass, fields
 from enum import Enum
 from typing import Protocol
 
@@ -138,14 +138,12 @@ class Occasion:
     Attributes:
         renews_loads: the plan renews the load and age of every server; if False, only of the
             servers that change otherwise.
-        loads: the newest load of each server, by address; its entry may have an older one.
         unreported: servers that only the adopted map has told of; their `weight` is from it.
         superseded: returns True once a change of the servers waits for this plan, which may then
             end with a SupersededError.
     """
 
     renews_loads: bool = True
-    loads: Mapping[str, float] = field(default_factory=dict)
     unreported: Collection[str] = ()
     superseded: Callable[[], bool] = bool
 

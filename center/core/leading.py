@@ -383,7 +383,6 @@ class LeaderState:
         self._superseded &= not weigh
         occasion = Occasion(
             self._renews_loads,
-            self.members.loads() if weigh else {},
             self.members.unreported(),
             (lambda: self._change_due_s is not None) if may_end else bool,
         )

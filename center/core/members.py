@@ -302,10 +302,6 @@ class Members:
 
         return listed
 
-    def loads(self) -> dict[str, float]:
-        """Return the last load of each server, as the map would have it."""
-        return {address: min(1.0, each.load) for address, each in self._members.items()}
-
     def unreported(self) -> set[str]:
         """Return the servers that are known only from the map of the previous leader."""
         return {address for address, each in self._members.items() if each.from_map}

@@ -1,15 +1,16 @@
 """Compute the weights of the servers and the slot tables of their services for the next map.
 
-Weights follow the reported loads by small corrections (`next_weights`). A load is never a weight by
-itself: the slots that it moves would change the next load, and the assignment would oscillate.
+A server's weight is the configured one, times the factor that its reports call for (`costs.py`),
+times its progress in the slow start.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
+from statistics import median_high
 
 from center.core.assignment import (
     USUAL_POLICY,
@@ -18,7 +19,9 @@ from center.core.assignment import (
     AssignmentPolicy,
     assign,
 )
+from center.core.costs import CALM_LOAD, Rating, rate_group
 from center.core.events import FULL_PLAN, Occasion, SupersededError
+from center.core.loans import Loans, updated_loans, without_repaid
 from center.core.members import WEIGHT_MIN
 from libevrpc.balancing.tags import FIXED_WEIGHT, share_of
 from libevrpc.cluster.clustermap import (
@@ -30,40 +33,26 @@ from libevrpc.cluster.clustermap import (
 )
 from libevrpc.cluster.usage import Usage
 
-__all__ = [
-    "ServerWeight",
-    "SlotPlanner",
-    "WeightPolicy",
-    "next_weights",
-    "ramped_weight",
-    "smoothed_utilisation",
-]
+__all__ = ["ServerWeight", "SlotPlanner", "WeightPolicy", "ramped_weight"]
 
-SMOOTHING = 1 / 3
-"""Share of the newest report in the smoothed utilisation: about three reports count."""
-EQUAL_SUMS = 0.001
-"""Sums of weights that differ by this share count as equal: maps keep weights to a thousandth."""
+RELIEF_SHARE, RELIEF_S = 0.25, 2.0
+"""For RELIEF_S after faults or costs have changed a weight, this share of the slots may move in a
+round: calls fail or queue until their keys have moved."""
+INHERITED = "taken over from the previous leader"
 REST_MIN = 0.01
 """Share of the weight that is left to the other servers where shares add up to 100 % or more."""
-QUEUED_ROUNDS = 5
-"""A group that waits for its turns moves the slots of this many rounds in one, so that its clients
-are woken once."""
 
+_Kind = tuple[tuple[str, ...], tuple[str, ...]]
+"""The services and the tags of a server."""
 _Assignment = tuple[Assigned | None, tuple[tuple[str, float], ...]]
 """The last table of a service, and the address and weight of each of its servers."""
 
 
 @dataclass(frozen=True, slots=True)
 class WeightPolicy:
-    """How weights follow utilisation. Immutable.
+    """How new servers start, and when weights are published. Immutable.
 
     Attributes:
-        gain: share of the relative error that one round corrects.
-        step_min, step_max: limits of the factor by which a weight changes in one round.
-        band: 0..1; a server whose utilisation is this close to the mean of its group keeps its
-            weight.
-        span: a weight stays between configured / span and configured * span.
-        utilisation_min: in a group with a smaller mean, loads are too small to compare.
         slow_start_s: the weight of a new server increases over this time ...
         slow_start_share: ... from this share of it.
         together_s: servers that register within this time start together.
@@ -74,12 +63,6 @@ class WeightPolicy:
         rounds_max: ... or they would wait for more rounds than this.
     """
 
-    gain: float = 0.3
-    step_min: float = 0.8
-    step_max: float = 1.25
-    band: float = 0.10
-    span: float = 10.0
-    utilisation_min: float = 0.02
     slow_start_s: float = 30.0
     slow_start_share: float = 0.10
     together_s: float = 5.0
@@ -97,71 +80,33 @@ class ServerWeight:
     """The weight of one server, and what it depends on.
 
     Attributes:
-        configured: the weight that its operator configured, > 0.
-        weight: the present one, > 0, before the reduction of the slow start.
+        rating: its configured weight, and how it compares with the other servers.
         since_s: when its slow start began.
-        utilisation: smoothed load, 0..1 and above; None before the first weight round.
         joined_s: when it registered at this leader.
         used: the weight in the map, as of `used_s`.
         differs_s: since when a change of it is being collected.
-        queued: its group had to share that round with others that waited.
+        factor: that of its rating in the map, since `factor_s`.
         tags: as announced; `share` and `adapts` are read from them.
         share: 0..1 of the calls; 0: it has none.
-        adapts: its weight follows its load.
+        adapts: its weight follows its reports.
     """
 
-    configured: float
-    weight: float
+    rating: Rating
     since_s: float
-    utilisation: float | None = None
     joined_s: float = -math.inf
     used: float = 0.0
     used_s: float = -math.inf
     differs_s: float = math.inf
-    queued: bool = False
+    factor: float = 1.0
+    factor_s: float = -math.inf
     tags: tuple[str, ...] = ()
     share: float = 0.0
     adapts: bool = True
 
-
-def smoothed_utilisation(previous: float | None, reported: float) -> float:
-    """Return the utilisation after one more report; `previous` is None for the first one."""
-    return reported if previous is None else previous + (reported - previous) * SMOOTHING
-
-
-def next_weights(
-    servers: Sequence[ServerWeight], now_s: float, policy: WeightPolicy = USUAL_WEIGHTS
-) -> list[float]:
-    """Return the next weight of each server in a group that shares its load.
-
-    A server that is busier than the mean loses weight, a less busy one gains; within the band
-    nothing changes. Servers in their slow start keep their weight. The other weights add up to the
-    configured ones, except at the limits of the span. So the configured weights hold between
-    groups, and a server that is left alone returns to its own.
-    """
-    settled = [i for i, each in enumerate(servers) if now_s - each.since_s >= policy.slow_start_s]
-    weights = [server.weight for server in servers]
-    loads = [server.utilisation or 0.0 for server in servers]
-    mean = math.fsum(loads[i] for i in settled) / max(1, len(settled))
-    idle = mean < policy.utilisation_min
-    errors = [(i, 0.0 if idle else (loads[i] - mean) / mean) for i in settled]
-    wanted = math.fsum(servers[i].configured for i in settled)
-    level = math.isclose(math.fsum(weights[i] for i in settled), wanted, rel_tol=EQUAL_SUMS)
-    if level and all(abs(error) <= policy.band for _, error in errors):
-        return weights
-
-    def bounded(factor: float) -> float:
-        return min(policy.step_max, max(policy.step_min, factor))
-
-    for i, error in errors:
-        if abs(error) > policy.band:
-            weights[i] *= bounded(1.0 - policy.gain * error)
-    scale = bounded(wanted / math.fsum(weights[i] for i in settled))
-    for i in settled:
-        configured = servers[i].configured
-        scaled = weights[i] * scale
-        weights[i] = min(configured * policy.span, max(configured / policy.span, scaled))
-    return weights
+    @property
+    def weight(self) -> float:
+        """The present weight, > 0, before the reduction of the slow start."""
+        return self.rating.configured * self.rating.factor
 
 
 def ramped_weight(weight: float, age_s: float, policy: WeightPolicy = USUAL_WEIGHTS) -> float:
@@ -180,9 +125,17 @@ class SlotPlanner:
     move.
 
     A suspected server keeps its slots but is published with weight 0, for clients that balance by
-    weight. A draining server loses its slots too.
+    weight. A draining server loses its slots too, and gets the same ones back when it resumes.
 
     Each published weight wakes the clients of a service, so small changes are collected.
+
+    Args:
+        give_way: is called between two steps, and may pause.
+        usage_of: returns the newest report of the server at an address, or None.
+
+    Attributes:
+        reasons: by address, why a weight is not the configured one. It is replaced, never changed,
+            so any thread may read it.
     """
 
     def __init__(
@@ -193,7 +146,6 @@ class SlotPlanner:
         give_way: Callable[[], object] = lambda: None,
         usage_of: Callable[[str], Usage | None] = lambda address: None,
     ) -> None:
-        """Begin without a server; `give_way` is called between two steps, and may pause."""
         self.reasons: Mapping[str, str] = {}
         self._usage_of = usage_of
         self._give_way = give_way
@@ -203,6 +155,7 @@ class SlotPlanner:
         self._known: dict[str, ServerWeight] = {}
         self._occasion = FULL_PLAN  # of the present plan, or the last one
         self._settled: set[_Assignment] = set()  # those of the last round that moved no slot
+        self._loans: dict[str, Loans] = {}  # by service
 
     def plan(
         self,
@@ -217,6 +170,7 @@ class SlotPlanner:
         # A server that is not ready has no services. It counts as new when it gets them.
         serving = tuple([entry for entry in servers if entry.services])
         inherited, self._occasion = self._occasion.unreported, occasion
+        self._shorten_starts(previous, serving, now_s)
         self._update_known(previous, serving, inherited, now_s)
         if weigh or any(known.share for known in self._known.values()):
             self._weigh(serving, now_s, weigh)
@@ -231,17 +185,59 @@ class SlotPlanner:
         groups: dict[str, list[ServerWeight]] = {}
         for entry in servers:
             known = self._known[entry.address]
-            if by_load:
-                known.utilisation = smoothed_utilisation(
-                    known.utilisation, self._occasion.loads.get(entry.address, entry.load)
-                )
+            if by_load and known.adapts:
+                known.rating.evidence.add(self._usage_of(entry.address), now_s)
             if entry.state is ServerState.UP:
                 groups.setdefault(group_of[entry.services], []).append(known)
         if by_load:
             adapting = ([each for each in group if each.adapts] for group in groups.values())
             self._adjust_weights([group for group in adapting if group], now_s)
+            self._explain(now_s)
         if any(known.share for known in self._known.values()):
             self._approximate_shares([each for each in servers if each.state is ServerState.UP])
+
+    def _explain(self, now_s: float) -> None:
+        """Renew `reasons`."""
+        reasons = {}
+        for address, known in self._known.items():
+            parts = [known.rating.reason]
+            if self._is_starting(known, now_s):
+                left_s = math.ceil(known.since_s + self._weights.slow_start_s - now_s)
+                parts.append(f"slow start, {left_s} s left")
+            if any(parts):
+                reasons[address] = "; ".join(filter(None, parts))
+        self.reasons = reasons
+
+    def _is_starting(self, known: ServerWeight, now_s: float) -> bool:
+        return now_s - known.since_s < self._weights.slow_start_s
+
+    def _shorten_starts(
+        self, previous: ClusterMap, servers: tuple[ServerEntry, ...], now_s: float
+    ) -> None:
+        """Pass the weight of loaded servers that leave to servers that are in their slow start.
+
+        Otherwise, a rolling restart would leave the last old servers with most of the calls.
+        """
+        if not any(self._is_starting(known, now_s) for known in self._known.values()):
+            return
+        staying = {each.address: each for each in servers if each.state is ServerState.UP}
+        freed: defaultdict[tuple[str, ...], float] = defaultdict(float)
+        for entry in previous.servers:
+            known = self._known.get(entry.address)
+            if known and entry.address not in staying and known.rating.evidence.load >= CALM_LOAD:
+                freed[entry.services] += entry.weight
+        for services, weight in freed.items():
+            successors = [
+                known
+                for address, known in self._known.items()
+                if self._is_starting(known, now_s)
+                and address in staying
+                and set(services).issubset(staying[address].services)
+            ]
+            whole = sum(known.weight for known in successors)
+            for known in successors:
+                known.since_s -= self._weights.slow_start_s * weight / whole
+                known.used = self._ramped(known, now_s)
 
     def _update_known(
         self,
@@ -257,18 +253,19 @@ class SlotPlanner:
             self._add_known(previous, servers, new, now_s)
         for entry in servers:
             known = self._known[entry.address]
-            if known.configured == entry.weight and known.tags == entry.tags:
+            if known.rating.configured == entry.weight and known.tags == entry.tags:
                 continue
-            # A new leader keeps what the last one has learnt from a load, so that no key moves.
-            learnt = entry.address in inherited and entry.load >= self._weights.utilisation_min
-            known.weight *= 1.0 if learnt else entry.weight / known.configured
-            known.configured, known.tags = entry.weight, entry.tags
+            if entry.address in inherited and entry.state is ServerState.UP:
+                # A new leader keeps what the last one has learnt, so that no key moves.
+                known.rating.assume(known.used / entry.weight, INHERITED, now_s)
+            known.rating.configured = entry.weight
+            known.tags = entry.tags
             known.share = share_of(entry.tags)
             known.adapts = not known.share and FIXED_WEIGHT not in entry.tags
             if not known.adapts:
-                known.weight, known.since_s = entry.weight, -math.inf
-            if not (learnt and known.adapts):
-                known.used = self._ramped(known, now_s)
+                known.rating = Rating(entry.weight)
+                known.since_s = -math.inf
+            known.used = self._ramped(known, now_s)
 
     def _add_known(
         self,
@@ -280,14 +277,18 @@ class SlotPlanner:
         """Give new servers their first weight.
 
         A server of the previous map keeps its weight. Any other one starts slowly, but only if each
-        of its services has an older server to take the calls meanwhile.
+        of its services has an older server to take the calls meanwhile. If the servers with the
+        same services and tags have lost weight for being slow, it is taken to be slow too.
         """
         published = {each.address: each.weight for each in previous.servers if each.weight > 0}
         for entry in new:
             if weight := published.get(entry.address):
+                rating = Rating(entry.weight)
+                rating.assume(weight / entry.weight, INHERITED, now_s)
                 self._known[entry.address] = ServerWeight(
-                    entry.weight, weight, -math.inf, used=weight
+                    rating, -math.inf, used=weight, factor=rating.factor
                 )
+        speeds = self._usual_speeds(servers, {(entry.services, entry.tags) for entry in new})
         older = {
             service
             for entry in servers
@@ -298,19 +299,30 @@ class SlotPlanner:
         for entry in new:
             if entry.address not in published:
                 since_s = now_s if older.issuperset(entry.services) else -math.inf
-                known = ServerWeight(entry.weight, entry.weight, since_s, joined_s=now_s)
+                rating = Rating(entry.weight)
+                speed = min(1.0, speeds.get((entry.services, entry.tags), 1.0))
+                rating.assume(speed, "taken from the servers with the same tags", now_s)
+                known = ServerWeight(rating, since_s, joined_s=now_s)
                 known.used = self._ramped(known, now_s)
                 self._known[entry.address] = known
 
+    def _usual_speeds(
+        self, servers: tuple[ServerEntry, ...], kinds: Collection[_Kind]
+    ) -> dict[_Kind, float]:
+        """Return the median `Rating.speed` of the known servers of each of these kinds."""
+        speeds: dict[_Kind, list[float]] = {}
+        for entry in servers:
+            kind = entry.services, entry.tags
+            if kind in kinds and (known := self._known.get(entry.address)):
+                speeds.setdefault(kind, []).append(known.rating.speed.value)
+        return {kind: median_high(found) for kind, found in speeds.items()}
+
     def _adjust_weights(self, groups: list[list[ServerWeight]], now_s: float) -> None:
-        """Adjust weights to the loads, and publish those of the groups whose turn it is."""
+        """Adjust weights to the reports, and publish those of the groups whose turn it is."""
         policy, due = self._weights, []
         for group in groups:
             self._between_steps()
-            # Loads do not follow a weight that waits for its turn: more steps would overshoot.
-            if not self._is_due(group, now_s):
-                for known, weight in zip(group, next_weights(group, now_s, policy), strict=True):
-                    known.weight = weight
+            rate_group([known.rating for known in group], now_s)
             if self._is_due(group, now_s):
                 due.append(group)
         turns = max(policy.groups_per_round, math.ceil(len(groups) / policy.rounds_max))
@@ -320,8 +332,11 @@ class SlotPlanner:
                 each.used_s < each.since_s + policy.slow_start_s for each in group
             ):
                 for known in group:
+                    if known.factor != known.rating.factor:
+                        known.factor = known.rating.factor
+                        known.factor_s = now_s
                     known.used, known.used_s = self._ramped(known, now_s), now_s
-                    known.differs_s, known.queued = math.inf, len(due) > turns
+                    known.differs_s = math.inf
 
     def _is_due(self, group: list[ServerWeight], now_s: float) -> bool:
         """Return whether a weight has changed enough, or long enough ago, to be published."""
@@ -390,19 +405,26 @@ class SlotPlanner:
             tables.setdefault(next(iter(tables), ()), []).append(service)
         merged: dict[tuple[tuple[int, ...], bytes], list[str]] = {}
         settled: set[_Assignment] = set()
+        all_loans: dict[str, Loans] = {}
         for members, tables in groups.items():
             self._between_steps()
             for services in tables.values():
                 old = next(filter(None, map(table_of.get, services)), None)
+                loans = self._loans.get(services[0], {})
                 if (
                     weigh
                     or old is None
                     or _at(members, servers) != _at(old.members, previous.servers)
                 ):
-                    owners = self._owners(previous, servers, members, old, settled, now_s)
+                    entries = [servers[each] for each in members]
+                    before = None if old is None else _assigned(previous, old)
+                    owners, loans = self._owners(before, entries, loans, settled, now_s)
                 else:
                     owners = old.owners
                 merged.setdefault((members, owners), []).extend(services)
+                if loans:
+                    all_loans.update(dict.fromkeys(services, loans))
+        self._loans = all_loans
         self._settled = settled if weigh else self._settled
         return [
             ServiceTable(tuple(sorted(services)), members, owners)
@@ -411,45 +433,45 @@ class SlotPlanner:
 
     def _owners(
         self,
-        previous: ClusterMap,
-        servers: tuple[ServerEntry, ...],
-        members: tuple[int, ...],
-        old: ServiceTable | None,
+        before: Assigned | None,
+        members: list[ServerEntry],
+        loans: Loans,
         settled: set[_Assignment],
         now_s: float,
-    ) -> bytes:
-        """Return the owners of a table over `members`, which are positions in `servers`.
+    ) -> tuple[bytes, Loans]:
+        """Return the next owners of a table over `members`, and its next loans.
 
         A table that the last plan left as it was is not computed again for the same weights.
         """
-        weights = {
-            entry.address: 0.0
-            if entry.state is ServerState.DRAINING
-            else self._known[entry.address].used
-            for entry in map(servers.__getitem__, members)
-        }
-        before = None
-        if old is not None:
-            before = Assigned(
-                tuple(previous.servers[index].address for index in old.members), old.owners
-            )
+        known = {entry.address: self._known[entry.address] for entry in members}
+        drained = {entry.address for entry in members if entry.state is ServerState.DRAINING}
+        weights = {each: 0.0 if each in drained else known[each].used for each in known}
         assignment = before, tuple(weights.items())
-        if before is None or assignment not in self._settled:
-            policy = self._policy_for([self._known[address] for address in weights], now_s)
-            after = assign(before, weights, policy, self._kind)
-            if before is None or after != before:
-                return after.owners
-        settled.add(assignment)
-        return before.owners
+        if before is not None and assignment in self._settled:
+            settled.add(assignment)
+            return before.owners, loans
+        if before is not None:
+            starting = {each for each in known if self._is_starting(known[each], now_s)}
+            reduced = [each for each in known if each in drained or known[each].rating.factor < 1.0]
+            loans = updated_loans(loans, before, known, dict.fromkeys(reduced), starting)
+        policy = self._policy_for(list(known.values()), now_s)
+        after = assign(before, weights, policy, self._kind, loans)
+        if after == before:
+            settled.add(assignment)
+            loans = without_repaid(loans)
+        return after.owners, loans
 
     def _policy_for(self, servers: list[ServerWeight], now_s: float) -> AssignmentPolicy:
         """Return how many slots of a table over these servers may move now."""
         if all(now_s - each.joined_s < self._weights.together_s for each in servers):
             return replace(self._policy, moved_share_max=1.0)  # no key has had its server for long
-        if any(each.queued and each.used_s == now_s for each in servers):
-            share = QUEUED_ROUNDS * self._policy.moved_share_max
-            return replace(self._policy, moved_share_max=share)
+        if any(now_s - each.factor_s < RELIEF_S for each in servers):
+            return replace(self._policy, moved_share_max=RELIEF_SHARE)
         return self._policy
+
+
+def _assigned(holder: ClusterMap, table: ServiceTable) -> Assigned:
+    return Assigned(tuple(holder.servers[each].address for each in table.members), table.owners)
 
 
 def _at(

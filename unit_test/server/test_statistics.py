@@ -11,7 +11,7 @@ import pytest
 
 from center.core.planning import SlotPlanner
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
-from libevrpc.cluster.usage import utilisation
+from libevrpc.cluster.usage import Usage, utilisation
 from libevrpc.server.monitoring import statistics
 from libevrpc.server.monitoring.statistics import (
     REREAD_S,
@@ -169,12 +169,14 @@ def test_the_load_keeps_the_order_of_servers_on_one_host_and_stays_within_bounds
 
 def weighed(own: float, host_loads: list[list[float]]) -> list[list[float]]:
     """Return the weights of each second of servers that are alike but for their hosts."""
-    planner, made, weights = SlotPlanner(), ClusterMap("c", 0, 0), []
+    usage = {}
+    planner, made, weights = SlotPlanner(usage_of=usage.get), ClusterMap("c", 0, 0), []
     for second, hosts in enumerate(host_loads):
         servers = tuple(
             ServerEntry(f"{number}:80", ("s.S",), load=utilisation(own, host_load))
             for number, host_load in enumerate(hosts)
         )
+        usage.update({each.address: Usage(0.3, each.load, 500, 0, 0) for each in servers})
         planned, tables = planner.plan(made, servers, 100.0 + second, weigh=True)
         made = ClusterMap("c", 1, second + 1, planned, tables)
         weights.append([each.weight for each in planned])
@@ -190,12 +192,12 @@ def test_idle_servers_keep_their_weights_whatever_their_hosts_do() -> None:
 def test_servers_at_work_keep_their_weights_beside_a_little_housekeeping() -> None:
     rng = Random(3)
     noise = [[rng.uniform(0.0, 0.1) for _ in range(5)] for _ in range(60)]
-    assert weighed(0.3, noise) == [[1.0] * 5] * 60
+    assert weighed(0.7, noise) == [[1.0] * 5] * 60
 
 
 def test_a_server_on_a_full_host_gets_less_than_its_peers() -> None:
-    last = weighed(0.3, [[1.0, 0.0, 0.0]] * 10)[-1]
-    assert last[0] < 0.8 < 1.0 < last[1] == last[2]
+    last = weighed(0.45, [[1.0, 0.0, 0.0]] * 10)[-1]
+    assert last[0] < 0.8 < 1.0 == last[1] == last[2]
 
 
 # -- CPU quotas, read from folders like those of cgroups --------------------------------------

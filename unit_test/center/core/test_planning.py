@@ -8,8 +8,9 @@ import pytest
 
 from center.core.assignment import AssignmentKind
 from center.core.events import Occasion, SupersededError
-from center.core.planning import SlotPlanner
+from center.core.planning import SlotPlanner, ramped_weight
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
+from libevrpc.cluster.usage import Usage
 
 EMPTY = ClusterMap("c", 0, 0)
 
@@ -30,6 +31,11 @@ def plan(
         previous, servers, now_s, weigh=weigh, occasion=Occasion(**occasion)
     )
     return ClusterMap("c", 1, previous.version + 1, planned, tables)
+
+
+def slow_a(address: str) -> Usage:
+    """Report the same calls for all servers, and three times the load for those named *a."""
+    return Usage(0.3, 0.9 if address.endswith("a:80") else 0.3, 500, 0, 0)
 
 
 def slots_by_owner(table: ServiceTable) -> Counter[int]:
@@ -80,13 +86,17 @@ def test_a_server_that_comes_back_after_it_was_gone_starts_slowly() -> None:
     assert plan(planner, alone, entry("a"), entry("b")).servers[1].weight == 0.1
 
 
-def test_a_busier_server_loses_weight_in_weight_rounds_only() -> None:
-    planner = SlotPlanner()
-    servers = (entry("a", load=0.9), entry("b", load=0.3))
-    made = plan(planner, EMPTY, *servers)
-    assert [each.weight for each in made.servers] == [1.0, 1.0]
-    weighed = plan(planner, made, *servers, weigh=True)
-    assert weighed.servers[0].weight < 1.0 < weighed.servers[1].weight
+def test_a_slow_server_loses_weight_in_weight_rounds_only() -> None:
+    planner, made, servers = SlotPlanner(usage_of=slow_a), EMPTY, [entry("a"), entry("b")]
+    for second in range(10):
+        made = plan(planner, made, *servers, now_s=second)
+    assert weights(made) == [1.0, 1.0]
+    assert weights(rounds(planner, made, servers, 3)[-1]) == [0.333, 1.0]
+
+
+def test_a_new_server_ramps_from_a_tenth_to_all_of_its_weight() -> None:
+    ramp = [ramped_weight(2.0, age_s) for age_s in (-1.0, 0.0, 15.0, 30.0, 99.0)]
+    assert ramp == pytest.approx([0.2, 0.2, 1.1, 2.0, 2.0])
 
 
 def test_a_suspect_weighs_nothing_and_keeps_its_slots() -> None:
@@ -187,29 +197,22 @@ def test_a_server_that_is_not_ready_has_no_table_and_starts_slowly_afterwards() 
 
 
 def test_small_changes_of_weight_are_collected() -> None:
-    planner = SlotPlanner()
-    made = plan(planner, EMPTY, entry("a"), entry("b"))
-    made = plan(planner, made, entry("a", load=0.56), entry("b", load=0.44), weigh=True)
-    later = rounds(planner, made, [entry("a", load=0.5), entry("b", load=0.5)], 10)
-    assert [weights(each) == [1.0, 1.0] for each in (made, *later)] == [True] * 10 + [False]
-    assert 0.9 < weights(later[-1])[0] < 1.0
+    planner, servers = SlotPlanner(), [entry("a"), entry("b")]
+    made = plan(planner, ClusterMap("c", 1, 1, (entry("a", weight=0.95), entry("b"))), *servers)
+    later = rounds(planner, made, servers, 25)
+    assert [weights(each)[0] for each in later] == [0.95] * 24 + [1.0]
 
 
-def test_many_groups_take_turns_and_none_overshoots_meanwhile() -> None:
-    planner = SlotPlanner()
-    servers = [
-        entry(f"s{n:02}{name}", f"s.S{n}", load=load)
-        for n in range(20)
-        for name, load in (("a", 0.9), ("b", 0.1))
-    ]
-    maps = rounds(planner, plan(planner, EMPTY, *servers, now_s=0.0), servers, 4)
-    assert [sum(each < 1.0 for each in weights(made)) for made in maps] == [5, 10, 15, 20]
-    assert len(set(weights(maps[-1]))) == 2
-    assert slots_by_owner(maps[0].table_of("s.S0"))[0] < 0.45 * 512, "more than a round's 2 %"
+def test_many_groups_take_turns() -> None:
+    planner = SlotPlanner(usage_of=slow_a)
+    servers = [entry(f"s{n:02}{name}", f"s.S{n}") for n in range(20) for name in "ab"]
+    maps = rounds(planner, plan(planner, EMPTY, *servers, now_s=0.0), servers, 6)
+    assert [sum(each < 1.0 for each in weights(made)) for made in maps] == [0, 5, 10, 15, 20, 20]
+    assert {slots_by_owner(each)[each.members[0]] for each in maps[-1].tables} == {128}
 
 
 def test_a_fixed_weight_follows_no_load_and_its_keys_stay() -> None:
-    planner, tags = SlotPlanner(), ("evrpc-fixed-weight",)
+    planner, tags = SlotPlanner(usage_of=slow_a), ("evrpc-fixed-weight",)
     servers = [entry("a", load=0.9, tags=tags), entry("b", load=0.1, weight=2.0, tags=tags)]
     made = plan(planner, EMPTY, *servers)
     last = rounds(planner, made, servers, 40)[-1]
@@ -248,30 +251,29 @@ def test_a_share_is_not_exceeded_in_any_service_of_a_canary(offered, percent) ->
     assert 100 * weights(made)[0] / sum(weights(made)) == pytest.approx(percent, abs=0.05)
 
 
-@pytest.mark.parametrize(("load", "kept"), [(0.5, [0.5, 1.5]), (0.0, [1.0, 1.0])])
-def test_a_new_leader_keeps_the_weights_that_loads_have_caused(load, kept) -> None:
+def test_a_new_leader_keeps_adjusted_weights_until_the_service_has_been_idle() -> None:
     planner = SlotPlanner()
     old = ClusterMap("c", 1, 1, (entry("a", weight=0.5), entry("b", weight=1.5)))
     made = plan(planner, old, *old.servers, unreported={"a:80", "b:80"})
-    made = plan(planner, made, entry("a", load=load), entry("b", load=load))
-    assert weights(made) == kept
-    made = plan(planner, made, entry("a", load=load, weight=2.0), entry("b", load=load))
-    assert weights(made) == [2 * kept[0], kept[1]], "a later command counts"
+    made = plan(planner, made, entry("a"), entry("b"))
+    assert weights(made) == [0.5, 1.5]
+    servers = [entry("a", weight=2.0), entry("b")]
+    made = plan(planner, made, *servers)
+    assert weights(made) == [1.0, 1.5], "a later command counts"
+    assert weights(rounds(planner, made, servers, 20)[-1]) == [2.0, 1.0]
 
 
-def test_unchanged_servers_keep_their_entries_while_newer_loads_move_weights() -> None:
-    planner, servers = SlotPlanner(), (entry("a"), entry("b"), entry("c", "t.T"))
-    made = plan(planner, EMPTY, *servers)
-    loads = {"a:80": 0.9, "b:80": 0.1}
-    servers = (*servers[:2], entry("c", "t.T", load=0.7))
-    weighed = plan(planner, made, *servers, weigh=True, renews_loads=False, loads=loads)
-    assert weights(weighed)[0] < 1.0
-    assert weighed.servers[2] is made.servers[2]
+def test_unchanged_servers_keep_their_entries() -> None:
+    planner = SlotPlanner()
+    made = plan(planner, EMPTY, entry("a"))
+    weighed = plan(planner, made, entry("a", load=0.7), weigh=True, renews_loads=False)
+    assert weighed.servers[0] is made.servers[0]
 
 
 def test_a_superseded_round_ends_and_the_next_plan_is_whole() -> None:
-    planner, servers = SlotPlanner(), (entry("a", load=0.9), entry("b", load=0.1))
-    made = plan(planner, EMPTY, *servers)
+    planner, servers = SlotPlanner(usage_of=slow_a), [entry("a"), entry("b")]
+    made = rounds(planner, plan(planner, EMPTY, *servers), servers, 1)[-1]
+    superseded = iter([False, True]).__next__
     with pytest.raises(SupersededError):
-        plan(planner, made, *servers, weigh=True, superseded=iter([False, True]).__next__)
-    assert weights(plan(planner, made, *servers))[0] < 1.0
+        plan(planner, made, *servers, now_s=103.0, weigh=True, superseded=superseded)
+    assert weights(plan(planner, made, *servers, now_s=103.0))[0] < 1.0

@@ -1,130 +1,324 @@
-"""The groups of servers in which loads are compared, and the resulting weights."""
+"""Weights and keys in a closed loop: the slots of a server decide what it reports next."""
 
-from __future__ import annotations
-
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections import Counter
+from dataclasses import dataclass
+from random import Random
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
+from center.core.assignment import Assigned, Loan
+from center.core.events import Occasion
+from center.core.loans import ABSENT_MAX, updated_loans
 from center.core.planning import SlotPlanner
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
-
-EMPTY = ClusterMap("c", 0, 0)
-LOADS = st.floats(0.0, 1.0)
+from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState
+from libevrpc.cluster.usage import Usage
 
 
-def entry(name: str, *services: str, load: float = 0.0, weight: float = 1.0) -> ServerEntry:
-    return ServerEntry(f"{name}:80", services, weight, load=load)
+@dataclass
+class Machine:
+    """`failing` and `mistakes` are shares of its calls, which end at once."""
+
+    capacity: float = 200.0
+    failing: float = 0.0
+    mistakes: float = 0.0
+    extra_calls: float = 0.0
+    hangs: bool = False
+    old: bool = False
+    weight: float = 1.0
+    drained: bool = False
+    tags: tuple = ()
+    services: tuple = ("S",)
+
+    def usage(self, calls, span_s):
+        calls += self.extra_calls
+        if self.hangs:
+            return Usage(span_s, 1.0, 0, calls, calls)
+        errors = calls * (self.failing + self.mistakes)
+        served = min(calls - errors, self.capacity)
+        faults = None if self.old else calls * self.failing
+        return Usage(span_s, max(0.005, served / self.capacity), served, errors, faults)
 
 
-def rounds(servers: Sequence[ServerEntry], count: int, made: ClusterMap = EMPTY) -> ClusterMap:
-    """Weigh the same loads so often, a second each."""
-    planner = SlotPlanner()
-    ordered = tuple(sorted(servers, key=lambda each: each.address))
-    for now_s in range(count):
-        planned, tables = planner.plan(made, ordered, 100.0 + now_s, weigh=True)
-        made = ClusterMap("c", 1, made.version + 1, planned, tables)
-    return made
+class Service:
+    """The machines a, b, ... share `calls` a second to the service S."""
 
+    def __init__(self, calls=400, count=4, **machines):
+        self.calls = calls
+        self.machines = {name: Machine() for name in "abcdefghij"[:count]} | machines
+        self.usage, self.now_s, self.moved = {}, 0.0, 0.0
+        self.planner = SlotPlanner(usage_of=self.usage.get)
+        self.map = ClusterMap("c", 1, 0)
+        self.plan()
+        self.now_s = 100.0
 
-def weights(made: ClusterMap) -> dict[str, float]:
-    return {each.address.removesuffix(":80"): each.weight for each in made.servers}
+    def __getitem__(self, name):
+        return self.machines[name]
 
+    def plan(self, entries=None, **occasion):
+        states = ServerState.UP, ServerState.DRAINING
+        entries = entries or tuple(
+            ServerEntry(name, each.services, each.weight, states[each.drained], tags=each.tags)
+            for name, each in sorted(self.machines.items())
+        )
+        planned = self.planner.plan(
+            self.map, entries, self.now_s, weigh=True, occasion=Occasion(**occasion)
+        )
+        self.map = ClusterMap("c", 1, self.map.version + 1, *planned)
 
-class Demand:
-    """Servers whose load follows the slots that they own: `demand` is each service's work."""
+    def elect(self):
+        self.planner = SlotPlanner(usage_of=self.usage.get)
+        adopted = tuple(
+            ServerEntry(each.address, each.services, each.weight or 1.0, each.state, tags=each.tags)
+            for each in self.map.servers
+        )
+        self.plan(adopted, unreported=set(self.machines))
 
-    def __init__(
-        self, servers: Sequence[ServerEntry], demand: Mapping[str, float], fast: Mapping[str, float]
-    ) -> None:
-        self.servers = tuple(sorted(servers, key=lambda each: each.address))
-        self.demand = demand
-        self.fast = fast
-        self.planner = SlotPlanner()
-        planned, tables = self.planner.plan(EMPTY, self.servers, 100.0, weigh=False)
-        self.made = ClusterMap("c", 1, 1, planned, tables)
-
-    def loads(self) -> dict[str, float]:
-        work = dict.fromkeys((each.address for each in self.servers), 0.0)
-        for table in self.made.tables:
-            owners = table.owners[::2]  # fewer than 256 servers: the high bytes are 0
-            each_slot = sum(self.demand.get(name, 0.0) for name in table.services) / len(owners)
-            for owner in owners:
-                work[self.servers[table.members[owner]].address] += each_slot
-        return {
-            name.removesuffix(":80"): load / self.fast.get(name.removesuffix(":80"), 1.0)
-            for name, load in work.items()
-        }
-
-    def run(self, seconds: int) -> None:
+    def run(self, seconds):
         for _ in range(seconds):
-            loads = self.loads()
-            reported = tuple(
-                replace(each, load=min(1.0, loads[each.address.removesuffix(":80")]))
-                for each in self.servers
-            )
-            now_s = 100.0 + self.made.version
-            planned, tables = self.planner.plan(self.made, reported, now_s, weigh=True)
-            self.made = ClusterMap("c", 1, self.made.version + 1, planned, tables)
+            self.now_s += 1
+            before = self.owners()
+            owned = Counter(before)
+            for name, each in self.machines.items():
+                calls = self.calls * owned[name] / len(before)
+                self.usage[name] = each.usage(calls, 1 + self.now_s / 1e9)
+            self.plan()
+            self.moved += sum(map(str.__ne__, before, self.owners())) / len(before)
+        return [each.weight for each in self.map.servers]
+
+    def owners(self):
+        table = self.map.table_of("S")
+        return [self.map.servers[table.members[each]].address for each in table.owners[::2]]
 
 
-def test_a_busy_pair_shares_its_load_beside_twenty_idle_servers() -> None:
-    idle = [entry(f"idle{number}", "idle.I", "health.H") for number in range(20)]
-    pair = [entry("slow", "busy.B", "health.H"), entry("quick", "busy.B", "health.H")]
-    cluster = Demand([*idle, *pair], {"busy.B": 1.0}, {"slow": 0.625, "quick": 2.5})
-    before = cluster.loads()
-    assert (before["slow"], before["quick"]) == (pytest.approx(0.8), pytest.approx(0.2))
-    cluster.run(90)
-    after = cluster.loads()
-    assert after["slow"] == pytest.approx(1.0 / 3.125, rel=0.15), "what both have once it is even"
-    assert after["quick"] == pytest.approx(1.0 / 3.125, rel=0.15)
-    made = weights(cluster.made)
-    assert {made[f"idle{number}"] for number in range(20)} == {1.0}, "no load moves there"
-    assert made["slow"] + made["quick"] == pytest.approx(2.0, abs=0.01)
+def about(*weights):
+    return pytest.approx(list(weights), rel=0.16)
 
 
-def test_load_also_moves_within_a_pair_that_is_less_busy_than_the_rest() -> None:
-    busy = [entry(f"busy{number}", "busy.B", "health.H", load=0.9) for number in range(20)]
-    pair = [entry("a", "calm.C", "health.H", load=0.4), entry("b", "calm.C", "health.H", load=0.1)]
-    made = weights(rounds([*busy, *pair], 60))
-    assert made["a"] < 0.5 < 1.5 < made["b"]
+# -- faults ---------------------------------------------------------------------------
 
 
-def test_servers_with_a_service_more_are_compared_by_what_they_share() -> None:
-    made = weights(rounds([entry("a", "x.X", "a.A", load=0.8), entry("b", "x.X", load=0.2)], 5))
-    assert made["a"] < 1.0 < made["b"]
-    own = [entry(f"s{n}", "x.X", f"own.S{n}", load=0.2 + 0.6 * (n == 1)) for n in range(5)]
-    made = weights(rounds(own, 5))
-    assert made["s1"] < 1.0 < made["s0"] == made["s4"]
+@pytest.mark.parametrize("count", [2, 4, 10])
+@pytest.mark.parametrize("trouble", [{"failing": 1.0}, {"hangs": True}, {"failing": 1, "old": 1}])
+def test_a_failing_server_keeps_a_probe_and_gets_its_own_keys_back(count, trouble):
+    service = Service(60 * count, count)
+    home = service.owners()
+    service.run(5)
+    service.machines["a"] = Machine(**trouble)
+    assert service.run(5) == about(0.1, *[1] * (count - 1))
+    assert service.owners().count("a") / len(home) < 0.2 / count
+    assert service.run(100)[0] < 0.12
+    assert service.planner.reasons == {"a": "fails 100% of its calls, and the median server 0%"}
+    assert {old for old, new in zip(home, service.owners(), strict=True) if old != new} == {"a"}
+    service.machines["a"] = Machine()
+    assert service.run(10) == [1] * count
+    assert (service.owners(), service.planner.reasons) == (home, {})
 
 
-def test_a_server_without_a_peer_returns_to_the_weight_it_was_given() -> None:
-    left = ClusterMap("c", 1, 1, (entry("a", "x.X", weight=0.2),))  # by a peer that has left
-    one = [entry("a", "x.X", load=0.9, weight=2.0)]
-    assert weights(rounds(one, 1, left))["a"] == 0.25, "step by step"
-    assert weights(rounds(one, 30, left))["a"] == pytest.approx(2.0, abs=0.002)
+@pytest.mark.parametrize(("failing", "weight"), [(0.02, 1), (0.1, 0.47), (0.3, 0.19)])
+def test_faults_count_as_load(failing, weight):
+    assert Service(a=Machine(failing=failing)).run(30) == about(weight, 1, 1, 1)
 
 
-@settings(max_examples=50, deadline=None)
-@given(st.lists(LOADS, min_size=1, max_size=5), st.lists(LOADS, max_size=5))
+@pytest.mark.parametrize(
+    "service",
+    [
+        Service(1, a=Machine(failing=1.0)),
+        Service(1, a=Machine(capacity=0.26)),
+        Service(**{name: Machine(failing=0.5) for name in "abcd"}),
+        Service(**{name: Machine(failing=1.0) for name in "abcd"}),
+        Service(700, a=Machine(mistakes=0.9)),
+        Service(**{name: Machine(mistakes=0.5, old=name == "a") for name in "abcd"}),
+        Service(a=Machine(extra_calls=95)),
+        Service(100, a=Machine(capacity=66)),
+        Service(640, a=Machine(capacity=165)),
+        Service(900, a=Machine(capacity=400, weight=2)),
+        Service(760, a=Machine(failing=0.2)),
+        Service(700, a=Machine(capacity=9000, old=True)),
+        Service(count=1, a=Machine(failing=1.0)),
+        Service(a=Machine(failing=1.0, tags=("evrpc-fixed-weight",))),
+        Service(a=Machine(failing=1.0, tags=("evrpc-share=5",))),
+    ],
+    ids=[
+        "few faults",
+        "few slow calls",
+        "all fail alike",
+        "all fail every call",
+        "mistakes of callers",
+        "an old server with the usual errors",
+        "a hot key",
+        "slow but not busy",
+        "within the dead band",
+        "a faster machine that is configured so",
+        "the others have no room",
+        "an old server that seems fast",
+        "alone",
+        "a fixed weight",
+        "a canary",
+    ],
+)
+def test_no_key_moves(service):
+    before = service.run(0)
+    assert (service.run(60), service.moved) == (before, 0)
+
+
+def test_one_bad_second_moves_no_key_and_nor_does_an_outage_that_one_server_reports_first():
+    service = Service()
+    for failing in ("", "a", "", "", "a", "abcd", "abcd", "abcd", "abcd", "a", "", "", ""):
+        for name, machine in service.machines.items():
+            machine.failing = float(name in failing)
+        service.run(1)
+    assert service.moved == 0
+
+
+def test_a_report_counts_once_however_often_the_leader_reads_it():
+    service = Service()
+    service.usage.update({name: Usage(10, 0.1, 100, 0, 0) for name in "bcd"})
+    service.usage["a"] = Usage(10, 0.1, 0, 3, 3)
+    for _ in range(15):
+        service.now_s += 1
+        service.plan()
+    assert service.run(0) == [1] * 4
+
+
+def test_faults_that_follow_a_key_stop_moving_keys_but_a_broken_server_is_still_found():
+    service = Service()
+    home = service.owners()
+    for second in range(300):
+        for name, machine in service.machines.items():
+            machine.failing = 0.4 * (name == service.owners()[100])
+        service.run(1)
+        if second == 60:
+            assert service.moved > 0
+            service.moved = 0
+    assert (service.moved, service.owners()) == (0, home)
+    service[home[100]].failing = 1.0
+    assert min(service.run(5)) == 0.1
+
+
+# -- costs ----------------------------------------------------------------------------
+
+
+def test_a_busy_slow_server_gets_what_it_can_serve_and_then_keys_rest():
+    service = Service(a=Machine(capacity=66))
+    assert service.run(5) == about(0.33, 1, 1, 1)
+    assert "3 times the load" in service.planner.reasons["a"]
+    service.moved = 0
+    service.run(100)
+    service.elect()
+    service.run(100)
+    assert service.moved == 0
+
+
+def test_a_fast_server_gains_only_while_the_others_are_busy():
+    service = Service(200, a=Machine(capacity=600))
+    assert service.run(30) == [1] * 4
+    service.calls = 700
+    assert service.run(60) == about(3, 1, 1, 1)
+
+
+@pytest.mark.parametrize("calls", [0, 20])
+def test_an_idle_service_returns_to_its_weights_and_keys(calls):
+    service = Service(a=Machine(capacity=5), b=Machine(weight=2, capacity=400))
+    home = service.owners()
+    assert service.run(20) == about(0.1, 2, 1, 1)
+    service.calls = calls / 10
+    assert (service.run(40), service.owners()) == ([1, 2, 1, 1], home)
+
+
+def test_a_slow_server_that_recovers_gets_its_weight_back():
+    service = Service(a=Machine(capacity=66))
+    service.run(20)
+    service["a"].capacity = 200
+    assert service.run(20) == [1] * 4
+
+
+def test_servers_are_compared_within_their_rarest_shared_service():
+    others = {f"x{n}": Machine(10, extra_calls=9, services=("Health", "X")) for n in range(5)}
+    a, b = Machine(66, services=("Health", "Own", "S")), Machine(services=("Health", "S"))
+    assert Service(150, 0, a=a, b=b, **others).run(10) == about(0.33, *[1] * 6)
+
+
 @pytest.mark.untraced
-def test_a_group_is_weighed_as_if_it_were_alone(own: list[float], others: list[float]) -> None:
-    group = [entry(f"a{n}", "x.X", "all.A", load=load) for n, load in enumerate(own)]
-    beside = [entry(f"b{n}", "y.Y", "all.A", load=load) for n, load in enumerate(others)]
-    if len(own) == 1 or len(others) == 1:  # else that one is compared by what all offer
-        group, beside = ([replace(each, services=each.services[:1]) for each in some]
-                         for some in (group, beside))  # fmt: skip
-    alone, together = weights(rounds(group, 10)), weights(rounds([*group, *beside], 10))
-    assert {name: together[name] for name in alone} == alone
+def test_a_hundred_unequal_machines_come_to_rest_below_their_limits():
+    rng = Random(8)
+    machines = {f"m{n}": Machine(rng.choice((100, 200, 400))) for n in range(100)}
+    service = Service(0.7 * sum(each.capacity for each in machines.values()), 0, **machines)
+    service.run(20)
+    service.moved = 0
+    service.run(20)
+    assert max(each.load for each in service.usage.values()) < 0.8
+    assert service.moved == 0
 
 
-@settings(max_examples=50, deadline=None)
-@given(st.lists(st.tuples(LOADS, st.floats(0.1, 6.0)), min_size=2, max_size=6))
-def test_a_group_weighs_what_its_operators_gave_it(servers: list[tuple[float, float]]) -> None:
-    given_to = [entry(f"a{n}", "x.X", load=load, weight=w) for n, (load, w) in enumerate(servers)]
-    made = rounds(given_to, 5)
-    asked = sum(each.weight for each in given_to)
-    assert sum(each.weight for each in made.servers) == pytest.approx(asked, rel=0.11)
+# -- starts and drains ----------------------------------------------------------------
+
+
+def test_a_new_server_starts_below_the_servers_of_its_zone():
+    service = Service(a=Machine(capacity=20, tags=("zone=far",)))
+    service.run(20)
+    service.machines |= {"e": Machine(capacity=20, tags=("zone=far",)), "f": Machine()}
+    assert service.run(1) == about(0.1, 1, 1, 1, 0.01, 0.1)
+    assert service.planner.reasons["f"] == "slow start, 30 s left"
+
+
+@pytest.mark.parametrize(("calls", "weight"), [(100, 0.1), (500, 1.0)])
+def test_a_starting_server_takes_over_from_a_loaded_one_that_leaves(calls, weight):
+    service = Service(calls)
+    service.run(5)
+    service.machines |= {"e": Machine(), "x": Machine(services=("X",))}
+    service.run(1)
+    del service.machines["a"]
+    assert service.run(1) == [1, 1, 1, weight, 1]
+
+
+def with_history(count):
+    """Return a service whose table differs from the one that a new leader would compute."""
+    service = Service(0, count, x=Machine(), y=Machine())
+    for name in "xy":
+        del service.machines[name]
+        service.run(1)
+    return service
+
+
+@pytest.mark.parametrize("count", [3, 4, 10])
+@pytest.mark.parametrize("seconds", [3, 40])
+@pytest.mark.parametrize("steps", [["a"], ["ab"], ["a", "ab", "a"], ["a", "ab", "b"], ["a", "b"]])
+def test_drained_servers_get_their_keys_back(count, seconds, steps):
+    service = with_history(count)
+    home = service.owners()
+    for drained in [*steps, ""]:
+        for name, machine in service.machines.items():
+            machine.drained = name in drained
+        service.run(seconds if drained else 50)
+    assert service.moved > 0
+    assert service.owners() == home
+
+
+def test_a_drained_server_gets_its_keys_back_after_a_restart():
+    service = with_history(4)
+    home = service.owners()
+    service["a"].drained = True
+    service.run(20)
+    del service.machines["a"]
+    service.run(20)
+    service.machines["a"] = Machine()
+    service.run(40)
+    assert service.owners() == home
+
+
+def test_a_drained_server_gets_its_own_keys_from_a_table_that_has_grown():
+    service = Service(0)
+    home = service.owners()
+    service["a"].drained = True
+    service.run(20)
+    service.machines["e"] = Machine()
+    service.run(40)
+    service["a"].drained = False
+    service.run(40)
+    former = Counter(old for old, new in zip(home * 2, service.owners(), strict=True) if new == "a")
+    assert former["a"] > 0.95 * former.total() > 190
+
+
+def test_the_loans_of_servers_that_never_return_are_limited():
+    loans = {f"gone{n}": Loan((n,), 512) for n in range(100)}
+    assert list(updated_loans(loans, Assigned((), b""), (), (), ())) == list(loans)[-ABSENT_MAX:]

@@ -1,0 +1,133 @@
+"""Sum up a server's recent reports: what its calls cost, and how many of them fail.
+
+Old reports fade by the number of newer calls. A server with many calls is therefore judged by its
+last seconds, and one with few calls by a longer time.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from libevrpc.cluster.usage import Usage
+
+__all__ = ["Evidence"]
+
+
+class _Memory(NamedTuple):
+    """How many calls a sum covers, and the limits of the time that it covers."""
+
+    calls: float
+    min_s: float
+    max_s: float
+
+    def kept(self, new_calls: float, elapsed_s: float) -> float:
+        """Return the share of a sum that is left after more calls and more time."""
+        faded = max(new_calls / self.calls, elapsed_s / self.max_s)
+        return math.exp(-min(faded, elapsed_s / self.min_s))
+
+
+COST_MEMORY = _Memory(100, 2.0, 30.0)
+FAULT_MEMORY = _Memory(50, 1.5, 10.0)
+LOAD_MEMORY_S = 2.0
+NO_USAGE = Usage(0.0, 0.0, 0.0, 0.0, 0.0)
+"""Stands in for a missing report, so that the sums fade like those of an idle server."""
+REPEATED_SPANS = 3
+"""A report that equals the last one counts as a new one after this multiple of its span."""
+MISSING_FAULTS = 5
+"""A server has recovered once this many of the faults that were to be expected have not come.
+Without a recovery, that happens once in 150 faults."""
+VARIANCE_WEIGHT = 1 / 16
+"""Weight of the newest report in `Evidence.variance`."""
+VARIANCE_STEP_MAX = 16
+"""One report counts as at most this multiple of the variance, since the cost may have changed."""
+
+
+@dataclass(slots=True)
+class Evidence:
+    """The fading sums of one server's reports.
+
+    Attributes:
+        last: the newest report.
+        last_s: when it was added.
+        load, rate: the smoothed load, and the smoothed number of calls that end in a second.
+        work_s: load times seconds, over COST_MEMORY.
+        successes, ended: the calls that succeeded, and all calls, over COST_MEMORY.
+        variance: the variance of a call's cost, relative to the square of the mean cost.
+        calls, errors, faults: the sums of `Usage` over FAULT_MEMORY. All errors of a server of an
+            earlier version count as faults.
+        calls_to_recover: after this many more calls without a fault, the faults are forgotten.
+    """
+
+    last: Usage = NO_USAGE
+    last_s: float = -math.inf
+    load: float = 0.0
+    rate: float = 0.0
+    work_s: float = 0.0
+    successes: float = 0.0
+    ended: float = 0.0
+    variance: float = 1.0
+    calls: float = 0.0
+    errors: float = 0.0
+    faults: float = 0.0
+    calls_to_recover: float = 0.0
+
+    def add(self, usage: Usage | None, now_s: float) -> None:
+        """Add the server's newest report, unless it was added before; None if there is none."""
+        elapsed_s = now_s - self.last_s
+        usage = usage or NO_USAGE
+        if usage == self.last and elapsed_s < REPEATED_SPANS * usage.span_s:
+            return
+        self.last = usage
+        self.last_s = now_s
+        kept = math.exp(-elapsed_s / LOAD_MEMORY_S)
+        rate = (usage.successes + usage.errors) / (usage.span_s or 1.0)
+        self.load = usage.load + (self.load - usage.load) * kept
+        self.rate = rate + (self.rate - rate) * kept
+        self._add_cost(usage, elapsed_s)
+        self._add_faults(usage, elapsed_s)
+
+    def _add_cost(self, usage: Usage, elapsed_s: float) -> None:
+        ended = usage.successes + usage.errors
+        work_s = usage.load * usage.span_s
+        if self.work_s > 0.0 and self.ended >= 1.0:
+            # The work of this report would have paid for `expected` calls of the usual cost.
+            expected = work_s * self.ended / self.work_s
+            variance = (expected - ended) ** 2 / max(1.0, min(expected, ended))
+            variance = min(variance, VARIANCE_STEP_MAX * self.variance)
+            # Calls that outlast a report hide their variance, so assume at least that of an
+            # exponential distribution.
+            self.variance = max(1.0, self.variance + (variance - self.variance) * VARIANCE_WEIGHT)
+        kept = COST_MEMORY.kept(ended, elapsed_s)
+        self.work_s = self.work_s * kept + work_s
+        self.successes = self.successes * kept + usage.successes
+        self.ended = self.ended * kept + ended
+
+    def _add_faults(self, usage: Usage, elapsed_s: float) -> None:
+        ended = usage.successes + usage.errors
+        faults = usage.errors if usage.faults is None else usage.faults
+        kept = FAULT_MEMORY.kept(ended, elapsed_s)
+        self.calls = self.calls * kept + ended
+        self.errors = self.errors * kept + usage.errors
+        self.faults = self.faults * kept + faults
+        if faults:
+            self.calls_to_recover = MISSING_FAULTS * self.calls / self.faults
+        else:
+            self.calls_to_recover -= ended
+            if self.calls_to_recover <= 0.0:
+                self.faults = 0.0
+
+    def forget_cost(self) -> None:
+        """Drop the cost, which was measured under conditions that have ended."""
+        self.work_s = self.successes = self.ended = 0.0
+
+    @property
+    def fault_share(self) -> float:
+        """The share of the calls that were faults; 0 once they have faded to less than one."""
+        return self.faults / self.calls if self.faults >= 1.0 else 0.0
+
+    @property
+    def reports_faults(self) -> bool:
+        """Whether the server reports its faults apart from its callers' mistakes."""
+        return self.last.faults is not None

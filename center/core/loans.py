@@ -1,0 +1,64 @@
+"""Remember the slots of drained, failing and slow servers, so that they get the same ones back.
+
+Loans live in the leader's memory. After an election, a server that returns gets the slots that
+rank it first on the hash ring, which are many of its former ones but not all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from center.core.assignment import Assigned, Loan
+
+__all__ = ["Loans", "updated_loans", "without_repaid"]
+
+ABSENT_MAX = 64
+"""Most loans of a table whose servers have left the map; the oldest is dropped first. A drained
+server often restarts before it resumes."""
+
+Loans = Mapping[str, Loan]
+"""The loans of one table by the address of the lender, the oldest first."""
+
+
+def updated_loans(
+    loans: Loans,
+    table: Assigned,
+    members: Collection[str],
+    reduced: Collection[str],
+    starting: Collection[str],
+) -> Loans:
+    """Return the loans for the next assignment.
+
+    Args:
+        loans: those of the last assignment.
+        table: the result of the last assignment.
+        members: the servers of the next table.
+        reduced: those of them that are drained, or whose weight the leader has lowered.
+        starting: those of them that are in their slow start.
+    """
+    dropped = [address for address in loans if address not in members][:-ABSENT_MAX]
+    updated = {}
+    for address, loan in loans.items():
+        if address not in dropped:
+            due = address in members and address not in reduced and address not in starting
+            updated[address] = replace(loan, due=due)
+    if lenders := [address for address in reduced if address not in loans]:
+        owned = table.slots_by_owner()
+        for address in lenders:
+            updated[address] = Loan(tuple(owned.get(address, ())), len(table.owners) // 2)
+    return updated
+
+
+def without_repaid(loans: Loans) -> Loans:
+    """Return the loans that are not due, without the slots that older loans have taken back."""
+    size = max((loan.table_size for loan in loans.values()), default=0)
+    repaid: set[int] = set()
+    left = {}
+    for address, loan in loans.items():
+        slots = loan.slots_in(size)
+        if loan.due:
+            repaid.update(slots)
+        else:
+            left[address] = Loan(tuple(slot for slot in slots if slot not in repaid), size)
+    return left
