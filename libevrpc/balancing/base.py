@@ -22,7 +22,7 @@ from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.breaker import NEVER_S, BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.balancing.keys import EvenOrder, SlotOrder
-from libevrpc.balancing.outliers import Outliers
+from libevrpc.balancing.outliers import FAILED, Outliers
 from libevrpc.balancing.pool import Pool
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.balancing.state import EndpointState
@@ -33,6 +33,9 @@ MEAN_WEIGHT = 1 / 64
 ASIDE_SHARE_MAX = 0.5
 """Largest share of the endpoints that failed calls set aside, so that a general overload does not
 end up on one server. A failed connection always sets its endpoint aside."""
+ASIDE_FACTOR, PEERS_MAX = 3, 8
+"""Failed calls set an endpoint aside only if it fails ASIDE_FACTOR times as often as another one,
+of PEERS_MAX from each tier. Where all fail alike, fewer servers would only be overloaded."""
 
 HANDLER_FAULTS = (StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS)
 """Statuses that may be caused by the server or by the request."""
@@ -91,6 +94,7 @@ class Balancer:
         self._later: list[list[EndpointState]] = []
         self._sharing: list[EndpointState] = []  # drawn by their shares; not in `_ready`
         self._share_sums: list[float] = []
+        self._peers: list[EndpointState] = []  # see PEERS_MAX
         self._aside: list[EndpointState] = []
         self._probe_due_s = NEVER_S
         self._listed_limits: list[int] = []  # the distinct limits above 0, sorted
@@ -99,7 +103,7 @@ class Balancer:
         self._tier_pools: list[Pool] = []  # of `_ready` and `_later`
         self._spare_pools: list[Pool] = []  # of the other endpoints that are not set aside
         self._key_orders: dict[int | None, SlotOrder | EvenOrder] = {}  # by tier; see `_order_of`
-        self._outliers: Outliers | None = None
+        self._outliers: Outliers[EndpointState] | None = None
         self._compared: list[EndpointState] = []  # `_ready`, and the outliers that it lacks
 
     # -- for subclasses ---------------------------------------------------------------
@@ -203,21 +207,25 @@ class Balancer:
     def eject_outliers(self) -> None:
         """Compare the endpoints from now on; see `Outliers`. Not for users."""
         self._outliers = Outliers()
+        self._outliers.update(self._compared)
 
-    def _check_outliers(self, outliers: Outliers, now_s: float) -> Endpoint | None:
+    def _check_outliers(self, outliers: Outliers[EndpointState], now_s: float) -> Endpoint | None:
         """Return an outlier to probe, or else what `pick` does."""
-        results = [state.results for state in self._compared]
-        if outliers.check(results, now_s):
+        if outliers.check(now_s):
             self._refresh()
-        while (index := outliers.probe(results, now_s)) is not None:
-            if not self._compared[index].full:
-                return self._compared[index].endpoint
+        while (state := outliers.probe(now_s)) is not None:
+            if not state.full:
+                return state.endpoint
         return self.pick(now_s)
 
     def compare(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
         """Count a call's latency, or FAILED, for the search for outliers. Not for users."""
         state = self._states.get(endpoint.address)
-        if state and self._outliers and self._outliers.add(state.results, latency_s, now_s):
+        if state is None:
+            return
+        if latency_s == FAILED:
+            state.add_error()
+        if self._outliers and self._outliers.add(state, latency_s, now_s):
             state.forget_latency()
             self._refresh()
 
@@ -266,16 +274,19 @@ class Balancer:
             if state.in_flight == state.limit:
                 self._set_free(state, True)
             state.in_flight -= 1
+            if not state.in_flight:
+                self._note_idle(state)
         if ok and latency_s > 0.0:
             mean_s = self.mean_s
             self.mean_s = mean_s + (latency_s - mean_s) * MEAN_WEIGHT if mean_s else latency_s
             state.add_latency(latency_s, now_s)
+            state.slow_calls = state.slow_calls + 1 if latency_s > mean_s else 0
         elif not ok:
             state.add_wait(latency_s, now_s, self.mean_s)
             if ok is None:
                 return
             state.failures += 1
-        may_open = ok or len(self._aside) < len(self._states) * self.aside_share_max
+        may_open = ok or self._may_set_aside(state)
         if state.breaker.result(ok, now_s, may_open):
             self._refresh()
         elif not state.breaker.closed:
@@ -289,6 +300,7 @@ class Balancer:
         state = self._states.get(endpoint.address)
         if state is not None:
             state.add_wait(latency_s, now_s, self.mean_s)
+            state.add_error()
             if state.results.probe_s < NEVER_S:  # an outlier may get no other kind of probe
                 self.compare(endpoint, now_s, latency_s)
         self.finished(endpoint, now_s, 0.0, True)
@@ -351,6 +363,16 @@ class Balancer:
         """Return the weight of an endpoint in this balancer: above 0 if the endpoint's own is."""
         return endpoint.weight
 
+    def _may_set_aside(self, state: EndpointState) -> bool:
+        """Return whether the calls of an endpoint that fails would fare better elsewhere."""
+        if len(self._aside) >= len(self._states) * self.aside_share_max:
+            return False
+        rates = (each.breaker.error_rate for each in self._peers if each is not state)
+        return state.breaker.error_rate >= ASIDE_FACTOR * min(rates, default=0.0)
+
+    def _note_idle(self, state: EndpointState) -> None:
+        """Note that the last call in flight on an endpoint has ended."""
+
     def _tier_of(self, endpoint: Endpoint) -> int:
         """Return a bit for each preferred tag that the endpoint lacks, the first tag's highest."""
         tier = 0
@@ -372,6 +394,13 @@ class Balancer:
         self._ready = [
             each for each in self._compared if each.results.probe_s == NEVER_S
         ] or self._compared
+        if self._outliers is not None:
+            self._outliers.update(self._compared)
+        self._peers = [
+            each
+            for tier in (self._compared, *self._later)
+            for each in tier[:: len(tier) // PEERS_MAX + 1]
+        ]
         self._separate_shares()
         self._tier_pools, self._spare_pools, self._key_orders = [], [], {}
         self._aside = [state for state in states if not state.breaker.closed]

@@ -2,7 +2,7 @@
 
 The breaker opens after a failed connection, several failures in a row or a high error rate. When
 the isolation is over, the endpoint is probed: a success closes the breaker, a failure doubles the
-isolation (100 ms up to 30 s).
+isolation (100 ms up to 30 s, or to half of that after failed calls).
 
 A ping proves that the server can be reached, not that its handlers answer. So after failed calls a
 good ping closes the breaker on trial only: the next failure opens it again.
@@ -45,6 +45,7 @@ class Breaker:
 
     Attributes:
         closed: True while calls may go to the endpoint.
+        error_rate: the smoothed share of failed calls.
         probing: True while open and a probe is on its way.
         probe_due_s: when the next probe may start; infinity while closed.
     """
@@ -52,12 +53,12 @@ class Breaker:
     __slots__ = (
         "_calls",
         "_closed_at_s",
-        "_error_rate",
         "_failures",
         "_isolation_s",
         "_on_trial",
         "_policy",
         "closed",
+        "error_rate",
         "probe_due_s",
         "probing",
     )
@@ -67,6 +68,7 @@ class Breaker:
         self._isolation_s = 0.0
         self._closed_at_s = -NEVER_S
         self._on_trial = False  # failed calls opened it, and none has succeeded since
+        self.error_rate = 0.0
         self._close()
 
     def _close(self) -> None:
@@ -75,7 +77,8 @@ class Breaker:
         self.probe_due_s = NEVER_S
         self._calls = 0
         self._failures = self._policy.failures_max - 1 if self._on_trial else 0
-        self._error_rate = 0.0
+        if not self._on_trial:
+            self.error_rate = 0.0
 
     def result(self, ok: bool, now_s: float, may_open: bool = True) -> bool:
         """Count the end of a call; return True if it opened or closed the breaker.
@@ -86,18 +89,18 @@ class Breaker:
         Args:
             ok: False for a failure that is the endpoint's fault.
             now_s: the present.
-            may_open: False keeps a closed breaker closed (too many others are open).
+            may_open: False keeps a closed breaker closed (too many others are open, or fail too).
         """
         if self.closed:
             self._calls += 1
             if ok:
                 self._on_trial = False
                 self._failures = 0
-                if self._error_rate:
-                    self._error_rate *= 1.0 - self._policy.rate_weight
+                if self.error_rate:
+                    self.error_rate *= 1.0 - self._policy.rate_weight
                 return False
             self._failures += 1
-            self._error_rate += self._policy.rate_weight * (1.0 - self._error_rate)
+            self.error_rate += self._policy.rate_weight * (1.0 - self.error_rate)
             if not (may_open and self._is_failing()):
                 return False
             self.trip(now_s)
@@ -127,7 +130,7 @@ class Breaker:
         if self._failures >= self._policy.failures_max:
             return True
         enough = self._calls >= self._policy.rate_calls_min
-        return enough and self._error_rate > self._policy.error_rate_max
+        return enough and self.error_rate > self._policy.error_rate_max
 
     def trip(self, now_s: float) -> bool:
         """Open the breaker because the connection failed; return False if it was open already.
@@ -147,7 +150,10 @@ class Breaker:
     def _isolate(self, now_s: float) -> None:
         policy = self._policy
         doubled_s = max(policy.isolation_min_s, 2.0 * self._isolation_s)
-        self._isolation_s = min(policy.isolation_max_s, doubled_s)
+        longest_s = policy.isolation_max_s
+        if self._on_trial:  # after its return, such a server needs time to win back its weight
+            longest_s = min(longest_s, max(policy.isolation_min_s, longest_s / 2))
+        self._isolation_s = min(longest_s, doubled_s)
         self.probing = False
         self.probe_due_s = now_s + self._isolation_s
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from bisect import bisect
-from collections.abc import Sequence
+from bisect import bisect, bisect_left
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
 from itertools import accumulate
+from types import MappingProxyType
 
 from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
@@ -16,6 +18,14 @@ LATENCY_TOLERANCE = 2.0
 """Latencies within this factor count as equal too: otherwise a lone caller would always prefer the
 one server that is slightly faster."""
 
+SLOW_CALLS = 3
+"""An idle endpoint counts as slow only after this many slow calls in a row: one long call shows
+more about the request than about the server."""
+ERROR_TOLERANCE = 0.5
+"""An endpoint whose share of errors is higher by this much takes no call from another one: it has
+few calls in flight only because its errors come quickly. Three errors in a row exceed it."""
+IDLE_TRIES = 3
+"""How many idle endpoints are considered for a call; some may be idle for being slow or new."""
 LOAD_DISCOUNT = 0.5
 """Share of its weight that a server at full load loses with ``vnode``; see `VnodeBalancer`."""
 
@@ -25,12 +35,16 @@ class P2cBalancer(Balancer):
 
     The better one has the smaller ``in flight / weight``; in a tie it is the first one drawn, so
     that idle servers share by weight. Where one latency is higher than LATENCY_TOLERANCE times the
-    other plus LATENCY_SLACK_S, ``(in flight + 1) * latency / weight`` decides.
+    other plus LATENCY_SLACK_S, ``(in flight + 1) * latency / weight`` decides. If the better one
+    has calls in flight, it is also compared with the endpoints that have none.
     """
 
     _drawn_from: Sequence[EndpointState] = ()
     _prepared: Sequence[EndpointState] = ()
     _sums: Sequence[float] = ()
+    _places: Mapping[EndpointState, int] = MappingProxyType({})  # in `_drawn_from`
+    # All idle endpoints of `_drawn_from`, and some that are busy again; `refreshed` replaces it.
+    _idle: OrderedDict[EndpointState, None] = OrderedDict()  # noqa: RUF012
 
     def refreshed(self, ready: Sequence[EndpointState], endpoints: EndpointSet) -> None:
         """Prepare to draw by weight."""
@@ -38,6 +52,14 @@ class P2cBalancer(Balancer):
         self._drawn_from = drawn_from = self.drawn_from(ready, endpoints)
         equal = len({state.weight for state in drawn_from}) <= 1
         self._sums = () if equal else list(accumulate(state.weight for state in drawn_from))
+        self._places = {state: place for place, state in enumerate(drawn_from)}
+        # Each client begins elsewhere, or all would turn to the same endpoint after a new list.
+        first = int(self.rng.random() * len(drawn_from))
+        self._idle = OrderedDict.fromkeys([*drawn_from[first:], *drawn_from[:first]])
+
+    def _note_idle(self, state: EndpointState) -> None:
+        if state in self._places:
+            self._idle[state] = None
 
     def drawn_from(
         self, ready: Sequence[EndpointState], endpoints: EndpointSet
@@ -63,22 +85,56 @@ class P2cBalancer(Balancer):
         else:
             second = int(random() * last)
             second += second >= first
-        return self.better(one, ready[second], now_s)
+        best = self.better(one, ready[second], now_s)
+        return self._idle_or(best, ready, now_s) if best.in_flight and self._idle else best
+
+    def _idle_or(
+        self, busy: EndpointState, ready: Sequence[EndpointState], now_s: float
+    ) -> EndpointState:
+        """Return an idle endpoint of `ready` that is better than `busy`, or else `busy`."""
+        idle = self._idle
+        tries = min(IDLE_TRIES, len(idle))
+        while idle and tries:
+            state, _ = idle.popitem(last=False)
+            if state.in_flight:
+                continue
+            idle[state] = None
+            if self._is_among(state, ready) and self.better(busy, state, now_s) is state:
+                return state
+            tries -= 1
+        return busy
+
+    def _is_among(self, state: EndpointState, ready: Sequence[EndpointState]) -> bool:
+        """Look for an endpoint in a part of `_drawn_from`, which keeps its order."""
+        if ready is self._drawn_from:
+            return True
+        places = self._places
+        index = bisect_left(ready, places[state], key=lambda each: places.get(each, -1))
+        return index < len(ready) and ready[index] is state
 
     def better(self, one: EndpointState, two: EndpointState, now_s: float) -> EndpointState:
-        """Return the one that will probably answer sooner."""
+        """Return `two` if it will probably answer sooner, and otherwise `one`."""
+        if two.error_share > one.error_share + ERROR_TOLERANCE:
+            return one
         one_weight, two_weight = one.weight or 1.0, two.weight or 1.0
+        one_load = (one.in_flight + 1) / one_weight
+        two_load = (two.in_flight + 1) / two_weight
         mean_s = self.mean_s
         if mean_s:
             one_s = one.latency_s(now_s, mean_s)
             two_s = two.latency_s(now_s, mean_s)
-            if (
-                one_s > LATENCY_TOLERANCE * two_s + LATENCY_SLACK_S
-                or two_s > LATENCY_TOLERANCE * one_s + LATENCY_SLACK_S
-            ):
-                one_cost = (one.in_flight + 1) * one_s * two_weight
-                return one if one_cost <= (two.in_flight + 1) * two_s * one_weight else two
-        return one if one.in_flight * two_weight <= two.in_flight * one_weight else two
+            if _is_slower(one, one_s, two, two_s) or _is_slower(two, two_s, one, one_s):
+                return one if one_load * one_s <= two_load * two_s else two
+        # Without the second condition, an endpoint of small weight would win whenever it is idle.
+        is_less_busy = two.in_flight * one_weight < one.in_flight * two_weight
+        return two if is_less_busy and two_load <= one_load else one
+
+
+def _is_slower(one: EndpointState, one_s: float, other: EndpointState, other_s: float) -> bool:
+    """Return whether the latency of one endpoint is clearly above that of another."""
+    if one_s <= LATENCY_TOLERANCE * other_s + LATENCY_SLACK_S:
+        return False
+    return one.in_flight > 0 or not other.in_flight or one.slow_calls >= SLOW_CALLS
 
 
 class VnodeBalancer(P2cBalancer):

@@ -11,6 +11,8 @@ from libevrpc.balancing.tags import share_of
 
 LATENCY_TAU_S = 2.0
 """Time constant with which a latency peak fades."""
+ERROR_WEIGHT = 1 / 4
+"""Weight of the newest call in the share of errors."""
 
 
 class EndpointState:
@@ -34,6 +36,8 @@ class EndpointState:
 
     # `tier` has a bit for each of `Balancer.prefer_tags` that the endpoint lacks; lower is better.
     # `breaker` is closed while calls may go to the endpoint.
+    # `error_share` is the smoothed share of its calls that ended in an error of any kind.
+    # `slow_calls` counts its latest calls in a row that took longer than the mean of all endpoints.
 
     __slots__ = (
         "_measured_s",
@@ -41,12 +45,14 @@ class EndpointState:
         "breaker",
         "calls",
         "endpoint",
+        "error_share",
         "failures",
         "in_flight",
         "limit",
         "peak_s",
         "results",
         "share",
+        "slow_calls",
         "tier",
         "weight",
     )
@@ -61,6 +67,8 @@ class EndpointState:
         self.in_flight = 0
         self.calls = 0
         self.failures = 0
+        self.error_share = 0.0
+        self.slow_calls = 0
         self.breaker = Breaker(policy)
         self.results = Results()
         self.peak_s = 0.0
@@ -91,12 +99,17 @@ class EndpointState:
 
         Not for users.
         """
+        self.error_share *= 1.0 - ERROR_WEIGHT
         if latency_s >= self.peak_s:
             self.peak_s = latency_s
         else:
             keep = exp((self._measured_s - now_s) / LATENCY_TAU_S)
             self.peak_s = latency_s + (self.peak_s - latency_s) * keep
         self._measured_s = now_s
+
+    def add_error(self) -> None:
+        """Count a call that has ended in an error. Not for users."""
+        self.error_share += (1.0 - self.error_share) * ERROR_WEIGHT
 
     def forget_latency(self) -> None:
         """Count as average again. Not for users."""

@@ -319,7 +319,7 @@ def spent(balancer: Balancer, hanging: set[Endpoint], until_s: float) -> dict[En
 
 @pytest.mark.parametrize("name", sorted(BALANCERS.keys() - {"lars"}))  # that probes with calls
 def test_a_server_whose_handlers_hang_gets_few_calls_though_it_answers_pings(name: str) -> None:
-    assert spent(made(name), {C}, until_s=300.0)[C] < 15.0
+    assert spent(made(name), {C}, until_s=300.0)[C] < 20.0
 
 
 @pytest.mark.parametrize("name", BALANCERS)
