@@ -87,7 +87,7 @@ def assignment(service: str, servers: Sequence[Located], removed: Iterable[str] 
             socket = locality.lb_endpoints.add().endpoint.address.socket_address
             socket.address, socket.port_value = address, port
 
-    for each, share in zip(servers, _shares([each.entry for each in servers]), strict=True):
+    for each, share in zip(servers, shares_of([each.entry for each in servers]), strict=True):
         add(each.entry.address, max(1, round(share * WEIGHTS_SUM)), each.addresses, each.port)
     for number, name in enumerate(removed):
         add(name, 1, [str(_LOOPBACK + number)], 0)
@@ -109,7 +109,7 @@ def to_call(servers: Sequence[Located]) -> list[Located]:
     return kept
 
 
-def _shares(entries: Sequence[ServerEntry]) -> list[float]:
+def shares_of(entries: Sequence[ServerEntry]) -> list[float]:
     """Return each server's part of the calls, as `Balancer._separate_shares` divides them.
 
     A canary's weight will not do: it amounts to its share in only one of its services.

@@ -1,0 +1,95 @@
+"""Simulate traffic, and exit with 1 if the defaults do worse than fixed weights anywhere."""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import json
+import sys
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor
+from typing import Any
+
+from center.traffic.results import CLIENTS, SERVERS, Comparison, compare
+from center.traffic.scenarios import SCENARIOS, Routing
+
+POLICIES = "defaults", "baseline", "ideal"
+COLLECT_AFTER = 200_000
+"""Allocations between two garbage collections: the calls of a run are many lasting objects."""
+HEADER = (
+    f"{'':36}{'failed calls, %':>27}{'p99 of the others, ms':>27}\n"
+    f"{'scenario':12} servers clients routing{' defaults baseline    ideal' * 2}  keys moved"
+)
+
+
+def _count(text: str) -> int:
+    if not text.isdecimal() or not 0 < int(text) <= 10_000:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to 10000")
+    return int(text)
+
+
+def _arguments(words: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser("python -m center.traffic", description=__doc__)
+    add = parser.add_argument
+    add("--seeds", type=_count, default=10, help="runs to pool for each line (default: 10)")
+    add("--first-seed", type=int, default=0, help="default: 0")
+    add("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS), metavar="NAME",
+        help=f"default: {' '.join(SCENARIOS)}")  # fmt: skip
+    add("--servers", nargs="+", type=_count, default=SERVERS, help="default: 2 4 100")
+    add("--clients", nargs="+", type=_count, default=CLIENTS, help="default: 1 50")
+    add("--routings", nargs="+", type=Routing, choices=list(Routing), default=list(Routing),
+        help="without keys, with keys, or by weights alone (default: all)")  # fmt: skip
+    add("--jobs", type=_count, help="processes (default: one for each processor)")
+    add("--json", action="store_true", help="print one JSON object for each line")
+    arguments = parser.parse_args(words)
+    if min(arguments.servers) < 2:
+        parser.error("argument --servers: balancing needs at least 2 servers")
+    return arguments
+
+
+def _row(name: str, result: Comparison) -> dict[str, Any]:
+    tallies = dict(zip(POLICIES, (result.defaults, result.baseline, result.ideal), strict=True))
+    return {
+        "scenario": name,
+        "servers": result.setup.servers,
+        "clients": result.setup.clients,
+        "routing": result.setup.routing,
+        "calls": result.defaults.calls,
+        "failed": {policy: each.failed for policy, each in tallies.items()},
+        "p99_s": {policy: each.p99_s for policy, each in tallies.items()},
+        "moved_keys": result.moved_keys,
+        "holds": result.holds,
+    }
+
+
+def _line(row: dict[str, Any]) -> str:
+    setup = "{scenario:12}{servers:8}{clients:8}{routing:>8}".format(**row)
+    failed = "".join(f"{100 * each / row['calls']:9.3f}" for each in row["failed"].values())
+    p99 = "".join(f"{1000 * each:9.0f}" for each in row["p99_s"].values())
+    return f"{setup}{failed}{p99}{row['moved_keys']:12.1%}{'' if row['holds'] else '  WORSE'}"
+
+
+def main(words: Sequence[str] | None = None) -> int:
+    """Run the command; return its exit status."""
+    given = _arguments(words)
+    seeds = range(given.first_seed, given.first_seed + given.seeds)
+    if not given.json:
+        print(HEADER, flush=True)
+    worse = 0
+    with ProcessPoolExecutor(given.jobs, None, gc.set_threshold, (COLLECT_AFTER,)) as pool:
+        runs = [
+            (name, pool.submit(compare, SCENARIOS[name], n, seeds, given.clients, given.routings))
+            for name in given.scenarios
+            for n in given.servers
+        ]
+        for name, run in runs:
+            for result in run.result():
+                row = _row(name, result)
+                worse += not result.holds
+                print(json.dumps(row) if given.json else _line(row), flush=True)
+    print(f"the defaults are worse than the baseline in {worse} lines", file=sys.stderr)
+    return 1 if worse else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

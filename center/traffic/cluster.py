@@ -1,0 +1,154 @@
+"""One run: servers report, the leader plans, and clients receive its maps and make their calls."""
+
+from __future__ import annotations
+
+import math
+import operator
+from collections.abc import Callable, Sequence
+from functools import partial
+from random import Random
+
+from center.core.events import Occasion
+from center.core.planning import SlotPlanner
+from center.long_polls import SPREAD_S
+from center.traffic.clients import (
+    SERVICE,
+    Client,
+    DefaultClient,
+    RoundRobinClient,
+    VirtualLoop,
+    XdsClient,
+)
+from center.traffic.scenarios import Call, Routing, Setup
+from center.traffic.servers import RESTART_S, ZONES, Outcome, Server, servers_of
+from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.balancing.tags import FIXED_WEIGHT
+from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
+from libevrpc.cluster.usage import Usage
+
+CENTERS = 3
+"""The reports of one server in so many go straight to the leader."""
+ROUND_S = 1.0
+"""How often servers report, the leader fetches reports from other centers, and it plans."""
+STARTED_S = -100.0
+"""When the servers registered."""
+_OCCASION = Occasion(renews_loads=False)
+
+
+class Cluster:
+    """The servers, the leader and the clients of one run.
+
+    Args:
+        baseline: weights are fixed, and clients learn nothing.
+
+    Attributes:
+        servers: those with the scenario's trouble come first.
+        maps: the published maps with their times.
+        moved_keys: the moves of slots between listed servers, as a share of all slots.
+    """
+
+    def __init__(self, setup: Setup, seed: int, *, baseline: bool = False) -> None:
+        self.servers = servers_of(setup.scenario, setup.servers, seed)
+        self.maps = [(STARTED_S, ClusterMap("simulated", 1, 0))]
+        self.moved_keys = 0.0
+        self._setup = setup
+        self._baseline = baseline
+        self._rng = Random(f"cluster {seed}")
+        self._loop = VirtualLoop()
+        self._by_address = {each.address: each for each in self.servers}
+        self._usage: dict[str, Usage] = {}  # as the leader has it
+        self._usage_elsewhere: dict[str, Usage] = {}
+        self._planner = SlotPlanner(usage_of=self._usage.get)
+        self._entries: tuple[ServerEntry, ...] = ()
+        self._endpoints = EndpointSet(())
+        self._clients = [self._new_client(index) for index in range(setup.clients)]
+        self._outdated: set[Client] = set()
+        self._register(STARTED_S)
+        self._schedule()
+
+    def play(self, calls: Sequence[Call]) -> list[tuple[str, Outcome]]:
+        """Make the calls; return the address of the server and the outcome of each."""
+        clients = self._clients
+        has_keys = self._setup.routing is Routing.KEYS
+        results = []
+        for call in calls:
+            self._loop.run_until(call.at_s)
+            client = clients[int(call.caller * len(clients))]
+            results.append(client.send(call, call.key if has_keys else None))
+        self._loop.run_until(self._setup.scenario.duration_s)
+        return results
+
+    def _new_client(self, index: int) -> Client:
+        tags = (ZONES[index % 5 == 4],) if self._setup.scenario.zones else ()
+        rng = Random(self._rng.random())
+        if self._setup.routing is Routing.XDS:
+            return XdsClient(self._by_address)
+        if self._baseline:
+            return RoundRobinClient(self._by_address, tags, rng)
+        return DefaultClient(self._by_address, tags, rng, self._loop)
+
+    def _schedule(self) -> None:
+        """Schedule the restarts, and the periodic tasks, each with a random phase."""
+        for stop_s in sorted({each.stop_s for each in self.servers} - {math.inf}):
+            for at_s in (stop_s, stop_s + RESTART_S):
+                self._loop.call_at(at_s, partial(self._register, at_s))
+        self._repeat(self._round)
+        if self._baseline:
+            return
+        self._repeat(lambda: self._usage.update(self._usage_elsewhere))
+        for server in self.servers:
+            center = self._usage_elsewhere if self._rng.randrange(CENTERS) else self._usage
+            self._repeat(partial(self._report, server, center))
+
+    def _repeat(self, task: Callable[[], object]) -> None:
+        def run() -> None:
+            task()
+            self._loop.call_at(self._loop.now_s + ROUND_S, run)
+
+        self._loop.call_at(ROUND_S * self._rng.random(), run)
+
+    def _report(self, server: Server, center: dict[str, Usage]) -> None:
+        center[server.address] = server.report(self._loop.now_s)
+
+    def _register(self, now_s: float) -> None:
+        """Publish a change of the servers, which reaches all clients at once."""
+        fixed = (FIXED_WEIGHT,) if self._baseline else ()
+        self._entries = tuple(
+            ServerEntry(address, (SERVICE,), tags=server.tags + fixed)
+            for address, server in sorted(self._by_address.items())
+            if server.is_listed(now_s)
+        )
+        self._plan(now_s, weigh=False)
+        for client in self._clients:
+            self._deliver(client)
+
+    def _round(self) -> None:
+        """Publish new weights and slots, which reach each client within SPREAD_S."""
+        now_s = self._loop.now_s
+        if not self._plan(now_s, weigh=True):
+            return
+        for client in self._clients:
+            if client not in self._outdated:
+                self._outdated.add(client)
+                at_s = now_s + SPREAD_S * self._rng.random()
+                self._loop.call_at(at_s, partial(self._deliver, client))
+
+    def _deliver(self, client: Client) -> None:
+        self._outdated.discard(client)
+        client.update(self.maps[-1][1], self._endpoints)
+
+    def _plan(self, now_s: float, *, weigh: bool) -> bool:
+        """Plan the next map; return whether it differs from the last one."""
+        _, last = self.maps[-1]
+        servers, tables = self._planner.plan(
+            last, self._entries, now_s, weigh=weigh, occasion=_OCCASION
+        )
+        if (servers, tables) == (last.servers, last.tables):
+            return False
+        if weigh:
+            before, after = (memoryview(each[0].owners).cast("H") for each in (last.tables, tables))
+            self.moved_keys += sum(map(operator.ne, before, after)) / len(after)
+        planned = ClusterMap(last.cluster_id, last.epoch, last.version + 1, servers, tables)
+        self.maps.append((now_s, planned))
+        self._endpoints = planned.endpoints_of(SERVICE)
+        return True

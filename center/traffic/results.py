@@ -1,0 +1,92 @@
+"""Pool the outcomes of runs, and compare the defaults with the baseline."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+
+from center.traffic.cluster import Cluster
+from center.traffic.scenarios import Call, Routing, Scenario, Setup, calls_of
+from center.traffic.servers import Outcome, servers_of, shared_queue
+
+SERVERS, CLIENTS = (2, 4, 100), (1, 50)
+TOLERANCE = 1.1
+"""The defaults may have this multiple of the baseline's failed calls and of its p99."""
+STEPS = 200
+"""Latencies are counted in steps of 1 / STEPS of their size."""
+
+
+@dataclass(slots=True)
+class Tally:
+    """The calls of one policy. Only successful calls have a latency: a quick error is no speed."""
+
+    calls: int = 0
+    latencies: Counter[int] = field(default_factory=Counter)
+
+    def add(self, calls: Sequence[Call], outcomes: Iterable[Outcome]) -> None:
+        """Count calls with their outcomes."""
+        self.calls += len(calls)
+        self.latencies.update(
+            round(STEPS * math.log(end_s - call.at_s))
+            for call, (end_s, error) in zip(calls, outcomes, strict=True)
+            if error is None
+        )
+
+    @property
+    def failed(self) -> int:
+        """The number of calls that failed or timed out."""
+        return self.calls - self.latencies.total()
+
+    @property
+    def p99_s(self) -> float:
+        """The latency that one in a hundred successful calls exceeds; infinite without any."""
+        left = self.latencies.total() / 100
+        for step in sorted(self.latencies, reverse=True):
+            left -= self.latencies[step]
+            if left < 0:
+                return math.exp(step / STEPS)
+        return math.inf
+
+
+@dataclass(slots=True)
+class Comparison:
+    """The same calls under three policies; `moved_keys` is the mean of `Cluster.moved_keys`."""
+
+    setup: Setup
+    ideal: Tally
+    defaults: Tally = field(default_factory=Tally)
+    baseline: Tally = field(default_factory=Tally)
+    moved_keys: float = 0.0
+
+    @property
+    def holds(self) -> bool:
+        """Whether the defaults are no worse than the baseline, within TOLERANCE."""
+        return (
+            self.defaults.failed <= TOLERANCE * self.baseline.failed
+            and self.defaults.p99_s <= TOLERANCE * self.baseline.p99_s
+        )
+
+
+def compare(
+    scenario: Scenario,
+    servers: int,
+    seeds: Sequence[int],
+    clients: Sequence[int] = CLIENTS,
+    routings: Sequence[Routing] = tuple(Routing),
+) -> list[Comparison]:
+    """Run a scenario for each number of clients and each routing, pooled over the seeds."""
+    ideal = Tally()
+    setups = [Setup(scenario, servers, count, each) for each in routings for count in clients]
+    comparisons = [Comparison(setup, ideal) for setup in setups]
+    for seed in seeds:
+        calls = calls_of(scenario, servers, seed)
+        ideal.add(calls, shared_queue(servers_of(scenario, servers, seed), calls))
+        for each in comparisons:
+            defaults = Cluster(each.setup, seed)
+            baseline = Cluster(each.setup, seed, baseline=True)
+            for tally, cluster in ((each.defaults, defaults), (each.baseline, baseline)):
+                tally.add(calls, [outcome for _, outcome in cluster.play(calls)])
+            each.moved_keys += defaults.moved_keys / len(seeds)
+    return comparisons

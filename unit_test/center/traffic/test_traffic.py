@@ -1,0 +1,171 @@
+"""A short run of the traffic simulator, and the rules of 0.2.0 as bugs that it must find."""
+
+import json
+import subprocess
+import sys
+from dataclasses import replace
+from statistics import fmean
+
+import pytest
+
+from center.core import planning
+from center.traffic.cluster import Cluster
+from center.traffic.results import Tally, compare
+from center.traffic.scenarios import SCENARIOS, Routing, Scenario, Setup, Trouble, calls_of
+from center.traffic.servers import servers_of, shared_queue
+from libevrpc import Balancer, StatusCode
+from libevrpc.client.router import Router
+
+pytestmark = pytest.mark.untraced
+
+
+def worse(name, servers, seeds=(0,), **options):
+    results = compare(SCENARIOS[name], servers, seeds, **options)
+    return [each.setup[1:] for each in results if not each.holds]
+
+
+def play(scenario, servers, clients, routing, **options):
+    cluster = Cluster(Setup(scenario, servers, clients, routing), 0, **options)
+    calls = calls_of(scenario, servers, 0)
+    return cluster, list(zip(calls, cluster.play(calls), strict=True))
+
+
+def tally(played, from_s, to_s):
+    made = Tally()
+    for call, (_, outcome) in played:
+        if from_s <= call.at_s < to_s:
+            made.add([call], [outcome])
+    return made
+
+
+@pytest.mark.parametrize("servers", [2, 4])
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_the_defaults_are_no_worse_than_fixed_weights(name, servers):
+    few_calls = name == "long-calls"
+    assert worse(name, servers, range(20 if few_calls else 1)) == []
+
+
+@pytest.mark.parametrize("name", ["fails", "slow"])
+def test_nor_are_they_with_a_hundred_servers(name):
+    assert worse(name, 100, clients=[50]) == []
+
+
+# -- the rules of 0.2.0 ---------------------------------------------------------------
+
+
+def weights_follow_the_load(monkeypatch):
+    def rate_group(group, now_s):
+        mean = fmean(each.evidence.load for each in group)
+        for each in group if mean >= 0.02 else ():
+            if abs(error := each.evidence.load / mean - 1) > 0.1:
+                each.speed.value *= min(1.25, max(0.8, 1 - 0.3 * error))
+        scale = fmean(each.speed.value for each in group)
+        for each in group:
+            each.speed.value = min(10, max(0.1, each.speed.value / scale))
+
+    monkeypatch.setattr(planning, "rate_group", rate_group)
+
+
+def quick_errors_count_as_speed(monkeypatch):
+    def failed(router, endpoint, error, now_s, latency_s, broken):
+        router.succeeded(endpoint, now_s, latency_s, "", 0.0)
+
+    monkeypatch.setattr(Router, "failed", failed)
+
+
+def breakers_ignore_the_other_servers(monkeypatch):
+    def may_set_aside(balancer, state):
+        return fmean(each.breaker.closed for each in balancer.states()) > 0.5
+
+    monkeypatch.setattr(Balancer, "_may_set_aside", may_set_aside)
+
+
+def slow_starts_ignore_departures(monkeypatch):
+    monkeypatch.setattr(planning.SlotPlanner, "_shorten_starts", lambda *arguments: None)
+
+
+@pytest.mark.parametrize(
+    ("plant", "name", "servers", "routing"),
+    [
+        (weights_follow_the_load, "fails", 4, Routing.KEYS),
+        (weights_follow_the_load, "fails", 4, Routing.XDS),
+        (quick_errors_count_as_speed, "fails", 2, Routing.PLAIN),
+        (breakers_ignore_the_other_servers, "all-fail", 4, Routing.KEYS),
+        (slow_starts_ignore_departures, "restart", 4, Routing.XDS),
+    ],
+)
+def test_an_earlier_rule_fails_the_short_run(plant, name, servers, routing, monkeypatch):
+    plant(monkeypatch)
+    assert worse(name, servers, clients=[1], routings=[routing])
+
+
+def test_weights_that_follow_the_load_chase_a_hot_key(monkeypatch):
+    assert play(SCENARIOS["hot-key"], 4, 1, Routing.KEYS)[0].moved_keys == 0
+    weights_follow_the_load(monkeypatch)
+    assert play(SCENARIOS["hot-key"], 4, 1, Routing.KEYS)[0].moved_keys > 0.2
+
+
+# -- what the manual promises ---------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "trouble",
+    [Trouble(failing=1), Trouble(failing=1, status=StatusCode.UNAVAILABLE), Trouble(hangs=True)],
+    ids=["internal", "unavailable", "hangs"],
+)
+@pytest.mark.parametrize("clients", [1, 10])
+@pytest.mark.parametrize(
+    ("servers", "routing", "limit"),
+    [(2, "plain", 0.05), (4, "plain", 0.05), (4, "keys", 0.1), (4, "xds", 0.1)],
+)
+def test_a_failing_server_is_avoided_after_10_s_and_back_within_30(
+    trouble, clients, servers, routing, limit
+):
+    scenario = Scenario("", replace(trouble, end_s=75), duration_s=115)
+    cluster, played = play(scenario, servers, clients, Routing(routing))
+    during = tally(played, 15, 45)
+    assert during.failed <= limit * during.calls
+    after = [address for call, (address, _) in played if call.at_s > 105]
+    assert after.count(cluster.servers[0].address) > 0.85 * len(after) / servers
+
+
+def test_beside_a_slow_server_the_keyed_p99_is_half_of_that_with_fixed_weights():
+    scenario = replace(SCENARIOS["slow"], patience=100)
+    ours, fixed = (play(scenario, 4, 1, Routing.KEYS, baseline=each)[1] for each in (False, True))
+    assert tally(ours, 15, 30).p99_s < tally(fixed, 15, 30).p99_s / 2
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        Scenario("nearly idle", load=0.01),
+        Scenario("busy", load=0.85, call_s=0.3),
+        *(SCENARIOS[name] for name in ("hot-key", "zones", "bursts", "long-calls", "bad-requests")),
+    ],
+    ids=lambda scenario: scenario.title,
+)
+def test_equal_healthy_servers_keep_their_keys_for_ten_minutes(scenario):
+    assert play(replace(scenario, duration_s=600), 4, 1, Routing.KEYS)[0].moved_keys <= 0.01
+
+
+# -- the simulator itself -------------------------------------------------------------
+
+
+def test_queues_wait_as_long_as_the_pollaczek_khinchine_formula_predicts():
+    scenario = Scenario("", load=0.5, workers=1, call_s=1, spread=0, patience=99, duration_s=40_000)
+    calls, [server] = calls_of(scenario, 1, 0), servers_of(scenario, 1, 0)
+    outcomes = [server.submit(each) for each in calls]
+    assert outcomes == list(shared_queue([server], calls))
+    mean_s = fmean(end_s for end_s, _ in outcomes) - fmean(each.at_s for each in calls)
+    assert mean_s == pytest.approx(1.5, rel=0.03)
+    assert server.report(40_000).load == pytest.approx(0.5, rel=0.03)
+
+
+def test_the_command_gives_the_same_results_in_every_process(monkeypatch):
+    words = "-m center.traffic --seeds 1 --scenarios recovers --servers 4 --clients 5 --json"
+    outputs = set()
+    for hash_seed in "12":
+        monkeypatch.setenv("PYTHONHASHSEED", hash_seed)
+        outputs.add(subprocess.check_output([sys.executable, *words.split()], text=True))
+    [output] = outputs
+    assert [json.loads(line)["routing"] for line in output.splitlines()] == list(Routing)
