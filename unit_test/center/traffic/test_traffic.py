@@ -41,8 +41,8 @@ def tally(played, from_s, to_s):
 @pytest.mark.parametrize("servers", [2, 4])
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_the_defaults_are_no_worse_than_fixed_weights(name, servers):
-    few_calls = name == "long-calls"
-    assert worse(name, servers, range(20 if few_calls else 1)) == []
+    is_noisy = name == "long-calls" or (name, servers) == ("restart", 2)
+    assert worse(name, servers, range(20 if is_noisy else 1)) == []
 
 
 @pytest.mark.parametrize("name", ["fails", "slow"])
