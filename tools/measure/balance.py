@@ -27,8 +27,9 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the samples
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "samples" / "echo"))
 
+import echo_pb2
 from launch.centers import CenterCluster, ask
 from launch.process import Process, wait_until
 from launch.xds.clients import bootstrap
@@ -36,7 +37,6 @@ from launch.xds.clients import bootstrap
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.gen import center_pb2
-from samples.echo import echo_pb2
 
 ECHO = echo_pb2.DESCRIPTOR.services_by_name["EchoService"]
 WORKERS, CALL_S, TIMEOUT_S = 4, 0.05, 3.0
