@@ -1,9 +1,9 @@
 """Compare the servers of a group by the cost of a successful call, and derive their weights.
 
 A load alone misleads: a server that fails every call looks idle, and the owner of a popular key
-looks slow. The load per call does not depend on how many calls a server gets, so a weight that is
+looks slow. The load per call depends little on how many calls a server gets, so a weight that is
 derived from it does not chase its own effect. Errors count as load, as in gRFC A58
-(https://github.com/grpc/proposal/blob/master/A58-client-side-weighted-round-robin-lb-policy.md).
+("weighted_round_robin LB policy", `error_utilization_penalty`).
 
 A changed weight moves keys and so empties caches. Weights therefore stay as they are configured
 unless a server fails or is busy, and unless its difference from the others is beyond chance.
@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import median_low
 
-from center.core.evidence import Evidence
+from center.core.evidence import WORK_MIN_S, Evidence
 
 __all__ = ["CALM_LOAD", "Rating", "rate_group"]
 
@@ -33,7 +33,7 @@ RETURN_STEP = 2.0
 FAULT_PENALTY = 10
 """A fault costs as much as this many successful calls: 3 % of faults leave the dead band."""
 FAULT_FACTOR_MIN = 1.5
-"""A server that fails less than this multiple of the median share may only have reported first."""
+"""A server that fails less than this multiple of the usual share may only have reported first."""
 CALLS_MIN, FAULTS_MIN = 10, 5
 """Fewer calls are no evidence of a cost, and fewer faults no evidence of a failure."""
 DEVIATIONS = 4.0
@@ -41,8 +41,12 @@ DEVIATIONS = 4.0
 BUSY_LOAD = 0.6
 """From this load on, calls begin to queue."""
 FULL_LOAD = 0.9
-"""A busy server that fails may only be overloaded. It loses no more calls than bring the others to
-this load, or the overload would pass from one server to the next."""
+"""Where a server is overloaded, failing servers lose no more calls than bring the others to this
+load. Otherwise, the overload would pass from one server to the next."""
+SATURATED_LOAD = 0.98
+"""From this load on, the load no longer shows how much is asked of a server."""
+SETTLE_S = 4.0
+"""How long a new weight takes to show in the loads."""
 CALM_LOAD, IDLE_LOAD, CALM_S = 0.4, 0.1, 15.0
 """A weight returns once, for CALM_S, the configured weights would have caused less than CALM_LOAD,
 or the present load has been below IDLE_LOAD, where a server's background work distorts its cost."""
@@ -50,8 +54,10 @@ TRANSIT_S = 0.5
 """About how long a report takes to reach the leader through another center."""
 PASSED_ON_S, RECOVERED_S, EXCUSED_S = 12.0, 30.0, 600.0
 """If a server recovers within RECOVERED_S of losing keys, and another one has got its trouble
-within PASSED_ON_S, the keys are the cause. The first server then keeps its weight for EXCUSED_S,
-unless all of its calls fail."""
+within PASSED_ON_S, the keys are the cause. If the trouble also comes back with the keys, the first
+server keeps its weight for EXCUSED_S."""
+EXCUSED_SHARE_MAX = 0.8
+"""A server that fails more of its calls is never excused."""
 
 
 @dataclass(slots=True)
@@ -64,7 +70,7 @@ class Factor:
         differs: the measure differs from that of the other servers.
         noticed_s: when it last began to differ.
         lowered_s: when `value` last fell, to less than 1.
-        excused_until_s: see EXCUSED_S.
+        excused_s: when its present excuse began; see EXCUSED_S.
     """
 
     value: float = 1.0
@@ -72,7 +78,19 @@ class Factor:
     differs: bool = False
     noticed_s: float = -math.inf
     lowered_s: float = -math.inf
-    excused_until_s: float = -math.inf
+    excused_s: float | None = None
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether only a new difference can change the factor."""
+        return self.value == 1.0 and not self.differs and self.excused_s is None
+
+    def keeps_excuse(self, has_trouble: bool, now_s: float) -> bool:
+        """Return whether the server is excused; end an excuse that is old or no longer needed."""
+        longest_s = EXCUSED_S if has_trouble else PASSED_ON_S
+        if self.excused_s is not None and now_s - self.excused_s > longest_s:
+            self.excused_s = None
+        return self.excused_s is not None
 
     def notice(self, now_s: float) -> None:
         """Note that the measure differs."""
@@ -91,6 +109,9 @@ class Rating:
         speed: the factor for the cost of its calls.
         health: the factor for its faults, at most 1.
         needed_s: when `speed` last protected a server from a high load.
+        balanced_s: when `speed` last did not move too many calls, or was corrected for doing so.
+        assumed_s: when `speed` was set without a measurement.
+        spares_others: `health` is limited by the room that the others have; see FULL_LOAD.
     """
 
     configured: float
@@ -98,6 +119,9 @@ class Rating:
     speed: Factor = field(default_factory=Factor)
     health: Factor = field(default_factory=Factor)
     needed_s: float = -math.inf
+    balanced_s: float = -math.inf
+    assumed_s: float = -math.inf
+    spares_others: bool = False
 
     @property
     def factor(self) -> float:
@@ -116,6 +140,8 @@ class Rating:
         """Use a factor that was not measured here, until reports or a calm time correct it."""
         self.speed = Factor(_limited(factor), reason)
         self.needed_s = now_s
+        if factor != 1.0:
+            self.assumed_s = now_s
 
     def has_lasted(self, factor: Factor, now_s: float) -> bool:
         """Return whether the other servers have had the time to report the same difference."""
@@ -125,13 +151,13 @@ class Rating:
 
 def rate_group(group: Sequence[Rating], now_s: float) -> None:
     """Update the factors of servers that can take over each other's calls; once in each round."""
-    if any(each.evidence.faults >= FAULTS_MIN or each.health.differs for each in group):
+    if any(each.evidence.faults >= FAULTS_MIN or not each.health.is_at_rest for each in group):
         before = [each.health.value for each in group]
         faults = _GroupFaults(group)
         for server in group:
             _rate_health(server, faults, now_s)
         _excuse([each.health for each in group], before, now_s)
-    if any(each.evidence.load >= CALM_LOAD or each.speed.value != 1.0 for each in group):
+    if any(each.evidence.load >= BUSY_LOAD or not each.speed.is_at_rest for each in group):
         before = [each.speed.value for each in group]
         costs = _GroupCosts(group)
         for server in group:
@@ -154,7 +180,7 @@ def _excuse(factors: Sequence[Factor], before: Sequence[float], now_s: float) ->
     for factor in recovered:
         next_s = onsets_s[bisect(onsets_s, max(factor.lowered_s, factor.noticed_s))]
         if next_s - factor.lowered_s <= PASSED_ON_S:
-            factor.excused_until_s = now_s + EXCUSED_S
+            factor.excused_s = now_s
 
 
 # Faults -------------------------------------------------------------------------------------------
@@ -165,15 +191,18 @@ class _GroupFaults:
 
     Attributes:
         bearable: the factor for all failing servers at which the others reach FULL_LOAD, up to 1.
+        overloaded: a server that has its whole weight is full and fails calls.
     """
 
     def __init__(self, group: Sequence[Rating]) -> None:
         called = [each.evidence for each in group if each.evidence.calls >= 1.0]
         self._calls = math.fsum(each.calls for each in called)
         self._faults = math.fsum(each.faults for each in called)
-        self._fault_share = median_low([each.faults / each.calls for each in called] or [0.0])
-        self._error_share = median_low([each.errors / each.calls for each in called] or [0.0])
+        self._fault_share = _lower_quartile([each.fault_share for each in called])
+        self._error_share = _lower_quartile([each.errors / each.calls for each in called])
         self.bearable = self._bearable(group)
+        trusted = (each.evidence for each in group if each.health.value == 1.0)
+        self.overloaded = any(each.load >= FULL_LOAD and each.last.faults for each in trusted)
 
     def _bearable(self, group: Sequence[Rating]) -> float:
         capacity = sound_weight = failing_weight = 0.0
@@ -190,13 +219,13 @@ class _GroupFaults:
         """Return the factor that a server's faults call for, whether or not they are chance."""
         share = own.fault_share
         usual = self.usual_share(own)
-        # The share of the calls that fail here and would succeed at the median server.
+        # The share of the calls that fail here and would succeed at a healthy server.
         excess = (share - usual) / (1.0 - usual) if share > usual else 0.0
         health = (1.0 - excess) / (1.0 - excess + FAULT_PENALTY * excess)
         return 1.0 if health * DEAD_BAND > 1.0 else _limited(health)
 
     def usual_share(self, own: Evidence) -> float:
-        """Return the share of the median server's calls that `own` would count as faults."""
+        """Return the share of a healthy server's calls that `own` would count as faults."""
         return self._fault_share if own.reports_faults else self._error_share
 
     def stands_out(self, own: Evidence) -> bool:
@@ -212,37 +241,54 @@ class _GroupFaults:
         return 2 * difference > DEVIATIONS * math.sqrt(1 / own.calls + 1 / other_calls)
 
 
+def _lower_quartile(shares: list[float]) -> float:
+    """Return the share of a healthy server, even if most servers fail."""
+    return sorted(shares)[(len(shares) - 1) // 4] if shares else 0.0
+
+
 def _arcsine(share: float) -> float:
     return math.asin(math.sqrt(min(1.0, share)))
 
 
-def _rate_health(server: Rating, group: _GroupFaults, now_s: float) -> None:
+def _wanted_health(server: Rating, group: _GroupFaults, now_s: float) -> float:
     own = server.evidence
     wanted = group.health_of(own)
-    if own.load >= BUSY_LOAD:
-        wanted = max(wanted, group.bearable)
-    excused = now_s < server.health.excused_until_s and own.last.successes > 0
-    if excused or wanted * DEAD_BAND > 1.0:
-        wanted = 1.0
+    if server.health.keeps_excuse(wanted < 1.0, now_s) and own.fault_share <= EXCUSED_SHARE_MAX:
+        return 1.0
+    # Full servers alone are no overload: callers that wait for each reply always keep them full.
+    is_overload = own.load >= BUSY_LOAD or group.overloaded or server.spares_others
+    server.spares_others = is_overload and group.bearable > wanted
+    if server.spares_others:
+        return 1.0 if group.bearable * DEAD_BAND > 1.0 else group.bearable
+    return wanted
+
+
+def _rate_health(server: Rating, group: _GroupFaults, now_s: float) -> None:
+    own, health = server.evidence, server.health
+    wanted = _wanted_health(server, group, now_s)
     if wanted < 1.0 and group.stands_out(own):
-        server.health.notice(now_s)
-        still_fails = own.last.errors > 0 and server.has_lasted(server.health, now_s)
-        if still_fails and wanted * STEP_MIN < server.health.value:
-            server.health.value = wanted
-    elif server.health.value == 1.0:
-        server.health.differs = False
-    if server.health.value == 1.0:
+        health.notice(now_s)
+        still_fails = own.last.errors > 0 and server.has_lasted(health, now_s)
+        if still_fails and wanted * STEP_MIN < health.value:
+            health.value = wanted
+    elif health.value == 1.0:
+        health.differs = False
+    if health.value == 1.0:
         return
-    server.health.reason = (
-        f"fails {own.fault_share:.0%} of its calls,"
-        f" and the median server {group.usual_share(own):.0%}"
-    )
-    if wanted == 1.0:
-        server.health.reason = "its weight is returning after failed calls"
-    if wanted >= min(1.0, server.health.value * RETURN_STEP):
-        server.health.value = min(1.0, server.health.value * RETURN_STEP)
-    if own.last.errors > own.last.successes:
+    health.reason = "its weight is returning after failed calls"
+    if wanted < 1.0:
+        health.reason = (
+            f"has failed {own.fault_share:.0%} of its recent calls,"
+            f" and healthy servers {group.usual_share(own):.0%}"
+        )
+    if own.last.errors >= own.last.successes or health.value == FACTOR_MIN:
         own.forget_cost()  # the load of hanging calls would delay the return after a recovery
+    # The few calls of a small weight give a rough share of faults, so only a large rise counts.
+    rise_min = STEP_MIN if server.spares_others else RETURN_STEP
+    if wanted >= min(1.0, health.value * rise_min):
+        health.value = _returned(health.value, wanted)
+        if own.last.faults:
+            health.lowered_s = -math.inf  # it has not recovered, so its keys were not the cause
 
 
 # Costs --------------------------------------------------------------------------------------------
@@ -257,6 +303,7 @@ class _GroupCosts:
     Attributes:
         median: the server with the median cost; None if fewer than two costs are known.
         mean_factor: the group's weight, as a multiple of its configured weight.
+        others: how many servers a cost is compared with.
     """
 
     def __init__(self, group: Sequence[Rating]) -> None:
@@ -265,7 +312,7 @@ class _GroupCosts:
         weight = math.fsum(each.configured * each.factor for each in group)
         self.mean_factor = weight / math.fsum(each.configured for each in group)
         self._variance = median_low([each.evidence.variance for each in measured] or [1.0])
-        self._others = len(measured) - 1
+        self.others = len(measured) - 1
 
     def speed_of(self, server: Rating, median: Rating) -> float:
         """Return the median cost divided by the server's.
@@ -279,12 +326,12 @@ class _GroupCosts:
 
     def chance(self, server: Rating, median: Rating) -> float:
         """Return the factor by which `speed_of` may differ from 1 for equal servers."""
-        variance = 1 / server.evidence.ended + 1 / (median.evidence.ended * self._others)
+        variance = 1 / server.evidence.ended + 1 / (median.evidence.ended * self.others)
         return math.exp(min(10.0, DEVIATIONS * math.sqrt(self._variance * variance)))
 
 
 def _is_measured(server: Rating) -> bool:
-    return server.evidence.successes >= CALLS_MIN and server.evidence.work_s > 1e-9
+    return server.evidence.successes >= CALLS_MIN and server.evidence.work_s > WORK_MIN_S
 
 
 def _cost(server: Rating) -> float:
@@ -296,49 +343,84 @@ def _success_share(server: Rating) -> float:
 
 
 def _rate_speed(server: Rating, group: _GroupCosts, now_s: float) -> None:
-    median = group.median
-    if median is not None and _is_measured(server) and now_s >= server.speed.excused_until_s:
-        _follow_cost(server, median, group, now_s)
-    if (
-        server.speed.value != 1.0
-        and now_s - server.needed_s >= CALM_S
-        and server.health.value == 1.0
-    ):
-        server.speed.value = _returned(server.speed.value, 1.0)
-        server.speed.reason = "the load is low, so its weight is returning"
-
-
-def _follow_cost(server: Rating, median: Rating, group: _GroupCosts, now_s: float) -> None:
-    speed = group.speed_of(server, median)
-    chance = group.chance(server, median)
-    wanted = _limited(speed)
-    # Calls move away from a slow server for its own sake, and to a fast one for the others' sake.
-    relieved = server if wanted < 1.0 else median
-    load = relieved.evidence.load
-    if _ratio(speed, 1.0) < STEP_MIN or (wanted - 1.0) * (server.speed.value - 1.0) < 0.0:
-        wanted = 1.0
-    elif load >= IDLE_LOAD and load * group.mean_factor / relieved.factor >= CALM_LOAD:
-        server.needed_s = now_s
-    # A server of an earlier version may be fast because it fails.
-    is_credible = wanted < 1.0 or server.evidence.reports_faults
-    if is_credible and load >= BUSY_LOAD and _ratio(speed, 1.0) > max(DEAD_BAND, chance):
-        server.speed.notice(now_s)
+    factor, median = server.speed, group.median
+    if now_s - server.assumed_s < SETTLE_S:  # the cause may be faults, which take time to confirm
+        return
+    if median is not None and _is_measured(server):
+        speed = group.speed_of(server, median)
+        excused = factor.keeps_excuse(speed * DEAD_BAND < 1.0, now_s)
+        _follow_cost(server, median, 1.0 if excused else speed, group, now_s)
     else:
-        server.speed.differs = False
-    step = _ratio(wanted, server.speed.value)
-    if _ratio(wanted, 1.0) > _ratio(server.speed.value, 1.0):
-        if step > STEP_MIN and server.has_lasted(server.speed, now_s):
-            server.speed.value = wanted
-    elif wanted == 1.0 or step > max(STEP_MIN, math.sqrt(chance)):
-        server.speed.value = _returned(server.speed.value, wanted)
-    if server.speed.value != 1.0:
-        cost = median.configured / server.configured / speed
-        server.speed.reason = f"a call causes {cost:.2g} times the load of the median server's"
+        factor.differs = False
+        factor.keeps_excuse(False, now_s)
+    is_calm = now_s - server.needed_s >= CALM_S and server.health.value == 1.0
+    if is_calm and factor.value != 1.0:
+        factor.value = _returned(factor.value, 1.0)
+        factor.reason = "the load is low, so its weight is returning"
 
 
-def _returned(factor: float, wanted: float) -> float:
+def _follow_cost(
+    server: Rating, median: Rating, speed: float, group: _GroupCosts, now_s: float
+) -> None:
+    factor = server.speed
+    wanted = _limited(speed)
+    if _ratio(speed, 1.0) < STEP_MIN or (wanted - 1.0) * (factor.value - 1.0) < 0.0:
+        factor.differs = False
+        factor.value = _returned(factor.value, 1.0)
+        return
+    # Calls move away from a slow server for its own sake, and to a fast one for the others' sake.
+    giver, taker = (server, median) if wanted < 1.0 else (median, server)
+    load = giver.evidence.load
+    if load >= IDLE_LOAD and load * group.mean_factor / giver.factor >= CALM_LOAD:
+        server.needed_s = now_s
+    if factor.value == 1.0 or load * STEP_MIN >= taker.evidence.load:
+        server.balanced_s = now_s
+    chance = group.chance(server, median)
+    threshold = max(DEAD_BAND, chance)
+    # A server of an earlier version may be fast because it fails.
+    is_credible = taker.evidence.reports_faults or (taker is median and group.others > 1)
+    is_busier = _is_busier(giver, taker, threshold if factor.value == 1.0 else DEAD_BAND)
+    if is_credible and is_busier and _ratio(speed, 1.0) > threshold:
+        factor.notice(now_s)
+    else:
+        factor.differs = False
+    step = _ratio(wanted, factor.value)
+    goes_further = _ratio(wanted, 1.0) > _ratio(factor.value, 1.0)
+    if goes_further and step > STEP_MIN and server.has_lasted(factor, now_s):
+        evens_loads = factor.value * median.evidence.load / max(server.evidence.load, 0.001)
+        factor.value = sorted((factor.value, wanted, evens_loads))[1]
+    elif not goes_further and step > max(STEP_MIN, math.sqrt(chance)):
+        factor.value = _returned(factor.value, wanted)
+    elif now_s - server.balanced_s >= SETTLE_S and server.health.value == 1.0:
+        # The cost has misled, as it does for a server with much load beside its calls.
+        factor.value = _returned(factor.value, 1.0, DEAD_BAND)
+        server.balanced_s = now_s
+    if factor.value != 1.0:
+        factor.reason = _cost_reason(server, median, speed)
+
+
+def _is_busier(giver: Rating, taker: Rating, factor: float) -> bool:
+    """Return whether the loads confirm a difference in cost.
+
+    Many cheap calls, such as those of a popular key, lower a server's cost but give it no room.
+    """
+    load, other = giver.evidence.load, taker.evidence.load
+    if load >= SATURATED_LOAD and other < FULL_LOAD:
+        return True
+    return load >= BUSY_LOAD and load > factor * other
+
+
+def _cost_reason(server: Rating, median: Rating, speed: float) -> str:
+    configured = server.configured / median.configured
+    text = f"a call causes {1 / speed / configured:.2f} times the load of the median server's"
+    if configured != 1.0:
+        text += f", and it is configured with {configured:.2f} times that server's weight"
+    return text
+
+
+def _returned(factor: float, wanted: float, step: float = RETURN_STEP) -> float:
     """Return a factor after one step towards `wanted`."""
-    return min(factor * RETURN_STEP, max(factor / RETURN_STEP, wanted))
+    return min(factor * step, max(factor / step, wanted))
 
 
 def _ratio(one: float, other: float) -> float:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from libevrpc.cluster.usage import Usage
 
-__all__ = ["Evidence"]
+__all__ = ["WORK_MIN_S", "Evidence"]
 
 
 class _Memory(NamedTuple):
@@ -38,6 +38,11 @@ REPEATED_SPANS = 3
 MISSING_FAULTS = 5
 """A server has recovered once this many of the faults that were to be expected have not come.
 Without a recovery, that happens once in 150 faults."""
+SILENCE_S = 60.0
+"""Faults are also forgotten after this time without one. A shorter silence may only mean that
+clients avoid the server."""
+WORK_MIN_S = 1e-9
+"""Less work is no measure of a cost."""
 VARIANCE_WEIGHT = 1 / 16
 """Weight of the newest report in `Evidence.variance`."""
 VARIANCE_STEP_MAX = 16
@@ -58,6 +63,7 @@ class Evidence:
         calls, errors, faults: the sums of `Usage` over FAULT_MEMORY. All errors of a server of an
             earlier version count as faults.
         calls_to_recover: after this many more calls without a fault, the faults are forgotten.
+        fault_s: when the last report with a fault was added.
     """
 
     last: Usage = NO_USAGE
@@ -72,6 +78,7 @@ class Evidence:
     errors: float = 0.0
     faults: float = 0.0
     calls_to_recover: float = 0.0
+    fault_s: float = -math.inf
 
     def add(self, usage: Usage | None, now_s: float) -> None:
         """Add the server's newest report, unless it was added before; None if there is none."""
@@ -91,7 +98,7 @@ class Evidence:
     def _add_cost(self, usage: Usage, elapsed_s: float) -> None:
         ended = usage.successes + usage.errors
         work_s = usage.load * usage.span_s
-        if self.work_s > 0.0 and self.ended >= 1.0:
+        if self.work_s > WORK_MIN_S and self.ended >= 1.0:
             # The work of this report would have paid for `expected` calls of the usual cost.
             expected = work_s * self.ended / self.work_s
             variance = (expected - ended) ** 2 / max(1.0, min(expected, ended))
@@ -112,10 +119,11 @@ class Evidence:
         self.errors = self.errors * kept + usage.errors
         self.faults = self.faults * kept + faults
         if faults:
+            self.fault_s = self.last_s
             self.calls_to_recover = MISSING_FAULTS * self.calls / self.faults
         else:
             self.calls_to_recover -= ended
-            if self.calls_to_recover <= 0.0:
+            if self.calls_to_recover <= 0.0 or self.last_s - self.fault_s >= SILENCE_S:
                 self.faults = 0.0
 
     def forget_cost(self) -> None:
@@ -124,8 +132,8 @@ class Evidence:
 
     @property
     def fault_share(self) -> float:
-        """The share of the calls that were faults; 0 once they have faded to less than one."""
-        return self.faults / self.calls if self.faults >= 1.0 else 0.0
+        """The share of the calls that were faults."""
+        return self.faults / self.calls if self.faults else 0.0
 
     @property
     def reports_faults(self) -> bool:

@@ -16,8 +16,12 @@ from center.traffic.scenarios import SCENARIOS, Routing
 POLICIES = "defaults", "baseline", "ideal"
 COLLECT_AFTER = 200_000
 """Allocations between two garbage collections: the calls of a run are many lasting objects."""
+EPILOG = (
+    '"keys moved" adds up the virtual nodes that the leader has moved, also if no call has a key.\n'
+    "\nscenarios:\n" + "\n".join(f"  {name:14}{each.title}" for name, each in SCENARIOS.items())
+)
 HEADER = (
-    f"{'':36}{'failed calls, %':>27}{'p99 of the others, ms':>27}\n"
+    f"{'':36}{'failed calls, %':>27}{'p99 of successes, ms':>27}\n"
     f"{'scenario':12} servers clients routing{' defaults baseline    ideal' * 2}  keys moved"
 )
 
@@ -29,12 +33,17 @@ def _count(text: str) -> int:
 
 
 def _arguments(words: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser("python -m center.traffic", description=__doc__)
+    parser = argparse.ArgumentParser(
+        "python -m center.traffic",
+        description=__doc__,
+        epilog=EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     add = parser.add_argument
     add("--seeds", type=_count, default=10, help="runs to pool for each line (default: 10)")
     add("--first-seed", type=int, default=0, help="default: 0")
     add("--scenarios", nargs="+", choices=SCENARIOS, default=list(SCENARIOS), metavar="NAME",
-        help=f"default: {' '.join(SCENARIOS)}")  # fmt: skip
+        help="default: all")  # fmt: skip
     add("--servers", nargs="+", type=_count, default=SERVERS, help="default: 2 4 100")
     add("--clients", nargs="+", type=_count, default=CLIENTS, help="default: 1 50")
     add("--routings", nargs="+", type=Routing, choices=list(Routing), default=list(Routing),

@@ -58,7 +58,8 @@ class Scenario:
         call_s: the mean time of a call; 0 stands for CALL_S or CALL_S_OF_MANY.
         spread: the sigma of the log-normal distribution of those times.
         patience: the time-out, as a multiple of that mean.
-        hot_load: the load of one server that further calls with HOT_KEY amount to.
+        hot_load: further calls with HOT_KEY, as a multiple of the calls that fill one server.
+        hot_cost: the time of such a call, relative to an ordinary one.
         bad_status: those calls come from one client, and fail with this status on any server.
         zones: half of the servers are in a zone that four of five clients prefer.
         bursts: calls arrive only for BURST_S of each BURST_PERIOD_S.
@@ -73,8 +74,9 @@ class Scenario:
     workers: int = 8
     call_s: float = 0.0
     spread: float = 0.5
-    patience: float = 10.0
+    patience: float = 30.0
     hot_load: float = 0.0
+    hot_cost: float = 1.0
     bad_status: StatusCode | None = None
     zones: bool = False
     bursts: bool = False
@@ -84,8 +86,10 @@ class Scenario:
 
 SCENARIOS = {
     "fails": Scenario("A server fails quickly", Trouble(failing=1.0)),
-    "slow": Scenario("A server is three times slower", Trouble(slowness=3.0), load=0.4),
-    "hangs": Scenario("A server hangs", Trouble(hangs=True)),
+    "slow": Scenario(
+        "A server is three times slower", Trouble(slowness=3.0), load=0.4, patience=10.0
+    ),
+    "hangs": Scenario("A server hangs", Trouble(hangs=True), patience=10.0),
     "recovers": Scenario(
         "A server recovers", Trouble(end_s=15.0, failing=1.0, status=StatusCode.UNAVAILABLE)
     ),
@@ -105,6 +109,7 @@ SCENARIOS = {
     ),
     "zones": Scenario("Zones", zones=True, load=0.35),
     "hot-key": Scenario("A hot key", hot_load=0.5),
+    "cached-key": Scenario("A hot key with cheap calls", load=0.6, hot_load=1.5, hot_cost=0.02),
     "bursts": Scenario("Bursts and idleness", bursts=True, load=0.8),
     "canary": Scenario("A canary", Trouble(servers=0.0, start_s=0.0, slowness=1.5), canary=True),
     "restart": Scenario("A rolling restart", restarts=True, duration_s=40.0, load=0.45),
@@ -115,7 +120,6 @@ SCENARIOS = {
         workers=1,
         call_s=1.0,
         spread=1.0,
-        patience=30.0,
     ),
 }
 
@@ -167,7 +171,7 @@ def calls_of(scenario: Scenario, servers: int, seed: int) -> list[Call]:
         key = b"%s %d" % (HOT_KEY, seed) if is_hot else b"user %d" % (random() * KEYS)
         bad_status = scenario.bad_status if is_hot else None
         caller = random() if bad_status is None else 0.0
-        work_s = rng.lognormvariate(mu, scenario.spread)
+        work_s = rng.lognormvariate(mu, scenario.spread) * (scenario.hot_cost if is_hot else 1.0)
         deadline_s = at_s + scenario.patience * call_s
         calls.append(Call(at_s, deadline_s, work_s, key, caller, random(), random(), bad_status))
     return calls

@@ -38,12 +38,12 @@ def ratio(row: Row, measure: str) -> float | None:
 def table(scenarios: dict[str, list[Row]]) -> str:
     """Return a line of Markdown for each scenario."""
     lines = [
-        "| Scenario | Failed calls, % | Worst ratio | p99, ms | Worst ratio |",
-        "| --- | ---: | ---: | ---: | ---: |",
+        "| Scenario | Load | Failed calls, % | Worst ratio | p99, ms | Worst ratio |",
+        "| --- | ---: | ---: | ---: | ---: | ---: |",
     ]
     for title, rows in scenarios.items():
         shown = next((row for row in rows if SHOWN.items() <= row.items()), rows[0])
-        cells = [title]
+        cells = [title, f"{SCENARIOS[shown['scenario']].load:.0%}"]
         for measure, scale, digits in (("failed", 100 / shown["calls"], 1), ("p99_s", 1000, 0)):
             ratios = [each for row in rows if (each := ratio(row, measure)) is not None]
             cells.append(" / ".join(f"{n * scale:,.{digits}f}" for n in shown[measure].values()))

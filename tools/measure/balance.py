@@ -27,12 +27,11 @@ from pathlib import Path
 from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
-sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "samples" / "echo"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the samples
 
-import echo_pb2
 from launch.centers import CenterCluster, ask
 from launch.process import Process, wait_until
-from launch.xds.clients import bootstrap
+from launch.xds.clients import bootstrap, echo_pb2
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.cluster.clustermap import ClusterMap
@@ -50,7 +49,7 @@ def serve(target: str, name: str, fixed: bool) -> None:
     """Run a server whose trouble is the last line of its standard input."""
     trouble = ""
 
-    def echo(request: echo_pb2.EchoRequest) -> echo_pb2.EchoResponse:
+    def echo(request: object) -> object:
         if trouble == "fails":
             raise RpcError(StatusCode.INTERNAL, "no database")
         while trouble == "hangs":
@@ -132,7 +131,9 @@ def _caller(stack: ExitStack, centers: CenterCluster, routing: str) -> Callable[
 
     options = [("grpc.enable_http_proxy", 0)]
     channel = stack.enter_context(grpc.insecure_channel(f"xds:///{ECHO.full_name}", options))
-    method = channel.unary_unary(f"/{ECHO.full_name}/Echo", None, echo_pb2.EchoResponse.FromString)
+    method: Any = channel.unary_unary(
+        f"/{ECHO.full_name}/Echo", None, echo_pb2.EchoResponse.FromString
+    )
     return partial(method.future, b"", timeout=TIMEOUT_S)
 
 

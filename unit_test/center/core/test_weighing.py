@@ -22,6 +22,8 @@ class Machine:
     failing: float = 0.0
     mistakes: float = 0.0
     extra_calls: float = 0.0
+    free_calls: float = 0.0
+    background: float = 0.0
     hangs: bool = False
     old: bool = False
     weight: float = 1.0
@@ -36,7 +38,8 @@ class Machine:
         errors = calls * (self.failing + self.mistakes)
         served = min(calls - errors, self.capacity)
         faults = None if self.old else calls * self.failing
-        return Usage(span_s, max(0.005, served / self.capacity), served, errors, faults)
+        load = min(1.0, max(0.005, self.background + served / self.capacity))
+        return Usage(span_s, load, served + self.free_calls, errors, faults)
 
 
 class Service:
@@ -107,7 +110,9 @@ def test_a_failing_server_keeps_a_probe_and_gets_its_own_keys_back(count, troubl
     assert service.run(5) == about(0.1, *[1] * (count - 1))
     assert service.owners().count("a") / len(home) < 0.2 / count
     assert service.run(100)[0] < 0.12
-    assert service.planner.reasons == {"a": "fails 100% of its calls, and the median server 0%"}
+    assert service.planner.reasons == {
+        "a": "has failed 100% of its recent calls, and healthy servers 0%"
+    }
     assert {old for old, new in zip(home, service.owners(), strict=True) if old != new} == {"a"}
     service.machines["a"] = Machine()
     assert service.run(10) == [1] * count
@@ -129,6 +134,8 @@ def test_faults_count_as_load(failing, weight):
         Service(700, a=Machine(mistakes=0.9)),
         Service(**{name: Machine(mistakes=0.5, old=name == "a") for name in "abcd"}),
         Service(a=Machine(extra_calls=95)),
+        Service(560, a=Machine(free_calls=1000)),
+        Service(260, 2, a=Machine(capacity=9000, old=True)),
         Service(100, a=Machine(capacity=66)),
         Service(640, a=Machine(capacity=165)),
         Service(900, a=Machine(capacity=400, weight=2)),
@@ -146,6 +153,8 @@ def test_faults_count_as_load(failing, weight):
         "mistakes of callers",
         "an old server with the usual errors",
         "a hot key",
+        "a hot key with cheap calls",
+        "an old server of two that seems fast",
         "slow but not busy",
         "within the dead band",
         "a faster machine that is configured so",
@@ -195,13 +204,57 @@ def test_faults_that_follow_a_key_stop_moving_keys_but_a_broken_server_is_still_
     assert min(service.run(5)) == 0.1
 
 
+@pytest.mark.parametrize("trouble", [{"failing": 0.5}, {"capacity": 66}])
+def test_two_outages_in_a_row_excuse_no_later_one(trouble):
+    service = Service(1000, 10)
+    for troubled, seconds in (("", 5), ("a", 7), ("ab", 10), ("", 60), ("a", 15)):
+        service.machines |= {n: Machine(**trouble) if n in troubled else Machine() for n in "ab"}
+        weights = service.run(seconds)
+    assert weights[0] < 0.5
+
+
+def test_an_outage_of_all_servers_does_not_excuse_one_that_failed_before():
+    service = Service()
+    for failing, seconds in (("a", 8), ("ab", 2), ("abc", 2), ("abcd", 10), ("a", 10)):
+        for name, machine in service.machines.items():
+            machine.failing = 0.7 * (name in failing)
+        weights = service.run(seconds)
+    assert weights == about(0.1, 1, 1, 1)
+
+
+def test_a_failing_majority_loses_its_weight_until_the_service_has_been_idle_for_a_minute():
+    service = Service(150, 3, a=Machine(failing=1), b=Machine(failing=1))
+    assert service.run(10) == [0.1, 0.1, 1]
+    service.calls = 0
+    assert (service.run(55), service.run(10)) == ([0.1, 0.1, 1], [1, 1, 1])
+
+
+def test_an_election_returns_no_key_to_a_failing_server():
+    service = Service(a=Machine(failing=0.2))
+    before = service.run(30)
+    service.elect()
+    assert max(service.run(1)[0] for _ in range(20)) < 1.1 * before[0]
+
+
+def test_no_valid_report_stops_the_planner():
+    service, rng = Service(), Random(1)
+    for _ in range(3000):
+        service.now_s += rng.choice((0, 1, 1, 1, 1e4))
+        successes, errors = rng.choices((0, 1e-30, 1, 100, 1e9), k=2)
+        span_s, load = rng.choice((0.001, 1, 600)), rng.choice((0, 1e-200, 0.5, 1))
+        faults = rng.choice((None, 0, errors))
+        service.usage[rng.choice("abcd")] = Usage(span_s, load, successes, errors, faults)
+        service.plan()
+        assert all(0.1 <= each <= 10 for each in service.run(0))
+
+
 # -- costs ----------------------------------------------------------------------------
 
 
 def test_a_busy_slow_server_gets_what_it_can_serve_and_then_keys_rest():
     service = Service(a=Machine(capacity=66))
-    assert service.run(5) == about(0.33, 1, 1, 1)
-    assert "3 times the load" in service.planner.reasons["a"]
+    assert service.run(8) == about(0.33, 1, 1, 1)
+    assert "3.03 times the load" in service.planner.reasons["a"]
     service.moved = 0
     service.run(100)
     service.elect()
@@ -225,11 +278,19 @@ def test_an_idle_service_returns_to_its_weights_and_keys(calls):
     assert (service.run(40), service.owners()) == ([1, 2, 1, 1], home)
 
 
-def test_a_slow_server_that_recovers_gets_its_weight_back():
-    service = Service(a=Machine(capacity=66))
-    service.run(20)
+def test_a_busy_server_loses_a_configured_weight_that_it_cannot_serve():
+    service = Service(a=Machine(weight=3))
+    assert service.run(10) == about(1, 1, 1, 1)
+    assert "configured with 3.00 times" in service.planner.reasons["a"]
+
+
+@pytest.mark.parametrize(("calls", "background"), [(400, 0), (200, 0.3)])
+def test_a_slow_server_that_recovers_gets_its_weight_back(calls, background):
+    service = Service(calls, **{name: Machine(background=background) for name in "abcd"})
+    service["a"].capacity = 66
+    assert service.run(20)[0] < 0.5
     service["a"].capacity = 200
-    assert service.run(20) == [1] * 4
+    assert service.run(30) == [1] * 4
 
 
 def test_servers_are_compared_within_their_rarest_shared_service():

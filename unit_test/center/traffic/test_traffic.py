@@ -50,6 +50,12 @@ def test_nor_are_they_with_a_hundred_servers(name):
     assert worse(name, 100, clients=[50]) == []
 
 
+def test_a_failing_server_keeps_the_calls_that_would_overload_the_other():
+    scenario = replace(SCENARIOS["fails"], load=0.7, patience=10, duration_s=120)
+    [result] = compare(scenario, 2, range(3), [1], [Routing.XDS])
+    assert result.defaults.failed < result.baseline.failed
+
+
 # -- the rules of 0.2.0 ---------------------------------------------------------------
 
 
@@ -121,7 +127,7 @@ def test_weights_that_follow_the_load_chase_a_hot_key(monkeypatch):
 def test_a_failing_server_is_avoided_after_10_s_and_back_within_30(
     trouble, clients, servers, routing, limit
 ):
-    scenario = Scenario("", replace(trouble, end_s=75), duration_s=115)
+    scenario = Scenario("", replace(trouble, end_s=75), duration_s=115, patience=10)
     cluster, played = play(scenario, servers, clients, Routing(routing))
     during = tally(played, 15, 45)
     assert during.failed <= limit * during.calls
@@ -140,6 +146,7 @@ def test_beside_a_slow_server_the_keyed_p99_is_half_of_that_with_fixed_weights()
     [
         Scenario("nearly idle", load=0.01),
         Scenario("busy", load=0.85, call_s=0.3),
+        SCENARIOS["cached-key"],
         *(SCENARIOS[name] for name in ("hot-key", "zones", "bursts", "long-calls", "bad-requests")),
     ],
     ids=lambda scenario: scenario.title,
