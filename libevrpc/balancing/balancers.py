@@ -123,15 +123,15 @@ class LarsBalancer(Balancer):
         """Return the next idle endpoint, or an overloaded one as a probe."""
         self._queues.expire(now_s)
         if ready is not self._ready:  # a retry, which is no time for a probe
-            idle = self._idle_of(_sample(ready, self.rng))
+            idle = self.__idle_of(_sample(ready, self.rng))
             if not idle and len(self._queues.overloaded) < len(self._by_address):
-                idle = self._idle_of(ready)  # the few idle ones are worth a search
+                idle = self.__idle_of(ready)  # the few idle ones are worth a search
             return super().choose(idle or ready, now_s)
         find = self._by_address.get
         state = find(self.suggestion(now_s)) or find(self._queues.choose() or "")
         return state or super().choose(ready, now_s)
 
-    def _idle_of(self, states: Sequence[EndpointState]) -> list[EndpointState]:
+    def __idle_of(self, states: Sequence[EndpointState]) -> list[EndpointState]:
         """Return the endpoints that are not overloaded."""
         return [state for state in states if not self._queues.is_overloaded(state.address)]
 

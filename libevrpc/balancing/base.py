@@ -25,7 +25,7 @@ from libevrpc.balancing.keys import EvenOrder, SlotOrder
 from libevrpc.balancing.outliers import FAILED, Outliers
 from libevrpc.balancing.pool import Pool
 from libevrpc.balancing.slots import SlotTable
-from libevrpc.balancing.state import EndpointState
+from libevrpc.balancing.state import ERROR_WEIGHT, STALE_S, EndpointState
 from libevrpc.errors import StatusCode, UsageError
 
 MEAN_WEIGHT = 1 / 64
@@ -64,6 +64,7 @@ class Balancer:
     # on_error: receives an exception from `refreshed`. If None, `update` raises the exception.
     # counts_every_call: if False, the client skips the balancer while there is only one endpoint.
     # faults: the statuses that count against the server; the others are about the call.
+    # New private names start with two underscores, so that users' subclasses cannot replace them.
 
     aside_share_max = ASIDE_SHARE_MAX
     counts_every_call = False
@@ -88,21 +89,21 @@ class Balancer:
         self._policy = policy or BreakerPolicy()
         self._set = EndpointSet(())
         self._slots: SlotTable[Endpoint] | None = None
-        self._even_keys = False
+        self.__even_keys = False
         self._states: dict[str, EndpointState] = {}
         self._ready: list[EndpointState] = []
         self._later: list[list[EndpointState]] = []
         self._sharing: list[EndpointState] = []  # drawn by their shares; not in `_ready`
         self._share_sums: list[float] = []
-        self._peers: list[EndpointState] = []  # see PEERS_MAX
+        self.__peers: list[EndpointState] = []  # see PEERS_MAX
         self._aside: list[EndpointState] = []
         self._probe_due_s = NEVER_S
-        self._listed_limits: list[int] = []  # the distinct limits above 0, sorted
-        self._full_count = 0  # how many endpoints are at their limit
+        self.__listed_limits: list[int] = []  # the distinct limits above 0, sorted
+        self.__full_count = 0  # how many endpoints are at their limit
         # These three are built when a call first needs them, and dropped by `_refresh`.
-        self._tier_pools: list[Pool] = []  # of `_ready` and `_later`
-        self._spare_pools: list[Pool] = []  # of the other endpoints that are not set aside
-        self._key_orders: dict[int | None, SlotOrder | EvenOrder] = {}  # by tier; see `_order_of`
+        self.__tier_pools: list[Pool] = []  # of `_ready` and `_later`
+        self.__spare_pools: list[Pool] = []  # of the other endpoints that are not set aside
+        self.__key_orders: dict[int | None, SlotOrder | EvenOrder] = {}  # by tier; see `__order_of`
         self._outliers: Outliers[EndpointState] | None = None
         self._compared: list[EndpointState] = []  # `_ready`, and the outliers that it lacks
 
@@ -144,19 +145,19 @@ class Balancer:
             raise UsageError("the slot table of an EndpointSet names endpoints that it lacks")
         known = self._states
         self._states = {}
-        self._listed_limits = sorted({endpoint.limit for endpoint in endpoints.endpoints} - {0})
+        self.__listed_limits = sorted({endpoint.limit for endpoint in endpoints.endpoints} - {0})
         for endpoint in endpoints.endpoints:
             state = known.get(endpoint.address) or EndpointState(endpoint, self._policy)
             state.update(endpoint, self._weight_of(endpoint))
             if self.prefer_tags:
                 state.tier = self._tier_of(endpoint)
             if len(endpoints.endpoints) == 1 and not (
-                self._listed_limits or self.counts_every_call
+                self.__listed_limits or self.counts_every_call
             ):
                 state.in_flight = 0  # the client does not count calls where there is no choice
             self._states[endpoint.address] = state
-        self._full_count = (
-            sum(state.full for state in self._states.values()) if self._listed_limits else 0
+        self.__full_count = (
+            sum(state.full for state in self._states.values()) if self.__listed_limits else 0
         )
         self._set = endpoints
         self._slots = slots
@@ -180,18 +181,18 @@ class Balancer:
         Returns:
             None if there is no endpoint that is neither excluded nor at its limit.
         """
-        tried = self._states_of(excluded) if excluded else ()
+        tried = self.__states_of(excluded) if excluded else ()
         ready: Sequence[EndpointState] = self._ready
         pool = None
-        if excluded or self._full_count:
-            pool = self._best_pool(tried, len(excluded))
+        if excluded or self.__full_count:
+            pool = self.__best_pool(tried, len(excluded))
             ready = pool.states if pool else ()
         if key is not None:
             state = self._pick_by_key(key, now_s, tried, ready[0].tier if ready else None)
             if state is not None:
                 return state.endpoint
         elif now_s >= self._probe_due_s and self.probe_by_calls:
-            probe = self._due_probe(now_s, self._aside_candidates(tried))
+            probe = self._due_probe(now_s, self.__aside_candidates(tried))
             if probe is not None:
                 return probe.endpoint
         elif self._outliers is not None and now_s >= self._outliers.due_s and not excluded:
@@ -231,15 +232,15 @@ class Balancer:
 
     def spread_keys_evenly(self) -> None:
         """Use `EvenOrder` where no center assigns slots. Call it before `update`. Not for users."""
-        self._even_keys = True
+        self.__even_keys = True
 
     def limit_reached(self) -> str:
         """Return an error text if every endpoint is at its limit, otherwise an empty one.
 
         Not for users.
         """
-        states, limits = self._states, self._listed_limits
-        if not states or self._full_count < len(states):
+        states, limits = self._states, self.__listed_limits
+        if not states or self.__full_count < len(states):
             return ""
         allowed = f"{limits[0]}" if len(limits) == 1 else f"{limits[0]}..{limits[-1]}"
         return (
@@ -253,7 +254,7 @@ class Balancer:
             state.in_flight += 1
             state.calls += 1
             if state.in_flight == state.limit:
-                self._set_free(state, False)
+                self.__set_free(state, False)
 
     def finished(self, endpoint: Endpoint, now_s: float, latency_s: float, ok: bool | None) -> None:
         """Count a started call as ended. Not for users.
@@ -263,19 +264,21 @@ class Balancer:
             now_s: the present.
             latency_s: from start to end; 0: not measured (one-way, or the call waited for a
                 connection). Without an answer it counts only if it is above the endpoint's latency.
-            ok: False where the endpoint is at fault: failed connection, time-out, stopping (2003),
-                over its limit (2004). True for any other answer, an application's error too. None:
-                neither (cancelled, one-way, not sent).
+            ok: the result for the breaker. False: a failed connection, or a status in `faults`.
+                True: a success, or see `finished_as_declined`. None: neither (cancelled, one-way,
+                not sent, a caller's mistake, or a failed handler, which only `compare` counts).
         """
         state = self._states.get(endpoint.address)
         if state is None:
             return
         if state.in_flight:
             if state.in_flight == state.limit:
-                self._set_free(state, True)
+                self.__set_free(state, True)
             state.in_flight -= 1
             if not state.in_flight:
-                self._note_idle(state)
+                self._note_last_call_ended(state)
+        if ok:
+            state.error_share *= 1.0 - ERROR_WEIGHT
         if ok and latency_s > 0.0:
             mean_s = self.mean_s
             self.mean_s = mean_s + (latency_s - mean_s) * MEAN_WEIGHT if mean_s else latency_s
@@ -286,24 +289,27 @@ class Balancer:
             if ok is None:
                 return
             state.failures += 1
+            state.failed_at_s = (*state.failed_at_s[1:], now_s)
         may_open = ok or self._may_set_aside(state)
         if state.breaker.result(ok, now_s, may_open):
             self._refresh()
         elif not state.breaker.closed:
             self._plan_probe()
 
-    def declined(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
+    def finished_as_declined(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
         """Count a started call as answered with an error that is no fault. Not for users.
 
         It shows that the server works. It may show that it is slow, but never that it is fast.
         """
         state = self._states.get(endpoint.address)
-        if state is not None:
-            state.add_wait(latency_s, now_s, self.mean_s)
-            state.add_error()
-            if state.results.probe_s < NEVER_S:  # an outlier may get no other kind of probe
-                self.compare(endpoint, now_s, latency_s)
+        if state is None:
+            return
+        state.add_wait(latency_s, now_s, self.mean_s)
+        self.compare(endpoint, now_s, max(latency_s, self.mean_s))
+        error_share = state.error_share
         self.finished(endpoint, now_s, 0.0, True)
+        state.error_share = error_share  # it was a success only for the breaker
+        state.add_error()
 
     def set_aside(self, endpoint: Endpoint, now_s: float) -> None:
         """Stop using `endpoint` at once: its connection failed, or it is stopping (2003).
@@ -367,10 +373,15 @@ class Balancer:
         """Return whether the calls of an endpoint that fails would fare better elsewhere."""
         if len(self._aside) >= len(self._states) * self.aside_share_max:
             return False
-        rates = (each.breaker.error_rate for each in self._peers if each is not state)
+        since_s = min(state.failed_at_s[0], state.failed_at_s[-1] - STALE_S)
+        rates = (
+            each.breaker.error_rate if each.failed_at_s[-1] >= since_s else 0.0
+            for each in self.__peers
+            if each is not state
+        )
         return state.breaker.error_rate >= ASIDE_FACTOR * min(rates, default=0.0)
 
-    def _note_idle(self, state: EndpointState) -> None:
+    def _note_last_call_ended(self, state: EndpointState) -> None:
         """Note that the last call in flight on an endpoint has ended."""
 
     def _tier_of(self, endpoint: Endpoint) -> int:
@@ -396,13 +407,13 @@ class Balancer:
         ] or self._compared
         if self._outliers is not None:
             self._outliers.update(self._compared)
-        self._peers = [
+        self.__peers = [
             each
             for tier in (self._compared, *self._later)
             for each in tier[:: len(tier) // PEERS_MAX + 1]
         ]
         self._separate_shares()
-        self._tier_pools, self._spare_pools, self._key_orders = [], [], {}
+        self.__tier_pools, self.__spare_pools, self.__key_orders = [], [], {}
         self._aside = [state for state in states if not state.breaker.closed]
         self._plan_probe()
         try:
@@ -445,32 +456,32 @@ class Balancer:
         self._plan_probe()
         return state
 
-    def _states_of(self, endpoints: Collection[Endpoint]) -> Collection[EndpointState]:
+    def __states_of(self, endpoints: Collection[Endpoint]) -> Collection[EndpointState]:
         """Return the distinct states of those endpoints that are still listed."""
         return {self._states[each.address] for each in endpoints if each.address in self._states}
 
-    def _aside_candidates(self, tried: Collection[EndpointState]) -> list[EndpointState]:
+    def __aside_candidates(self, tried: Collection[EndpointState]) -> list[EndpointState]:
         """Return the endpoints that are set aside, but neither full nor tried."""
         return [state for state in self._aside if not state.full and state not in tried]
 
-    def _set_free(self, state: EndpointState, free: bool) -> None:
+    def __set_free(self, state: EndpointState, free: bool) -> None:
         """Note that an endpoint leaves or reaches its limit."""
-        self._full_count += -1 if free else 1
-        for pool in self._tier_pools + self._spare_pools:
+        self.__full_count += -1 if free else 1
+        for pool in self.__tier_pools + self.__spare_pools:
             pool.set_free(state, free)
-        order = self._key_orders.get(state.tier)
+        order = self.__key_orders.get(state.tier)
         if order is not None and _takes_keys(state, state.tier):
             order.mark(state.endpoint, free)
 
-    def _best_pool(self, tried: Collection[EndpointState], tries: int) -> Pool | None:
+    def __best_pool(self, tried: Collection[EndpointState], tries: int) -> Pool | None:
         """Return the best tier with an endpoint that is neither full nor tried.
 
         From the second retry on, tiers in which a try has failed come last: the whole zone may be
         down, and a call has few retries.
         """
-        if not self._tier_pools:
-            self._tier_pools = [Pool(tier) for tier in (self._ready, *self._later)]
-        pools = self._tier_pools
+        if not self.__tier_pools:
+            self.__tier_pools = [Pool(tier) for tier in (self._ready, *self._later)]
+        pools = self.__tier_pools
         if self._later and tries > 1:
             failed = {state.tier for state in tried}
             pools = sorted(pools, key=lambda pool: pool.states[0].tier in failed)
@@ -490,15 +501,15 @@ class Balancer:
         if tier is None and not probes:
             return None
         slots = self._slots
-        if slots is None and not self._even_keys:
+        if slots is None and not self.__even_keys:
             slots = self._slots = SlotTable(self._set.endpoints)
         if slots is not None:  # most calls go to the owner, and need no order
             state = self._states[slots.owner(slots.slot_of(key)).address]
             if _takes_keys(state, tier) and not (
-                state in tried or (self._full_count and state.full)
+                state in tried or (self.__full_count and state.full)
             ):
                 return state
-        for address in self._order_of(None if probes else tier).addresses(key):
+        for address in self.__order_of(None if probes else tier).addresses(key):
             state = self._states[address]
             if state in tried or state.full:
                 continue
@@ -508,15 +519,15 @@ class Balancer:
                 return self._probe(state, now_s)
         return None
 
-    def _order_of(self, tier: int | None) -> SlotOrder | EvenOrder:
+    def __order_of(self, tier: int | None) -> SlotOrder | EvenOrder:
         """Return the order of the usable endpoints of a tier, or of all endpoints for None."""
-        order = self._key_orders.get(tier)
+        order = self.__key_orders.get(tier)
         if order is None:
             if self._slots is None:
                 order = EvenOrder([state.endpoint for state in self._states.values()])
             else:
                 order = SlotOrder(self._slots)
-            self._key_orders[tier] = order
+            self.__key_orders[tier] = order
             for state in self._states.values():
                 if tier is None or (_takes_keys(state, tier) and not state.full):
                     order.mark(state.endpoint, True)
@@ -524,14 +535,14 @@ class Balancer:
 
     def _last_resort(self, now_s: float, tried: Collection[EndpointState]) -> Endpoint | None:
         """Return an outlier or an endpoint of weight 0, or else the next one to be probed."""
-        if not self._spare_pools:
+        if not self.__spare_pools:
             others = set(self._aside).union(self._ready, *self._later)
             spare = [state for state in self._states.values() if state not in others]
-            self._spare_pools = [Pool(tier) for tier in self._tiers(spare)]
-        for pool in self._spare_pools:
+            self.__spare_pools = [Pool(tier) for tier in self._tiers(spare)]
+        for pool in self.__spare_pools:
             if pool.has_candidate(tried):
                 return self.choose(pool.candidates(tried), now_s).endpoint
-        aside = self._aside_candidates(tried)
+        aside = self.__aside_candidates(tried)
         if not aside:
             return None
         soonest = min(aside, key=lambda state: state.breaker.probe_due_s)

@@ -45,6 +45,10 @@ _MISTAKE = re.compile("|".join(_MISTAKES))
 
 def is_fault(error: RpcError) -> bool:
     """Return True if an error counts against the server, unlike a mistake of the caller."""
+    # A full connection concerns one client, whose breaker counts it: see `Balancer.faults`.
+    # A handler that passes on this refusal fails with another number, and that is a fault.
+    if error.errno == Errno.LIMIT and _CONNECTION_LIMIT.match(str(error.text)):
+        return False
     return error.code in _FAULT_CODES and not is_mistake(error)
 
 
@@ -54,8 +58,4 @@ def is_mistake(error: RpcError) -> bool:
         return False
     if error.errno == Errno.BAD_REQUEST:  # with gRPC's status, in programs written for grpcio
         return True
-    text = str(error.text)  # handlers may be written without type hints
-    # A handler that passes on this refusal fails with another number, and that is a fault.
-    if error.errno == Errno.LIMIT and _CONNECTION_LIMIT.match(text):
-        return True
-    return _MISTAKE.match(text) is not None
+    return _MISTAKE.match(str(error.text)) is not None  # handlers may lack type hints

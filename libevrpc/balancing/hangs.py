@@ -2,7 +2,6 @@
 
 A call that a handler makes inherits the deadline of that handler's caller, which may be shorter
 than a healthy server needs. Its time-out alone is therefore no evidence against the server.
-Neither is a time-out that the caller itself has set far below the method's usual latency.
 """
 
 from __future__ import annotations
@@ -19,13 +18,11 @@ SILENCE_S, WEAK_SILENCE_S = 1.0, 10.0
 """A server hangs once such waits cover this time, or the call's own time-out, without an answer."""
 RISE, FALL = 1 / 4, 1 / 16
 """Weights of a higher and of a lower latency: the usual one is that of the slower calls."""
-TOO_SHORT = 0.5
-"""A time-out below this share of the usual latency is the caller's mistake."""
 METHODS_MAX = 1024
 
 
 class HangDetector:
-    """Judges time-outs that may be too short for any server. Under the client's lock."""
+    """Judges the time-outs that an inherited deadline has shortened. Under the client's lock."""
 
     def __init__(self) -> None:
         self._usual_s: dict[str, float] = {}  # by method, over all servers
@@ -40,13 +37,6 @@ class HangDetector:
             usual_s = self._usual_s.get(method, latency_s)
             weight = RISE if latency_s > usual_s else FALL
             self._usual_s[method] = usual_s + (latency_s - usual_s) * weight
-
-    def is_too_short(self, method: str, timeout_s: float) -> bool:
-        """Return True if a healthy server would miss this time-out too.
-
-        A server that hangs is still found: if others answer in time, the usual latency falls.
-        """
-        return timeout_s < TOO_SHORT * self._usual_s.get(method, 0.0)
 
     def timed_out(
         self, address: str, method: str, waited_s: float, own_timeout_s: float, now_s: float

@@ -42,9 +42,9 @@ class P2cBalancer(Balancer):
     _drawn_from: Sequence[EndpointState] = ()
     _prepared: Sequence[EndpointState] = ()
     _sums: Sequence[float] = ()
-    _places: Mapping[EndpointState, int] = MappingProxyType({})  # in `_drawn_from`
+    __places: Mapping[EndpointState, int] = MappingProxyType({})  # in `_drawn_from`
     # All idle endpoints of `_drawn_from`, and some that are busy again; `refreshed` replaces it.
-    _idle: OrderedDict[EndpointState, None] = OrderedDict()  # noqa: RUF012
+    __idle: OrderedDict[EndpointState, None] = OrderedDict()  # noqa: RUF012
 
     def refreshed(self, ready: Sequence[EndpointState], endpoints: EndpointSet) -> None:
         """Prepare to draw by weight."""
@@ -52,14 +52,14 @@ class P2cBalancer(Balancer):
         self._drawn_from = drawn_from = self.drawn_from(ready, endpoints)
         equal = len({state.weight for state in drawn_from}) <= 1
         self._sums = () if equal else list(accumulate(state.weight for state in drawn_from))
-        self._places = {state: place for place, state in enumerate(drawn_from)}
+        self.__places = {state: place for place, state in enumerate(drawn_from)}
         # Each client begins elsewhere, or all would turn to the same endpoint after a new list.
         first = int(self.rng.random() * len(drawn_from))
-        self._idle = OrderedDict.fromkeys([*drawn_from[first:], *drawn_from[:first]])
+        self.__idle = OrderedDict.fromkeys([*drawn_from[first:], *drawn_from[:first]])
 
-    def _note_idle(self, state: EndpointState) -> None:
-        if state in self._places:
-            self._idle[state] = None
+    def _note_last_call_ended(self, state: EndpointState) -> None:
+        if state in self.__places:
+            self.__idle[state] = None
 
     def drawn_from(
         self, ready: Sequence[EndpointState], endpoints: EndpointSet
@@ -86,29 +86,29 @@ class P2cBalancer(Balancer):
             second = int(random() * last)
             second += second >= first
         best = self.better(one, ready[second], now_s)
-        return self._idle_or(best, ready, now_s) if best.in_flight and self._idle else best
+        return self.__idle_or(best, ready, now_s) if best.in_flight and self.__idle else best
 
-    def _idle_or(
+    def __idle_or(
         self, busy: EndpointState, ready: Sequence[EndpointState], now_s: float
     ) -> EndpointState:
         """Return an idle endpoint of `ready` that is better than `busy`, or else `busy`."""
-        idle = self._idle
+        idle = self.__idle
         tries = min(IDLE_TRIES, len(idle))
         while idle and tries:
             state, _ = idle.popitem(last=False)
             if state.in_flight:
                 continue
             idle[state] = None
-            if self._is_among(state, ready) and self.better(busy, state, now_s) is state:
+            if self.__is_among(state, ready) and self.better(busy, state, now_s) is state:
                 return state
             tries -= 1
         return busy
 
-    def _is_among(self, state: EndpointState, ready: Sequence[EndpointState]) -> bool:
+    def __is_among(self, state: EndpointState, ready: Sequence[EndpointState]) -> bool:
         """Look for an endpoint in a part of `_drawn_from`, which keeps its order."""
         if ready is self._drawn_from:
             return True
-        places = self._places
+        places = self.__places
         index = bisect_left(ready, places[state], key=lambda each: places.get(each, -1))
         return index < len(ready) and ready[index] is state
 

@@ -13,6 +13,11 @@ LATENCY_TAU_S = 2.0
 """Time constant with which a latency peak fades."""
 ERROR_WEIGHT = 1 / 4
 """Weight of the newest call in the share of errors."""
+STALE_S, STALE_FAILURES = 2.0, 10
+"""An error rate does not fall without calls. So it is ignored once the endpoint has not failed for
+this long, while another has failed this often. Time alone would not suit a client with few calls.
+"""
+_NO_FAILURES = (-NEVER_S,) * STALE_FAILURES
 
 
 class EndpointState:
@@ -37,6 +42,7 @@ class EndpointState:
     # `tier` has a bit for each of `Balancer.prefer_tags` that the endpoint lacks; lower is better.
     # `breaker` is closed while calls may go to the endpoint.
     # `error_share` is the smoothed share of its calls that ended in an error of any kind.
+    # `failed_at_s` has the times of its last STALE_FAILURES failures, the newest last.
     # `slow_calls` counts its latest calls in a row that took longer than the mean of all endpoints.
 
     __slots__ = (
@@ -46,6 +52,7 @@ class EndpointState:
         "calls",
         "endpoint",
         "error_share",
+        "failed_at_s",
         "failures",
         "in_flight",
         "limit",
@@ -67,6 +74,7 @@ class EndpointState:
         self.in_flight = 0
         self.calls = 0
         self.failures = 0
+        self.failed_at_s = _NO_FAILURES
         self.error_share = 0.0
         self.slow_calls = 0
         self.breaker = Breaker(policy)
@@ -99,7 +107,6 @@ class EndpointState:
 
         Not for users.
         """
-        self.error_share *= 1.0 - ERROR_WEIGHT
         if latency_s >= self.peak_s:
             self.peak_s = latency_s
         else:

@@ -262,9 +262,7 @@ class Attempts:
         waited_s = latency_s = 0.0 if self.oneway else now_s - call.started_s
         if self.stream is not None:
             waited_s, latency_s = self.stream.waited_s(self.started_s, now_s, False), 0.0
-        if self._is_impatient(error):
-            self.abandon(call, now_s)
-        elif self._is_cut_short(error, now_s):
+        if self._is_cut_short(error, now_s):
             router.cut_short(endpoint, options.spec.label, now_s, waited_s, options.own_timeout_s)
         else:
             router.failed(endpoint, error, now_s, latency_s, broken)
@@ -337,13 +335,6 @@ class Attempts:
             return None
         self._free_retries += 1
         return Retry(min(delay_s, max(0.0, self.deadline_s - now_s)))
-
-    def _is_impatient(self, error: RpcError) -> bool:
-        """Return True if the call has run out of a time-out that is too short for any server."""
-        options = self.options
-        timed_out = error.code is StatusCode.DEADLINE_EXCEEDED
-        own_timeout_s = options.own_timeout_s or options.timeout_s
-        return timed_out and options.router.is_too_short(options.spec.label, own_timeout_s)
 
     def _is_cut_short(self, error: RpcError, now_s: float) -> bool:
         """Return True if an inherited deadline has ended the call, or cancelled its handler."""

@@ -349,11 +349,6 @@ class Router(RouterCore):
             self._balancer.compare(endpoint, now_s, latency_s)
             self._hangs.answered(endpoint.address, now_s, method, waited_s)
 
-    def is_too_short(self, method: str, timeout_s: float) -> bool:
-        """Return True if a time-out is far below the usual latency of a method."""
-        with self._lock:
-            return self._hangs.is_too_short(method, timeout_s)
-
     def cut_short(
         self, endpoint: Endpoint, method: str, now_s: float, waited_s: float, own_timeout_s: float
     ) -> None:
@@ -396,7 +391,7 @@ class Router(RouterCore):
                     balancer.finished(endpoint, now_s, 0.0, None)
                 else:
                     self._hangs.answered(endpoint.address, now_s)
-                    balancer.declined(endpoint, now_s, latency_s)
+                    balancer.finished_as_declined(endpoint, now_s, latency_s)
                 due_s = balancer.next_probe_s
                 refreshes = refreshes and balancer.all_fail()
             if due_s < self._probe_at_s:

@@ -84,7 +84,7 @@ def test_quick_errors_of_any_kind_neither_attract_calls_nor_repel_them_without_e
         for _ in range(1000):
             client.now_s += 0.01
             if (server := client.start()) == wrong and ejects:
-                client.balancer.declined(server, client.now_s, 0.0001)
+                client.balancer.finished_as_declined(server, client.now_s, 0.0001)
             else:
                 client.end(server, FAILED if server == wrong else 0.1)
             calls += server == wrong

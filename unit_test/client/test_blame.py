@@ -9,6 +9,7 @@ from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.balancing.balancers import BALANCERS, balancer_named
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.faults import is_fault
+from libevrpc.balancing.outliers import FAILED
 from libevrpc.balancing.retry import RetryBudget, RetryPolicy
 from libevrpc.channel.pending import CallFailure
 from libevrpc.client.router import Router
@@ -36,7 +37,6 @@ def routed(name="round_robin"):
     [
         NOT_FOUND,
         RpcError.from_errno(4008, "message of 10 bytes, limit 9"),
-        RpcError.from_errno(Errno.LIMIT, "8 calls are in flight to 127.0.0.1:1 already"),
         RpcError(StatusCode.INTERNAL, "the request cannot be read", errno=Errno.BAD_REQUEST),
     ],
 )
@@ -45,7 +45,7 @@ def test_a_mistake_counts_against_no_server(name, error):
     for _ in range(50):
         router.failed(ONE, error, 1.0, 0.001, False)
     assert (state.failures, state.breaker.failing) == (0, False)
-    assert not state.results.latest
+    assert FAILED not in (state.results.latest or ())
 
 
 def test_a_balancer_may_name_its_own_faults():
@@ -84,17 +84,55 @@ def test_an_answer_of_a_server_that_has_left_is_ignored():
     assert not any(each.peak_s for each in balancer.states())
 
 
-@pytest.mark.parametrize(
-    ("latencies_s", "failures"), [([1.0], 0), ([], 1), ([0.15], 1), ([1.0] + [0.01] * 30, 1)]
-)
-def test_a_time_out_far_below_the_usual_latency_is_a_mistake(latencies_s, failures):
+def test_a_full_connection_sets_its_server_aside():
+    router, _, state = routed()
+    full = RpcError.from_errno(Errno.LIMIT, "8 calls are in flight to 127.0.0.1:1 already")
+    for _ in range(5):
+        router.failed(ONE, full, 1.0, 0.001, False)
+    assert not state.breaker.closed
+
+
+@pytest.mark.parametrize("gap_s", [0.01, 30.0])
+def test_only_recent_failures_of_the_others_keep_a_server_in_use(gap_s):
+    _, balancer, state = routed()
+    for call in range(150):
+        balancer.finished(SERVERS[call % len(SERVERS)], call * gap_s, 0.001, False)
+    assert all(each.breaker.closed for each in balancer.states())
+    for _ in range(10):
+        balancer.finished(ONE, 150 * gap_s + 3.0, 0.001, False)
+    assert not state.breaker.closed
+
+
+def test_a_broken_server_is_ejected_although_the_others_find_no_item():
+    router, balancer, state = routed()
+    for call in range(100):
+        server = balancer.pick(call / 100)
+        error = RpcError(StatusCode.UNKNOWN, "no database") if server == ONE else NOT_FOUND
+        router.failed(server, error, call / 100, 0.001, False)
+    assert state.results.probe_s < float("inf")
+
+
+def test_a_success_without_a_latency_lowers_the_share_of_errors():
+    router, _, state = routed()
+    for _ in range(20):
+        router.failed(ONE, NOT_FOUND, 1.0, 0.001, False)
+    assert state.error_share > 0.9
+    router.succeeded(ONE, 1.0, 0.0, "Foo.x", 0.0)
+    assert state.error_share < 0.8
+
+
+@pytest.mark.parametrize("name", ["_peers", "_idle", "_places", "_full_count", "declined"])
+def test_common_names_are_left_to_subclasses(name):
+    assert not any(hasattr(routed(each)[1], name) for each in BALANCERS)
+
+
+def test_a_short_time_out_counts_although_other_calls_take_long():
     play = Play(timeout_s=0.1)
-    for each in latencies_s:
-        play.router.succeeded(SERVERS[2], START_S, each, "Foo.x", each)
+    play.router.succeeded(SERVERS[2], START_S, 1.0, "Foo.x", 1.0)
     call = play.send()
     call.failure = CallFailure(Errno.TIMED_OUT, "late", sent=True)
     assert play.attempts.after(call, START_S + 0.1).errno == Errno.TIMED_OUT
-    assert sum(each.failures for each in play.balancer.states()) == failures
+    assert sum(each.failures for each in play.balancer.states()) == 1
     assert play.in_flight == 0
 
 
