@@ -45,8 +45,8 @@ FULL_LOAD = 0.9
 load. Otherwise, the overload would pass from one server to the next."""
 SATURATED_LOAD = 0.98
 """From this load on, the load no longer shows how much is asked of a server."""
-SETTLE_S = 4.0
-"""How long a new weight takes to show in the loads."""
+SETTLE_S, SETTLE_CALLS = 4.0, 200
+"""How long, and how many calls, a new weight takes to show in the loads."""
 CALM_LOAD, IDLE_LOAD, CALM_S = 0.4, 0.1, 15.0
 """A weight returns once, for CALM_S, the configured weights would have caused less than CALM_LOAD,
 or the present load has been below IDLE_LOAD, where a server's background work distorts its cost."""
@@ -386,17 +386,24 @@ def _follow_cost(
         factor.differs = False
     step = _ratio(wanted, factor.value)
     goes_further = _ratio(wanted, 1.0) > _ratio(factor.value, 1.0)
-    if goes_further and step > STEP_MIN and server.has_lasted(factor, now_s):
+    is_confirmed = server.has_lasted(factor, now_s) and _is_always_slower(giver, taker)
+    if goes_further and step > STEP_MIN and is_confirmed:
         evens_loads = factor.value * median.evidence.load / max(server.evidence.load, 0.001)
         factor.value = sorted((factor.value, wanted, evens_loads))[1]
     elif not goes_further and step > max(STEP_MIN, math.sqrt(chance)):
         factor.value = _returned(factor.value, wanted)
-    elif now_s - server.balanced_s >= SETTLE_S and server.health.value == 1.0:
+    elif _has_given_too_much(server, now_s):
         # The cost has misled, as it does for a server with much load beside its calls.
         factor.value = _returned(factor.value, 1.0, DEAD_BAND)
         server.balanced_s = now_s
     if factor.value != 1.0:
         factor.reason = _cost_reason(server, median, speed)
+
+
+def _has_given_too_much(server: Rating, now_s: float) -> bool:
+    lasted_s = now_s - server.balanced_s
+    is_evident = lasted_s >= SETTLE_S and lasted_s * server.evidence.rate >= SETTLE_CALLS
+    return is_evident and server.health.value == 1.0
 
 
 def _is_busier(giver: Rating, taker: Rating, factor: float) -> bool:
@@ -408,6 +415,11 @@ def _is_busier(giver: Rating, taker: Rating, factor: float) -> bool:
     if load >= SATURATED_LOAD and other < FULL_LOAD:
         return True
     return load >= BUSY_LOAD and load > factor * other
+
+
+def _is_always_slower(giver: Rating, taker: Rating) -> bool:
+    least = giver.configured * min(giver.evidence.batch_costs)
+    return least > DEAD_BAND * _cost(taker) * _success_share(taker)
 
 
 def _cost_reason(server: Rating, median: Rating, speed: float) -> str:

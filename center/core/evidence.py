@@ -41,6 +41,9 @@ Without a recovery, that happens once in 150 faults."""
 SILENCE_S = 60.0
 """Faults are also forgotten after this time without one. A shorter silence may only mean that
 clients avoid the server."""
+BATCHES, BATCH_CALLS = 4, 8
+"""The cost is also kept for this many batches of at least so many calls. A slow server is slow in
+each of them, whereas a few long calls are not."""
 WORK_MIN_S = 1e-9
 """Less work is no measure of a cost."""
 VARIANCE_WEIGHT = 1 / 16
@@ -59,6 +62,8 @@ class Evidence:
         load, rate: the smoothed load, and the smoothed number of calls that end in a second.
         work_s: load times seconds, over COST_MEMORY.
         successes, ended: the calls that succeeded, and all calls, over COST_MEMORY.
+        batch_costs: the work per call in the latest BATCHES.
+        batch_work_s, batch_calls: the sums of the next batch.
         variance: the variance of a call's cost, relative to the square of the mean cost.
         calls, errors, faults: the sums of `Usage` over FAULT_MEMORY. All errors of a server of an
             earlier version count as faults.
@@ -73,6 +78,9 @@ class Evidence:
     work_s: float = 0.0
     successes: float = 0.0
     ended: float = 0.0
+    batch_costs: tuple[float, ...] = (0.0,) * BATCHES
+    batch_work_s: float = 0.0
+    batch_calls: float = 0.0
     variance: float = 1.0
     calls: float = 0.0
     errors: float = 0.0
@@ -110,6 +118,11 @@ class Evidence:
         self.work_s = self.work_s * kept + work_s
         self.successes = self.successes * kept + usage.successes
         self.ended = self.ended * kept + ended
+        self.batch_work_s += work_s
+        self.batch_calls += ended
+        if self.batch_calls >= BATCH_CALLS:
+            self.batch_costs = (*self.batch_costs[1:], self.batch_work_s / self.batch_calls)
+            self.batch_work_s = self.batch_calls = 0.0
 
     def _add_faults(self, usage: Usage, elapsed_s: float) -> None:
         ended = usage.successes + usage.errors

@@ -91,7 +91,7 @@ def test_a_slow_server_loses_weight_in_weight_rounds_only() -> None:
     for second in range(10):
         made = plan(planner, made, *servers, now_s=second)
     assert weights(made) == [1.0, 1.0]
-    assert weights(rounds(planner, made, servers, 3)[-1]) == [0.333, 1.0]
+    assert weights(rounds(planner, made, servers, 4)[-1]) == [0.333, 1.0]
 
 
 def test_a_new_server_ramps_from_a_tenth_to_all_of_its_weight() -> None:
@@ -206,8 +206,8 @@ def test_small_changes_of_weight_are_collected() -> None:
 def test_many_groups_take_turns() -> None:
     planner = SlotPlanner(usage_of=slow_a)
     servers = [entry(f"s{n:02}{name}", f"s.S{n}") for n in range(20) for name in "ab"]
-    maps = rounds(planner, plan(planner, EMPTY, *servers, now_s=0.0), servers, 6)
-    assert [sum(each < 1.0 for each in weights(made)) for made in maps] == [0, 5, 10, 15, 20, 20]
+    maps = rounds(planner, plan(planner, EMPTY, *servers, now_s=0.0), servers, 7)
+    assert [sum(each < 1.0 for each in weights(made)) for made in maps] == [0, 0, 0, 5, 10, 15, 20]
     assert {slots_by_owner(each)[each.members[0]] for each in maps[-1].tables} == {128}
 
 
@@ -272,8 +272,8 @@ def test_unchanged_servers_keep_their_entries() -> None:
 
 def test_a_superseded_round_ends_and_the_next_plan_is_whole() -> None:
     planner, servers = SlotPlanner(usage_of=slow_a), [entry("a"), entry("b")]
-    made = rounds(planner, plan(planner, EMPTY, *servers), servers, 1)[-1]
+    made = rounds(planner, plan(planner, EMPTY, *servers), servers, 3)[-1]
     superseded = iter([False, True]).__next__
     with pytest.raises(SupersededError):
-        plan(planner, made, *servers, now_s=103.0, weigh=True, superseded=superseded)
-    assert weights(plan(planner, made, *servers, now_s=103.0))[0] < 1.0
+        plan(planner, made, *servers, now_s=104.0, weigh=True, superseded=superseded)
+    assert weights(plan(planner, made, *servers, now_s=104.0))[0] < 1.0

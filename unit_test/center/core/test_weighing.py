@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from center.core.assignment import Assigned, Loan
+from center.core.costs import DEAD_BAND
 from center.core.events import Occasion
 from center.core.loans import ABSENT_MAX, updated_loans
 from center.core.planning import SlotPlanner
@@ -284,13 +285,13 @@ def test_a_busy_server_loses_a_configured_weight_that_it_cannot_serve():
     assert "configured with 3.00 times" in service.planner.reasons["a"]
 
 
-@pytest.mark.parametrize(("calls", "background"), [(400, 0), (200, 0.3)])
-def test_a_slow_server_that_recovers_gets_its_weight_back(calls, background):
+@pytest.mark.parametrize(("calls", "background", "seconds"), [(400, 0, 20), (200, 0.3, 50)])
+def test_a_slow_server_that_recovers_gets_its_weight_back(calls, background, seconds):
     service = Service(calls, **{name: Machine(background=background) for name in "abcd"})
     service["a"].capacity = 66
     assert service.run(20)[0] < 0.5
     service["a"].capacity = 200
-    assert service.run(30) == [1] * 4
+    assert service.run(seconds) == [1] * 4
 
 
 def test_servers_are_compared_within_their_rarest_shared_service():
@@ -307,7 +308,7 @@ def test_a_hundred_unequal_machines_come_to_rest_below_their_limits():
     service.run(20)
     service.moved = 0
     service.run(20)
-    assert max(each.load for each in service.usage.values()) < 0.8
+    assert max(each.load for each in service.usage.values()) < 0.7 * DEAD_BAND
     assert service.moved == 0
 
 

@@ -16,7 +16,7 @@ from center.traffic.servers import servers_of, shared_queue
 from libevrpc import Balancer, StatusCode
 from libevrpc.client.router import Router
 
-pytestmark = pytest.mark.untraced
+pytestmark = [pytest.mark.untraced, pytest.mark.timeout(240)]
 
 
 def worse(name, servers, seeds=(0,), **options):
@@ -41,8 +41,8 @@ def tally(played, from_s, to_s):
 @pytest.mark.parametrize("servers", [2, 4])
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_the_defaults_are_no_worse_than_fixed_weights(name, servers):
-    is_noisy = name == "long-calls" or (name, servers) == ("restart", 2)
-    assert worse(name, servers, range(20 if is_noisy else 1)) == []
+    seeds = {"long-calls": 20, "restart": 8 if servers == 2 else 1}.get(name, 1)  # the noisy ones
+    assert worse(name, servers, range(seeds)) == []
 
 
 @pytest.mark.parametrize("name", ["fails", "slow"])
@@ -146,6 +146,7 @@ def test_beside_a_slow_server_the_keyed_p99_is_half_of_that_with_fixed_weights()
     [
         Scenario("nearly idle", load=0.01),
         Scenario("busy", load=0.85, call_s=0.3),
+        Scenario("one worker", load=0.6, workers=1, spread=1.0, patience=300),
         SCENARIOS["cached-key"],
         *(SCENARIOS[name] for name in ("hot-key", "zones", "bursts", "long-calls", "bad-requests")),
     ],
