@@ -21,6 +21,7 @@ from center.core.messages import State
 from center.exchange import ASK_S, Exchange
 from center.figures import EXCHANGE_S, Figures
 from center.served_snapshot import ServedSnapshot
+from center.weight_log import WeightLog
 from libevrpc import RpcError, ServerController, StatusCode
 from libevrpc.balancing.tags import withheld_services
 from libevrpc.clock import monotonic_s
@@ -205,6 +206,7 @@ class Overview:
         self._snapshot = snapshot
         self._exchange = Exchange(others, credentials, tls_optional)
         self._own_reasons = reasons
+        self._weight_log = WeightLog()
         self._fetched_reasons: tuple[int, Reasons] = 0, _NOT_FETCHED  # with the leader's id
         self._answers = SerialThread("center-figures")
         self._stopping = threading.Event()
@@ -302,6 +304,7 @@ class Overview:
                         self._collect()
                     if regular:
                         self._extend_charts()
+                    self._log_weights()
                 except Exception:
                     log.exception("collecting the figures of the cluster failed")
 
@@ -324,6 +327,13 @@ class Overview:
                 self.departures.add(each.service, address, departed)
         self.departures.settle(goodbyes, asked_s)
         self.departures.expire(snapshot.offers, monotonic_s())
+
+    def _log_weights(self) -> None:
+        reasons, snapshot = self._own_reasons(), self._snapshot()
+        if snapshot.state is State.LEADING:
+            self._weight_log.update(reasons, snapshot.has_server, monotonic_s())
+        else:
+            self._weight_log.forget()
 
     def _extend_charts(self) -> None:
         charts, empty = {}, (array("f"),) * 3
