@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
@@ -42,10 +43,11 @@ __all__ = ["ClusterView"]
 _ESTIMATED = "Ages are upper bounds; the leader's page has the exact ones."
 _SERVICE_COLUMNS = "service state up drained not_ready lost stopped calls_per_s errors_per_s"
 _CHARTS = "The charts show the last three minutes."
+_CLIENTS_HERE = '"Clients here" counts those that watch this service through this center.'
 _DEPARTED = "STOPPED: it left on purpose. LOST: it crashed, or no longer reports."
-_RECENT_COLUMNS = "address calls errors_percent mean_ms p50_ms p99_ms waiting in_flight tags"
+_RECENT_COLUMNS = "address calls errors_percent mean_ms p99_below_ms waiting in_flight canary tags"
 _RECENT = (
-    "This service's calls of the last minute; the percentiles are estimates."
+    "This service's calls of the last minute. The mean is exact; p99 is a coarse upper bound."
     " Waiting and in flight are the server's calls now, of all its services."
 )
 _NO_CALLS = {
@@ -302,8 +304,9 @@ class ClusterView:
             "virtual_nodes": len(slots or ()),
             "clients_here": sum(each.service == name for each in self._clients),
         }
+        summary = self._service_table("service", [name])
         tables = (
-            self._service_table("service", [name]),
+            replace(summary, note=f"{_CLIENTS_HERE} {summary.note}"),
             Table(
                 "servers",
                 f"{columns} load calls_per_s errors_per_s tags weight_reason",
@@ -346,6 +349,7 @@ class ClusterView:
             waiting = figures.waiting if figures.HasField("waiting") else None
             in_flight = figures.in_flight if figures.memory_bytes else None
         calls, errors, *latencies_us = recent or RecentCalls()
+        share = _share_percent(entry)
         return (
             entry.address,
             None if recent is None else calls,
@@ -353,6 +357,7 @@ class ClusterView:
             *(float(f"{each / 1000.0:.3g}") or None for each in latencies_us),
             waiting,
             in_flight,
+            f"share {share:g} %" if share else None,
             own_tags(entry.tags),
         )
 

@@ -36,8 +36,7 @@ class RecentCalls(NamedTuple):
     calls: int = 0
     errors: int = 0
     mean_us: int = 0
-    p50_us: int = 0
-    p99_us: int = 0
+    p99_below_us: int = 0
 
 
 class UsageMeter:

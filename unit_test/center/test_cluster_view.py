@@ -148,11 +148,16 @@ def test_each_weight_is_explained(service_page, fields, answers, reason):
     assert service_page(fields, answers, span_s=1.0)["weight_reason"].startswith(reason)
 
 
+def test_the_recent_calls_mark_a_canary(service_page):
+    assert service_page({"tags": ("evrpc-share=5",)})["canary"] == "share 5 %"
+    assert service_page({})["canary"] is None
+
+
 def test_the_recent_calls_are_those_of_the_service_or_unknown(service_page):
-    names = "calls", "errors_percent", "mean_ms", "p50_ms", "p99_ms", "waiting"
+    names = "calls", "errors_percent", "mean_ms", "p99_below_ms", "waiting"
     both = {"services": ("A", "S")}
-    row = service_page(both, **both, waiting=3, recent_calls=[1] * 5 + [8, 2, 1234, 50, 90_000])
-    assert [row[each] for each in names] == [8, 25.0, 1.23, 0.05, 90.0, 3]
+    row = service_page(both, **both, waiting=3, recent_calls=[1] * 4 + [8, 2, 1234, 2500])
+    assert [row[each] for each in names] == [8, 25.0, 1.23, 2.5, 3]
     row = service_page(both)
     assert {row[each] for each in names} == {None}
     assert row["weight_reason"] == "no figures from this server"

@@ -150,7 +150,7 @@ def test_every_center_shows_the_reasons_and_the_recent_calls(cluster):
         if get(address, path)[0] != 200 or not (page := report(address, path))["servers"]:
             return None
         (server,), (calls,) = page["servers"], page["recent_calls"]
-        has_latency = calls["p50_ms"] and calls["p50_ms"] < calls["p99_ms"]
+        has_latency = calls["mean_ms"] and calls["mean_ms"] <= calls["p99_below_ms"]
         return server["weight_reason"], calls["errors_percent"], calls["waiting"], has_latency
 
     for address in map(listed.address, listed.ids):

@@ -174,10 +174,17 @@ def test_recent_calls_are_those_of_the_last_minute():
     meter, totals = ServiceMeter(0.0), after(ServiceTotals(), *[0.002] * 98, 0.7, 0.7)
     for second in range(1, int(RECENT_S)):
         meter.measure(second, {"S": totals})
-        assert meter.recent["S"] == RecentCalls(100, 0, 15_960, 1765, 750_000)
+        assert meter.recent["S"] == RecentCalls(100, 0, 15_960, 1_000_000)
     totals = after(totals, 100.0)
     meter.measure(RECENT_S + 10.0, {"S": totals})
-    assert meter.recent["S"] == RecentCalls(1, 0, 100_000_000, 60_000_000, 60_000_000)
+    assert meter.recent["S"] == RecentCalls(1, 0, 100_000_000, 0)
+
+
+@pytest.mark.parametrize("ms", [101, 202, 250])
+def test_the_mean_is_exact_and_p99_is_the_bound_of_its_bucket(ms):
+    meter = ServiceMeter(0.0)
+    meter.measure(1.0, {"S": after(ServiceTotals(), *[ms / 1000] * 10)})
+    assert meter.recent["S"] == RecentCalls(10, 0, ms * 1000, 250_000)
 
 
 def test_a_service_that_is_added_again_begins_anew():

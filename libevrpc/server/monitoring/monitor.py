@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from time import monotonic
@@ -11,13 +10,14 @@ from typing import Any, NamedTuple
 
 from libevrpc import native
 from libevrpc.errors import RpcError
-from libevrpc.observe.metrics import BUCKETS_S, Histogram, Metric, exposition, single
+from libevrpc.observe.metrics import Histogram, Metric, exposition, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.protocols.http.report import Report, Table, render
 from libevrpc.server.calls.history import PastCall
 from libevrpc.server.monitoring.figures import Figures, MethodFigures, ProcessRow
 from libevrpc.server.monitoring.statistics import ServerStatistics
+from libevrpc.server.monitoring.totals import bucket_bound_s
 from libevrpc.server.registration import Standing
 from libevrpc.server.thread_pool import PoolThread
 
@@ -202,6 +202,5 @@ def _latency_ms(latency: Histogram) -> list[float | None]:
     counts, sum_s = latency.read()
     if not counts[-1]:
         return [None] * 3
-    bounds = [*(each * 1000.0 for each in BUCKETS_S), None]
-    ranks = (bounds[bisect_left(counts, share * counts[-1])] for share in (0.5, 0.99))
-    return [sum_s * 1000.0 / counts[-1], *ranks]
+    bounds_s = (bucket_bound_s(counts, share) for share in (0.5, 0.99))
+    return [sum_s * 1000.0 / counts[-1], *(each and each * 1000.0 for each in bounds_s)]

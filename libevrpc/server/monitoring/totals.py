@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from time import monotonic
 
 from libevrpc.cluster.usage import RECENT_S, RecentCalls
@@ -126,15 +128,10 @@ def _calls_between(old: ServiceTotals, new: ServiceTotals) -> RecentCalls:
     if not any(counts):
         return RecentCalls(calls, errors)
     mean_s = (new.latency.sum_s - old.latency.sum_s) / sum(counts)
-    times_s = mean_s, _quantile_s(counts, 0.5), _quantile_s(counts, 0.99)
-    return RecentCalls(calls, errors, *(max(1, round(each * 1e6)) for each in times_s))
+    p99_below_s = bucket_bound_s(list(accumulate(counts)), 0.99) or 0.0
+    return RecentCalls(calls, errors, max(1, round(mean_s * 1e6)), round(p99_below_s * 1e6))
 
 
-def _quantile_s(counts: Sequence[int], share: float) -> float:
-    """Estimate a quantile, assuming that the durations are spread evenly within each bucket."""
-    rank, lower_s = share * sum(counts), 0.0
-    for count, upper_s in zip(counts, BUCKETS_S, strict=False):
-        if rank <= count:
-            return lower_s + (upper_s - lower_s) * rank / count
-        rank, lower_s = rank - count, upper_s
-    return lower_s  # the last bucket has no upper bound
+def bucket_bound_s(cumulative: Sequence[int], share: float) -> float | None:
+    """Return the upper bound of the bucket that holds a quantile; the last bucket has none."""
+    return (*BUCKETS_S, None)[bisect_left(cumulative, share * cumulative[-1])]

@@ -149,7 +149,7 @@ class _Server(_Peer):
             address=address, services=[service], weight=1, session="0", memory_bytes=1 << 25
         )
         self.report.service_rates.extend((100.0, 0.0))
-        self.report.recent_calls.extend((6000, 0, 2000, 1800, 9000))
+        self.report.recent_calls.extend((6000, 0, 2000, 10_000))
         self.running, self.weight = True, 1.0
         self._drift_s, self._phase = drift_s, random.random()
         loop.after(random.random(), self.connect)
