@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import heapq
+from bisect import bisect
 from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from types import MappingProxyType
 
 from libevrpc.balancing.backoff import Randomness
@@ -12,6 +14,7 @@ from libevrpc.balancing.breaker import BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.balancing.overload import HostQueues
 from libevrpc.balancing.p2c import P2cBalancer, VnodeBalancer
+from libevrpc.balancing.pool import Providers
 from libevrpc.balancing.state import EndpointState
 from libevrpc.config.settings import AgentSettings
 from libevrpc.errors import ConfigError
@@ -84,6 +87,9 @@ class WeightedBalancer(Balancer):
     def choose(self, ready: Sequence[EndpointState], now_s: float) -> EndpointState:
         """Return the endpoint whose turn is next; on a retry the least busy of a sample."""
         if ready is not self._prepared:
+            if isinstance(ready, Providers):  # the turns belong to the whole list
+                sums = list(accumulate(state.weight for state in ready))
+                return ready[bisect(sums, self.rng.random() * sums[-1], 0, len(ready) - 1)]
             sample = _sample(ready, self.rng)
             return min(sample, key=lambda state: (state.in_flight + 1) / (state.weight or 1.0))
         turn, index = self._turns[0]

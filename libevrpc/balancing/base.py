@@ -23,7 +23,7 @@ from libevrpc.balancing.breaker import NEVER_S, BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.balancing.keys import EvenOrder, SlotOrder
 from libevrpc.balancing.outliers import FAILED, Outliers
-from libevrpc.balancing.pool import Pool
+from libevrpc.balancing.pool import Exclusions, Pool, Providers
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.balancing.state import ERROR_WEIGHT, STALE_S, EndpointState
 from libevrpc.errors import StatusCode, UsageError
@@ -176,16 +176,17 @@ class Balancer:
         Args:
             now_s: the present.
             key: sends equal keys to the same endpoint.
-            excluded: endpoints that this call has tried.
+            excluded: endpoints that this call has tried, or `Exclusions`.
 
         Returns:
             None if there is no endpoint that is neither excluded nor at its limit.
         """
         tried = self.__states_of(excluded) if excluded else ()
         ready: Sequence[EndpointState] = self._ready
-        pool = None
+        pool, failed = None, excluded
         if excluded or self.__full_count:
-            pool = self.__best_pool(tried, len(excluded))
+            failed = excluded.tried if isinstance(excluded, Exclusions) else excluded
+            pool = self.__best_pool(tried, failed)
             ready = pool.states if pool else ()
         if key is not None:
             state = self._pick_by_key(key, now_s, tried, ready[0].tier if ready else None)
@@ -195,29 +196,41 @@ class Balancer:
             probe = self._due_probe(now_s, self.__aside_candidates(tried))
             if probe is not None:
                 return probe.endpoint
-        elif self._outliers is not None and now_s >= self._outliers.due_s and not excluded:
-            return self._check_outliers(self._outliers, now_s)
-        if self._sharing and not excluded:
-            drawn = bisect(self._share_sums, self.rng.random())
-            if drawn < len(self._sharing) and not self._sharing[drawn].full:
-                return self._sharing[drawn].endpoint
-        if ready:
-            return self.choose(pool.candidates(tried) if pool else ready, now_s).endpoint
-        return self._last_resort(now_s, tried)
+        elif self._outliers is not None and now_s >= self._outliers.due_s and not failed:
+            return self._check_outliers(self._outliers, now_s, excluded)
+        if self._sharing and not failed and (state := self.__draw_by_share(tried)):
+            return state.endpoint
+        if pool:
+            ready = pool.candidates(tried)
+            ready = Providers(ready) if excluded and not failed else ready
+        return self.choose(ready, now_s).endpoint if ready else self._last_resort(now_s, tried)
+
+    def __draw_by_share(self, excluded: Collection[EndpointState]) -> EndpointState | None:
+        drawn = bisect(self._share_sums, self.rng.random())
+        if drawn == len(self._sharing):
+            return None
+        state = self._sharing[drawn]
+        return None if state.full or state in excluded else state
 
     def eject_outliers(self) -> None:
-        """Compare the endpoints from now on; see `Outliers`. Not for users."""
+        """Keep servers out of `ready` that fail more often or are much slower than the others.
+
+        Call it in the constructor of a subclass. The client's setting of the same name applies only
+        to the built-in balancers.
+        """
         self._outliers = Outliers()
         self._outliers.update(self._compared)
 
-    def _check_outliers(self, outliers: Outliers[EndpointState], now_s: float) -> Endpoint | None:
+    def _check_outliers(
+        self, outliers: Outliers[EndpointState], now_s: float, excluded: Collection[Endpoint]
+    ) -> Endpoint | None:
         """Return an outlier to probe, or else what `pick` does."""
         if outliers.check(now_s):
             self._refresh()
         while (state := outliers.probe(now_s)) is not None:
-            if not state.full:
+            if not state.full and state.endpoint not in excluded:
                 return state.endpoint
-        return self.pick(now_s)
+        return self.pick(now_s, None, excluded)
 
     def compare(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
         """Count a call's latency, or FAILED, for the search for outliers. Not for users."""
@@ -350,6 +363,23 @@ class Balancer:
         else:
             self._plan_probe()
 
+    def sound_substitutes_for(self, leaving: Endpoint) -> list[Endpoint]:
+        """Return the endpoints that would get the calls of another, and seem able to run them.
+
+        Not for users.
+        """
+        own = self._states.get(leaving.address)
+        errors_max = (own.error_share if own else 0.0) + ERROR_WEIGHT  # a recent error reaches it
+        others = (each for each in self._states.values() if each is not own)
+        usable = [each for each in others if each.breaker.closed and each.weight > 0.0]
+        return [
+            each.endpoint
+            for each in self._tiers(usable)[0]
+            if not each.breaker.failing
+            and each.results.probe_s == NEVER_S
+            and each.error_share < errors_max
+        ]
+
     def all_fail(self) -> bool:
         """Return whether the last call to every endpoint failed. Not for users."""
         return all(state.breaker.failing for state in self._states.values())
@@ -473,7 +503,9 @@ class Balancer:
         if order is not None and _takes_keys(state, state.tier):
             order.mark(state.endpoint, free)
 
-    def __best_pool(self, tried: Collection[EndpointState], tries: int) -> Pool | None:
+    def __best_pool(
+        self, tried: Collection[EndpointState], failed: Collection[Endpoint]
+    ) -> Pool | None:
         """Return the best tier with an endpoint that is neither full nor tried.
 
         From the second retry on, tiers in which a try has failed come last: the whole zone may be
@@ -482,9 +514,9 @@ class Balancer:
         if not self.__tier_pools:
             self.__tier_pools = [Pool(tier) for tier in (self._ready, *self._later)]
         pools = self.__tier_pools
-        if self._later and tries > 1:
-            failed = {state.tier for state in tried}
-            pools = sorted(pools, key=lambda pool: pool.states[0].tier in failed)
+        if self._later and len(failed) > 1:
+            tiers = {state.tier for state in self.__states_of(failed)}
+            pools = sorted(pools, key=lambda pool: pool.states[0].tier in tiers)
         for pool in pools:
             if pool.has_candidate(tried):
                 return pool

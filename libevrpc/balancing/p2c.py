@@ -10,6 +10,7 @@ from types import MappingProxyType
 
 from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.pool import Providers
 from libevrpc.balancing.state import EndpointState
 
 LATENCY_SLACK_S = 0.003
@@ -72,6 +73,8 @@ class P2cBalancer(Balancer):
         sums: Sequence[float] = ()
         if ready is self._prepared:
             ready, sums = self._drawn_from, self._sums
+        elif isinstance(ready, Providers):
+            sums = list(accumulate(state.weight for state in ready))
         last, random = len(ready) - 1, self.rng.random
         if not last:
             return ready[0]

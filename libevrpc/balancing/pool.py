@@ -5,7 +5,20 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
 
+from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.state import EndpointState
+
+
+class Exclusions(list[Endpoint]):
+    """The endpoints that a call has tried, and those that lack its service."""
+
+    def __init__(self, tried: Collection[Endpoint], lacking: Collection[Endpoint]) -> None:
+        super().__init__((*tried, *lacking))
+        self.tried = tried
+
+
+class Providers(list[EndpointState]):
+    """The candidates that have a call's service. Unlike on a retry, their weights must be kept."""
 
 
 class Pool:

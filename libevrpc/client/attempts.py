@@ -18,12 +18,12 @@ from libevrpc.balancing.retry import FailureKind, GiveUp, Retry, kind_of
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
 from libevrpc.channel.stream import ClientStream
+from libevrpc.client.missing_service import reports_missing
 from libevrpc.client.options import CallOptions
-from libevrpc.client.service_check import ServiceCheck, reports_missing
 from libevrpc.encoding.compress import compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.observe.call_log import ClientCallLog
-from libevrpc.protocols.engine import RequestExtras
+from libevrpc.protocols.engine import NO_SERVICE_MARK, RequestExtras
 from libevrpc.protocols.events import Reply
 
 _EARLY_S = 0.01
@@ -79,13 +79,13 @@ class Attempts:
     _retries = 0
     _free_retries = 0  # after tries on unlisted endpoints; `retries_max` does not count them
     _status_retries = 0  # by the method's own policy; `retries_max` does not count them either
+    _refusals = 0  # by servers that lack the service
     _drain_ends_s = 0.0  # of the server from which the call was recalled
     _idle_connection_met = False
     _tried: tuple[Endpoint, ...] = ()
     _extras: RequestExtras | None = None
     _log: ClientCallLog | None = None
     _endpoint: Endpoint | None = None  # of the latest try
-    _awaited: tuple[ServiceCheck, RpcError] | None = None  # decides whether that error is final
 
     def __init__(
         self,
@@ -133,8 +133,6 @@ class Attempts:
     def route(self, now_s: float) -> tuple[Endpoint, Channel] | Retry | Wait | RpcError:
         """Choose the server of the next try."""
         router = self.options.router
-        if self._awaited is not None and (step := self._after_check(*self._awaited, now_s)):
-            return step
         if self.options.waits_for is not None and not router.ready.is_set():
             if router.waiting >= _WAITING_MAX:
                 text = f"{_WAITING_MAX} calls wait for a server already"
@@ -144,9 +142,11 @@ class Attempts:
         if self._status_retries and now_s >= self.deadline_s:
             return RpcError.from_errno(Errno.TIMED_OUT, "deadline reached before the next retry")
         try:
-            picked = router.pick(self.options.key, self._tried, now_s)
-            if router.redirects and picked is not None:
-                picked = self._with_service(picked, now_s)
+            if router.redirects:
+                service = self.options.spec.service
+                picked = router.pick_for(service, self.options.key, self._tried, now_s)
+            else:
+                picked = router.pick(self.options.key, self._tried, now_s)
         except RpcError as error:  # the client is closed, or every server is at its limit
             return self._pause_recalled(now_s) or error
         if picked is not None:
@@ -381,52 +381,33 @@ class Attempts:
 
     # -- servers that lack the service --------------------------------------------------
 
-    def _with_service(
-        self, picked: tuple[Endpoint, Channel], now_s: float
-    ) -> tuple[Endpoint, Channel]:
-        """Return the picked server, or another if it is known to lack the service."""
-        options, router = self.options, self.options.router
-        if not router.lacks(picked[0], options.spec.service):
-            return picked
-        router.check_service(picked[0], options.spec, options.metadata, now_s)
-        return router.redirect(picked, options.spec.service, options.key, self._tried, now_s)
-
     def _after_missing(self, call: ClientCall, error: RpcError, now_s: float) -> Step:
         """Return what follows from a server's report that it lacks the service."""
         options, router, endpoint = self.options, self.options.router, call.endpoint
         self.abandon(call, now_s)
         router.ask_registry(now_s)
-        useless = (*router.lacking(options.spec.service), endpoint)
+        others_may_have_it = router.note_lacking(endpoint, options.spec.service, now_s)
+        refused = call.reply is not None and call.reply.payload == NO_SERVICE_MARK
+        retries = 0 if refused else self._retries - self._free_retries
         may_retry = (
-            self._retries - self._free_retries < router.retries_max
+            (refused or options.idempotent)
+            and retries < router.retries_max
             and not (call.has_headers or (self.stream and self.stream.connected))
-            and (router.has_untried(useless) or not router.is_listed(endpoint))
+            and now_s < self.deadline_s
         )
-        if not may_retry:
-            if len(router.endpoints()) > 1:  # for later calls
-                router.check_service(endpoint, options.spec, options.metadata, now_s)
-            if (retry := self._further_retry(call, error, True, now_s)) is None:
-                return error
+        # A refusal costs no retry, so the number of servers has to end the search.
+        may_retry = may_retry and self._refusals <= len(router.endpoints())
+        if may_retry and (others_may_have_it or not router.is_listed(endpoint)):
+            self._refusals += refused
+            self._free_retries += refused
             self._note_retry(endpoint, error)
-            return retry
-        check = router.check_service(endpoint, options.spec, options.metadata, now_s, age_max_s=0.0)
-        if options.hedged:  # it may run twice anyway
-            self._note_retry(endpoint, error)
-            return Retry(0.0)
-        self._awaited = check, error
-        return Wait(check.done, error, min(now_s + _READY_WAIT_S, self.deadline_s))
-
-    def _after_check(
-        self, check: ServiceCheck, error: RpcError, now_s: float
-    ) -> Wait | RpcError | None:
-        """Return None if the call goes to another server now, since it has not run."""
-        router, self._awaited = self.options.router, None
-        if not (check.done.is_set() and check.missing):
+            if others_may_have_it:
+                return Retry(0.0)
+            return self._wait(router.registry_answered, error, now_s)  # the list may be the cache's
+        if (retry := self._further_retry(call, error, True, now_s)) is None:
             return error
-        self._note_retry(check.endpoint, error)
-        if router.has_untried(self._tried):
-            return None
-        return self._wait(router.registry_answered, error, now_s)  # the list may be the cache's
+        self._note_retry(endpoint, error)
+        return retry
 
     # -- the end ------------------------------------------------------------------------
 

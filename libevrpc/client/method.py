@@ -58,7 +58,6 @@ class MethodSpec:
         parse_message: decodes one response of a stream.
         request_class, from_string: of protobuf, for `encode` and `parse` without their errors.
         status_retries: the statuses after which it is called again, beside the client's retries.
-        new_encoder: of PRPC or gRPC: makes the encoder for a service, a method and a content type.
     """
 
     service: str
@@ -76,7 +75,6 @@ class MethodSpec:
     request_class: type | None = None
     from_string: Callable[[bytes], Any] | None = None
     status_retries: StatusRetries | None = None
-    new_encoder: Callable[[str, str, int], RequestEncoder] = PrpcEncoder
 
     def streaming(self, streams: Streams) -> MethodSpec:
         """Return the spec with streams. Such a call is never repeated."""
@@ -329,7 +327,6 @@ class _Grpc(_Prpc):
         return replace(spec, encoder=_ReportingEncoder(spec.encoder, user_agent))
 
     def _completed(self, spec: MethodSpec, content_type: int) -> MethodSpec:
-        spec = replace(spec, new_encoder=self._encoder)
         encoder = self._encoder(spec.service, spec.method, content_type)
         spec = super()._completed(spec, content_type)
         return replace(spec, encoder=encoder, features=self._features)

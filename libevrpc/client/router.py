@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -13,18 +13,12 @@ from libevrpc.balancing.endpoints import Endpoint, EndpointSet, second_transport
 from libevrpc.balancing.faults import is_fault, is_mistake
 from libevrpc.balancing.hangs import HangDetector
 from libevrpc.balancing.outliers import FAILED
+from libevrpc.balancing.pool import Exclusions
 from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import Recall
 from libevrpc.channel.pending import ClientCall
-from libevrpc.client.method import MethodSpec
-from libevrpc.client.service_check import (
-    FORGET_S,
-    NO_SUCH_METHOD,
-    RECHECK_S,
-    ServiceCheck,
-    reports_missing,
-)
+from libevrpc.client.missing_service import AVOID_S
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import Lock, replaceable
@@ -121,7 +115,7 @@ class Router(RouterCore):
         registry_error: returns why the registry has no endpoint; None: it reports no error.
         refresh: asks the registry for a new list.
         retries_max: how often a call may be tried again.
-        redirects: a server lacks a service, so the result of `pick` must go through `redirect`.
+        redirects: a server lacks a service, so calls use `pick_for` instead of `pick`.
     """
 
     __slots__ = ("__dict__", "__weakref__", "redirects")  # C reads only slots
@@ -169,8 +163,8 @@ class Router(RouterCore):
         self._refresh_at_s = 0.0
         self.lost_oneway = Throttle(_LOST_LOGGED_EVERY_S)
         self._tags_checked = False
-        # By service and address: all services of a fixed list of servers share one router.
-        self._checks: dict[tuple[str, str], ServiceCheck] = {}
+        # Until when a service avoids an address: all services of a fixed list share one router.
+        self._lacking: dict[tuple[str, str], float] = {}
         self.redirects = False
 
     # -- endpoints ----------------------------------------------------------------------
@@ -447,108 +441,40 @@ class Router(RouterCore):
 
     # -- servers that lack a service ----------------------------------------------------
 
-    def lacking(self, service: str) -> list[Endpoint]:
-        """Return the endpoints that are known to lack a service."""
+    def note_lacking(self, endpoint: Endpoint, service: str, now_s: float) -> bool:
+        """Avoid an endpoint that lacks a service; return True if another one may have it."""
         with self._lock:
-            checks = self._checks.items()
-            return [each.endpoint for (name, _), each in checks if name == service and each.missing]
+            if len(self._endpoints) > 1:
+                self._lacking[service, endpoint.address] = now_s + AVOID_S
+            return self.has_untried([endpoint, *self._lacking_now(service, now_s)])
 
-    def lacks(self, endpoint: Endpoint, service: str) -> bool:
-        """Return True if an endpoint is known to lack a service."""
-        check = self._checks.get((service, endpoint.address))
-        return check is not None and check.missing
+    def _lacking_now(self, service: str, now_s: float) -> list[Endpoint]:
+        """Drop expired entries, and return the endpoints that lack a service. Under the lock."""
+        self._lacking = {key: end_s for key, end_s in self._lacking.items() if now_s < end_s}
+        self.redirects = bool(self._lacking)
+        return [each for each in self._endpoints if (service, each.address) in self._lacking]
 
-    def redirect(
-        self,
-        picked: tuple[Endpoint, Channel],
-        service: str,
-        key: bytes | None,
-        tried: Collection[Endpoint],
-        now_s: float,
-    ) -> tuple[Endpoint, Channel]:
-        """Exchange a picked endpoint that lacks the service, unless all others lack it too.
-
-        Raises:
-            RpcError: the others are at their limits.
-        """
-        lacking = self.lacking(service)
+    def pick_for(
+        self, service: str, key: bytes | None, tried: Collection[Endpoint], now_s: float
+    ) -> Picked:
+        """Do `pick` among the endpoints that are not known to lack a service."""
         with self._lock:
-            if self.only is not None or not self.has_untried(lacking):
-                return picked
-            balancer = self._balancer
-            balancer.finished(picked[0], now_s, 0.0, None)
-            for excluded in ((*tried, *lacking), lacking):
-                if (endpoint := balancer.pick(now_s, key, excluded)) is not None:
-                    balancer.started(endpoint, now_s)
-                    return endpoint, self._channel(endpoint)
-        text = f"all servers of {service} have as many calls of this client as they allow"
-        raise RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
-
-    def check_service(
-        self,
-        endpoint: Endpoint,
-        spec: MethodSpec,
-        metadata: Mapping[str, str] | None,
-        now_s: float,
-        age_max_s: float = RECHECK_S,
-    ) -> ServiceCheck:
-        """Start a check and return it, or return one that is running or recent.
-
-        Args:
-            metadata: of the call that gives rise to it, which may have the credentials.
-        """
-        key = spec.service, endpoint.address
-        with self._lock:
-            last = self._checks.get(key)
-            if last and (not last.done.is_set() or now_s < last.started_s + age_max_s):
-                return last
-            check = ServiceCheck(endpoint, now_s, self.lacks(endpoint, spec.service))
-            if self.closed:
-                check.done.set()
-                return check
-            self._checks[key] = check
-            channel = listed = self._channels.get(endpoint.address)
-            if channel is None:  # the endpoint has left the list during the call
-                channel = self._open_channel(endpoint)
-                self._retired.append(channel)
-
-        def on_done(call: ClientCall) -> None:
-            if listed is None:
-                channel.retire()
-            self._checked(key, check, call)
-
-        connection = channel.connection()
-        call = ClientCall(connection.next_id(), now_s + _PROBE_S, on_done)
-        encoder = spec.new_encoder(spec.service, NO_SUCH_METHOD, 0)
-        try:
-            frame = encoder.encode(call.correlation_id, b"", int(_PROBE_S * 1000), metadata, None)
-        except RpcError:  # the protocol cannot carry the metadata
-            self._loop.post(partial(on_done, call))
-        else:
-            connection.start(call, frame)
-        return check
-
-    def _checked(self, key: tuple[str, str], check: ServiceCheck, call: ClientCall) -> None:
-        """Note the result of a check, and wake the calls that wait for it. Loop thread."""
-        reply = call.reply
-        missing = reply is not None and reports_missing(key[0], reply.error_code, reply.error_text)
-        if missing and not check.missing:
-            log.info("a listed server lacks the service service=%s peer=%s", *key)
-        with self._lock:
-            check.missing = missing
-            self.redirects = any(each.missing for each in self._checks.values())
-            check.done.set()
-            callbacks = self._due_callbacks()
-        for callback in callbacks:
-            callback()
-        self._loop.call_at(check.started_s + FORGET_S, partial(self._forget, key, check.started_s))
-
-    def _forget(self, key: tuple[str, str], started_s: float) -> None:
-        """Drop the result of a check, unless a later one has replaced it."""
-        with self._lock:
-            if key in self._checks and self._checks[key].started_s == started_s:
-                del self._checks[key]
-                self.redirects = any(each.missing for each in self._checks.values())
+            balancer, lacking = self._balancer, self._lacking_now(service, now_s)
+            in_use = (each.address for each in balancer.states() if each.breaker.closed)
+            if all((service, address) in self._lacking for address in in_use):
+                # The others are down, and these may have gained the service.
+                lacking = [each for each in lacking if each in tried]
+            if lacking and self.has_untried(lacking) and not self.closed:
+                endpoint = balancer.pick(now_s, key, Exclusions(tried, lacking))
+                endpoint = endpoint or balancer.pick(now_s, key, Exclusions((), lacking))
+                if endpoint is None:
+                    text = f"all servers of {service} have as many calls as they allow this client"
+                    raise RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
+                if not tried:
+                    self._budget.called(now_s)
+                balancer.started(endpoint, now_s)
+                return endpoint, self._channel(endpoint)
+        return self.pick(key, tried, now_s)
 
     # -- the end ------------------------------------------------------------------------
 
@@ -569,8 +495,6 @@ class Router(RouterCore):
             self.has_endpoints.set()  # ends the wait of calls, which then find `closed`
             self.registry_answered.set()
             self.ready.set()
-            for check in self._checks.values():
-                check.done.set()
             on_change, self.on_change = self.on_change, _do_nothing
             channels = [*self._channels.values(), *self._retired]
             self._channels.clear()
@@ -595,13 +519,15 @@ class Router(RouterCore):
     # -- probes: loop thread ------------------------------------------------------------
 
     def _recall_if_served(self, stopping: Endpoint, recall: Recall) -> None:
-        """Recall the calls that a stopping server offers, if another server answers a ping.
+        """Recall the calls that a stopping server offers, if a sound one answers a ping.
 
         A listed server may be dead, or stopping too. The offer is repeated, so one ping is enough.
         """
         with self._lock:
-            others = [each for each in self._endpoints if each.address != stopping.address]
-            if not (others and self.retries_max):
+            lacking = {address for _, address in self._lacking}  # an offer names no service
+            sound = self._balancer.sound_substitutes_for(stopping)
+            others = [each for each in sound if each.address not in lacking]
+            if self.closed or not (others and self.retries_max):
                 return
             channel = self._channel(self._rng.choice(others))
         connection = channel.connection()

@@ -13,7 +13,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 
 from libevrpc.encoding.compress import decompress
-from libevrpc.errors import RpcError
+from libevrpc.errors import Errno, RpcError
 from libevrpc.net.pieces import Frame
 from libevrpc.protocols.events import Event, MessageLimits, Request, Streams
 
@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
 EXPIRED = "deadline reached before the handler finished"
 """Text of the error that the server itself sends for a call whose deadline has passed."""
+NO_SERVICE_MARK = b"evrpc-no-service"
+"""The payload of the `Reply` for a `NoServiceError`. No handler can give an error a payload, and no
+caller sees it."""
 ANY_METHOD = "*"
 """The `method` of a `Callee` that takes the requests for all names that no other one has."""
 NO_DEADLINE_S = 1e9
@@ -231,6 +234,15 @@ class MissingMethod:
     errno: int
     text: str
     service_known: bool = False
+
+    def error(self) -> RpcError:
+        """Return the error with which the server refuses the request."""
+        unknown = self.errno in (Errno.NO_SERVICE, Errno.NO_METHOD) and not self.service_known
+        return (NoServiceError if unknown else RpcError).from_errno(self.errno, self.text)
+
+
+class NoServiceError(RpcError):
+    """The server's own refusal of a service that it lacks; no handler has run."""
 
 
 class ReplyExtras(Protocol):

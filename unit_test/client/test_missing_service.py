@@ -3,13 +3,14 @@
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack
+from time import monotonic
 
 import pytest
 
 import libevrpc
 from libevrpc import ClientController, RpcClient, RpcError, StatusCode, aio
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.client.service_check import RECHECK_S, reports_missing
+from libevrpc.client.missing_service import AVOID_S, reports_missing
 from libevrpc.testing import serve
 
 
@@ -106,7 +107,37 @@ def test_a_handler_that_passes_the_error_on_is_not_repeated(connect, servers, ke
     for _ in range(4):
         with pytest.raises(RpcError, match=r"no service 'missing\.Shop' here"):
             client.call(BUY)
-    assert [each.runs for each in shops] == [2, 2]
+    assert sum(each.runs for each in shops) == 4
+
+
+@pytest.mark.parametrize("idempotent", [False, True])
+def test_an_error_without_the_mark_repeats_only_idempotent_calls(
+    connect, servers, keep, idempotent
+):
+    client = connect(keep(serve(Shop(connect(servers[0])))), servers[1])
+    assert (client.future(BUY, idempotent=idempotent).exception() is None) is idempotent
+    assert calls(client) == (0, {servers[1].address})
+
+
+def test_the_caller_does_not_see_the_mark(connect, servers):
+    error = connect(servers[0]).future(BUY).exception()
+    assert (type(error), error.details) == (RpcError, {"grpc-status": "12"})
+
+
+def test_refusals_cost_no_retries(connect, servers, keep):
+    client = connect(*(keep(serve(Other())) for _ in range(4)), servers[1], retries_max=1)
+    assert calls(client)[1] == {servers[1].address}
+
+
+@pytest.mark.parametrize("gained", [False, True])
+def test_an_avoided_server_is_tried_when_the_others_are_down(connect, servers, gained):
+    client = connect(*servers)
+    calls(client)
+    servers[1].server.stop()
+    if gained:
+        servers[0].server.add_object(Shop())
+    error = client.future(BUY, idempotent=True).exception()
+    assert error is None if gained else error.code is StatusCode.UNAVAILABLE
 
 
 @pytest.mark.parametrize(("method", "retries"), [(BUY, 1), ("Other.absent", 0)])
@@ -129,10 +160,8 @@ def test_a_server_that_gains_the_service_is_called_again(connect, servers):
     client = connect(*servers)
     calls(client)
     servers[0].server.add_object(Shop())
-    router, key = client.route("missing.Shop")[0], ("missing.Shop", servers[0].address)
-    router._checks[key].started_s -= RECHECK_S  # noqa: SLF001
-    calls(client)
-    assert router._checks[key].done.wait(10)  # noqa: SLF001
+    router, later_s = client.route("missing.Shop")[0], monotonic() + AVOID_S
+    router.released(router.pick_for("missing.Shop", None, (), later_s)[0], later_s)
     assert len(calls(client)[1]) == 2
     assert not router.redirects
 

@@ -53,3 +53,7 @@ def test_a_call_behind_a_hanging_handler_is_late_while_it_has_time_left():
 def test_a_call_that_a_slow_run_would_take_beyond_the_drain_is_late():
     waiting = [Call(SECOND)]
     assert Forecast(1, 101.5).late_calls([], waiting, 100.0) == waiting
+
+
+def test_a_call_with_a_whole_run_to_spare_stays():
+    assert not Forecast(1, 102.0).late_calls([], [Call(SECOND)], 100.0)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from time import monotonic
 
 import pytest
 
-from libevrpc import Balancer, RpcClient, RpcServer, aio
+from libevrpc import Balancer, RpcClient, RpcError, RpcServer, StatusCode, aio
 from libevrpc.gen.internal_pb2 import RecallRequest
 from libevrpc.protocols.prpc import server as prpc_server
 from libevrpc.protocols.prpc.extensions import ONEWAY_FIELD, late_field, read_late
@@ -132,6 +133,23 @@ def test_calls_stay_if_their_client_cannot_run_them_elsewhere(node, offers, reas
         elif reason == "stopping":  # its port is still open, so that it answers pings
             for thread in pool_of(second.server):
                 assert thread.drain().wait(WAIT_S)
+        first.stop_with(3)
+        offers(first)
+        first.work.release.set()
+        assert succeed(futures)
+    assert first.work.ran == [0, 1, 2]
+
+
+@pytest.mark.parametrize("reason", ["lacks the service", "fails"])
+def test_calls_stay_if_the_other_server_is_known_to_be_unable(node, offers, reason):
+    first, second = node().block(), node()
+    with client_of(first, second) as client:
+        futures, router = start(client, 3), client.route("Work")[0]
+        other = next(each for each in router.endpoints() if each.address == second.server.address)
+        if reason == "fails":
+            router.failed(other, RpcError(StatusCode.UNKNOWN, "no database"), 0.0, 0.0, False)
+        else:
+            router.note_lacking(other, "Work", monotonic())
         first.stop_with(3)
         offers(first)
         first.work.release.set()

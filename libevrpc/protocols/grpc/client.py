@@ -11,7 +11,14 @@ from urllib.parse import quote
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.net.pieces import UNSENT, Frame
 from libevrpc.observe.oneline import one_line
-from libevrpc.protocols.engine import NO_DEADLINE_S, STOPPING, ClientEngine, RequestExtras, Sender
+from libevrpc.protocols.engine import (
+    NO_DEADLINE_S,
+    NO_SERVICE_MARK,
+    STOPPING,
+    ClientEngine,
+    RequestExtras,
+    Sender,
+)
 from libevrpc.protocols.events import (
     UNARY,
     Broken,
@@ -29,6 +36,7 @@ from libevrpc.protocols.grpc.headers import (
     STATUS_HEADER,
     USUAL,
     header_value,
+    marks_no_service,
     read_metadata,
     read_status,
     write_metadata,
@@ -371,6 +379,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
             reply.compress_type = call.encoding
         if error is not None:
             reply.error_code, reply.error_text = error.errno, error.text
+            reply.payload = NO_SERVICE_MARK if marks_no_service(call.headers or {}) else b""
             fields["grpc-status"] = str(int(error.code))
             if call.begun and error.errno in (Errno.LIMIT, Errno.STOPPING):
                 # These two numbers allow a retry, which could not repeat the stream's messages.

@@ -20,6 +20,7 @@ from libevrpc.protocols.engine import (
     STOPPING,
     Callee,
     MissingMethod,
+    NoServiceError,
     Outcome,
     ReplyExtras,
     Response,
@@ -42,6 +43,7 @@ from libevrpc.protocols.grpc.headers import (
     ACCEPT_ENCODING_OF_OTHERS,
     CONTENT_TYPES,
     MEDIA_TYPES,
+    NO_SERVICE_FIELD,
     USUAL,
     invalid_keys,
     read_metadata,
@@ -87,6 +89,12 @@ def _head(content_type: int, status: str = "200") -> bytes:
 
 
 _HEADS = {kind: _head(kind) for kind in MEDIA_TYPES}
+
+
+def _is_from_grpc_library(headers: Mapping[str, str]) -> bool:
+    """Recognise gRPC's libraries, which send "grpc-LANGUAGE/VERSION" ("PROTOCOL-HTTP2")."""
+    agent = headers.get("user-agent", "")
+    return "grpc-" in agent and "libevrpc" not in agent
 
 
 def _path_instead(path: str, entry: Callee, name: tuple[str, str]) -> str:
@@ -255,7 +263,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             # The server answers it at once. It names a missing token before any other reason.
             call.discards = True
             reason = entry if isinstance(entry, MissingMethod) else _NO_TOKEN
-            self._events.append(Rejected(request, RpcError.from_errno(reason.errno, reason.text)))
+            self._events.append(Rejected(request, reason.error()))
             return None
         if exact := _path_instead(path, entry, request.head.name):
             text = f"over gRPC, the path of this method is exactly {exact}"
@@ -378,6 +386,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
     def _send_error(self, call: _Call, error: RpcError) -> None:
         trailers = encode_fields(write_status(error))
+        if isinstance(error, NoServiceError) and not _is_from_grpc_library(call.headers):
+            trailers += encode_fields([NO_SERVICE_FIELD])  # those would show it as metadata
         warn_of_lost_metadata("grpc", invalid_keys(error.details.items()))
         if too_long := self._unsendable(trailers):
             trailers = encode_fields(write_status(too_long))
@@ -402,9 +412,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
     def _finish(self, call: _Call, trailers: bytes, error: RpcError | None = None) -> None:
         self._stop_receiving(call, error)
-        # gRPC's libraries name themselves "grpc-LANGUAGE/VERSION" ("PROTOCOL-HTTP2").
-        agent = call.headers.get("user-agent", "")
-        if error is not None and "grpc-" in agent and "libevrpc" not in agent:
+        if error is not None and _is_from_grpc_library(call.headers):
             call.head = call.head.replace(*_SPELLINGS)
         self._end_stream(call, trailers if call.responded else call.head + trailers)
 

@@ -43,7 +43,7 @@ from libevrpc.gen.rpc_meta_pb2 import (
 )
 from libevrpc.native import replaceable
 from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
-from libevrpc.protocols.engine import RequestExtras
+from libevrpc.protocols.engine import NO_SERVICE_MARK, RequestExtras
 from libevrpc.protocols.events import (
     Broken,
     Dropped,
@@ -354,7 +354,8 @@ def _reply(encoded: bytes, body: bytes) -> Event:
         # brpc's SendRpcResponse sets checksum and compression as for a success, but sends no
         # body. Its client ignores both in an error, and so does this one.
         text = meta.response.error_text.decode("utf-8", "replace")
-        return Reply(meta.correlation_id, errno, text, b"", user_fields=fields)
+        mark = NO_SERVICE_MARK if body == NO_SERVICE_MARK else b""
+        return Reply(meta.correlation_id, errno, text, mark, user_fields=fields)
     fault = _body_fault(meta, body)
     if fault is not None:
         return Reply(meta.correlation_id, Errno.BAD_RESPONSE, fault, b"")
@@ -605,7 +606,11 @@ def encode_reply(
 
 
 def encode_error(
-    correlation_id: int, errno: int, text: str, user_fields: Mapping[str, str] | None = None
+    correlation_id: int,
+    errno: int,
+    text: str,
+    user_fields: Mapping[str, str] | None = None,
+    payload: bytes = b"",
 ) -> bytes:
     """Return the frame of a failed call. Any thread.
 
@@ -617,7 +622,7 @@ def encode_error(
     meta.response.error_code = errno
     meta.response.error_text = _cut_text(text.encode("utf-8", "replace"), ERROR_TEXT_BYTES_MAX)
     try:
-        return bytes(_frame(meta, correlation_id, user_fields=user_fields))
+        return bytes(_frame(meta, correlation_id, payload, user_fields=user_fields))
     except RpcError:
         status = (user_fields or {}).get(STATUS_FIELD, "")[:STATUS_DIGITS_MAX]
         del meta.user_fields[:]

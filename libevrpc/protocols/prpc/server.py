@@ -13,8 +13,10 @@ from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta
 from libevrpc.net.pieces import Frame
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import (
+    NO_SERVICE_MARK,
     STOPPING,
     Callee,
+    NoServiceError,
     Outcome,
     ReplyExtras,
     Response,
@@ -177,7 +179,8 @@ class PrpcServer(PrpcEngine, ServerEngine):
             return
         if isinstance(outcome, RpcError):
             fields = {**outcome.details, STATUS_FIELD: str(int(outcome.code))}
-            frame = encode_error(call_id, outcome.errno, outcome.text, fields)
+            mark = NO_SERVICE_MARK if self._greeted and isinstance(outcome, NoServiceError) else b""
+            frame = encode_error(call_id, outcome.errno, outcome.text, fields, mark)
         elif isinstance(outcome, Response):
             frame = outcome.data
         else:

@@ -271,7 +271,7 @@ class CallTable(TableCore):
         if isinstance(token_name, RpcError):
             self.refuse(request, token_name)
         elif isinstance(entry, MissingMethod):
-            self.refuse(request, RpcError.from_errno(entry.errno, entry.text))
+            self.refuse(request, entry.error())
         elif entry.internal:
             self._answer_internal(request, entry)
         elif error := self._limit_error(request, entry) or host.policy.admit(

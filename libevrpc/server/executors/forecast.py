@@ -10,6 +10,8 @@ from statistics import fmean
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.methods import MethodEntry
 
+_SLOW_RUN = 1.5
+"""A call stays if the rest of the drain allows for a run of this many times the mean."""
 _LAST_CHANCE_S = 0.3
 """The time that it takes to offer a call and have it recalled, with some to spare."""
 
@@ -48,7 +50,7 @@ class Forecast:
             if call.ended:
                 continue
             start_s, takes_s = free_s[0], duration_s[call.entry]
-            may_be_cut_off = now_s + 2.0 * takes_s + _LAST_CHANCE_S > self._until_s
+            may_be_cut_off = now_s + _SLOW_RUN * takes_s + _LAST_CHANCE_S > self._until_s
             if may_be_cut_off or start_s + takes_s > min(call.deadline_s, self._until_s):
                 late.append(call)
             if start_s < call.deadline_s:  # a late call runs too, unless its client recalls it

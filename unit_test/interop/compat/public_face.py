@@ -67,7 +67,7 @@ MADE_BY_US = {
 INTERNAL = {
     "libevrpc.Balancer": "claim_probe finished limit_reached next_probe_s on_error pick"
     " probe_by_calls probed set_aside started states update all_fail aside_share_max compare"
-    " counts_every_call eject_outliers faults prefer_tags",
+    " counts_every_call faults prefer_tags",
     "libevrpc.Call": "passed",
     "libevrpc.CallFuture": "avoid_servers_of run run_after servers set_exception set_result start"
     " on_cancel",
