@@ -45,6 +45,8 @@ FULL_LOAD = 0.9
 load. Otherwise, the overload would pass from one server to the next."""
 SATURATED_LOAD = 0.98
 """From this load on, the load no longer shows how much is asked of a server."""
+EVEN_LOADS = 1.07
+"""A weight has moved too many calls if the servers that took them are busier by this factor."""
 SETTLE_S, SETTLE_CALLS = 4.0, 200
 """How long, and how many calls, a new weight takes to show in the loads."""
 CALM_LOAD, IDLE_LOAD, CALM_S = 0.4, 0.1, 15.0
@@ -373,7 +375,7 @@ def _follow_cost(
     load = giver.evidence.load
     if load >= IDLE_LOAD and load * group.mean_factor / giver.factor >= CALM_LOAD:
         server.needed_s = now_s
-    if factor.value == 1.0 or load * STEP_MIN >= taker.evidence.load:
+    if factor.value == 1.0 or load * EVEN_LOADS >= taker.evidence.load:
         server.balanced_s = now_s
     chance = group.chance(server, median)
     threshold = max(DEAD_BAND, chance)
@@ -394,7 +396,8 @@ def _follow_cost(
         factor.value = _returned(factor.value, wanted)
     elif _has_given_too_much(server, now_s):
         # The cost has misled, as it does for a server with much load beside its calls.
-        factor.value = _returned(factor.value, 1.0, DEAD_BAND)
+        step = min(RETURN_STEP, max(STEP_MIN, taker.evidence.load / max(load, 0.001)))
+        factor.value = _returned(factor.value, 1.0, step)
         server.balanced_s = now_s
     if factor.value != 1.0:
         factor.reason = _cost_reason(server, median, speed)

@@ -36,6 +36,8 @@ end up on one server. A failed connection always sets its endpoint aside."""
 ASIDE_FACTOR, PEERS_MAX = 3, 8
 """Failed calls set an endpoint aside only if it fails ASIDE_FACTOR times as often as another one,
 of PEERS_MAX from each tier. Where all fail alike, fewer servers would only be overloaded."""
+ASIDE_MARGIN = 0.5
+"""It is also enough that the endpoint's share of failed calls is higher by this much."""
 
 HANDLER_FAULTS = (StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS)
 """Statuses that may be caused by the server or by the request."""
@@ -409,7 +411,8 @@ class Balancer:
             for each in self.__peers
             if each is not state
         )
-        return state.breaker.error_rate >= ASIDE_FACTOR * min(rates, default=0.0)
+        best = min(rates, default=0.0)
+        return state.breaker.error_rate >= min(ASIDE_FACTOR * best, best + ASIDE_MARGIN)
 
     def _note_last_call_ended(self, state: EndpointState) -> None:
         """Note that the last call in flight on an endpoint has ended."""

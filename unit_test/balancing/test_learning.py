@@ -102,6 +102,17 @@ def test_of_two_servers_a_failing_one_is_ejected_and_returns(name, rate):
     assert client.share_of_first(30, rate, lambda server: False) > 0.35
 
 
+def test_a_few_failed_calls_eject_no_server():
+    client = Client(3)
+    for server in client.servers[1:] * 10:
+        client.end(client.start(server), 0.01)
+    for _ in range(4):
+        client.end(client.start(client.servers[0]), FAILED)
+        client.now_s += 1
+        client.balancer.pick(client.now_s)
+    assert client.share_of_first(1, 300, lambda server: False) > 0.25
+
+
 def test_an_ejected_server_returns_once_the_other_one_fails_too():
     client = Client(2, "round_robin")
     assert client.share_of_first(10, 100, lambda server: server.port == 1) < 0.05
@@ -135,4 +146,4 @@ def test_servers_that_fail_alike_are_not_set_aside_unlike_one_that_fails_far_mor
         return [each.endpoint.port for each in client.balancer.states() if not each.breaker.closed]
 
     assert aside_after([0.6] * 4) == aside_after([1] * 4) == []
-    assert aside_after([1, 0, 0, 0]) == [1]
+    assert aside_after([1, 0.45, 0.45, 0.45]) == [1]

@@ -8,7 +8,7 @@ import threading
 
 from libevrpc import RpcServer
 
-HANDLER_S = 0.004
+HANDLER_S = 0.02
 """How long a call keeps its worker, at full speed."""
 
 

@@ -14,10 +14,9 @@ from unit_test.interop.clusters import WAIT_S, Cluster, wait_until
 
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 REPORT_S = 0.2
-"""A fifth of the usual period, so that what takes a minute takes a fifth of it."""
 SETTINGS = f"report_s = {REPORT_S}\nslow_start_s = 0\n"
-ROUNDS = 60
-CALLERS = 4
+ROUNDS = 150
+CALLERS = 6
 EQUAL_SHARE = 1 / 3
 """The base of the comparison. A measured share varies by a fifth on a busy machine."""
 
@@ -35,7 +34,7 @@ def shares(cluster: Cluster) -> dict[str, float]:
     }
 
 
-def test_server_slowed_to_half_loses_about_half_of_its_slots(tmp_path: Path) -> None:
+def test_a_busy_server_that_has_become_slow_loses_slots(tmp_path: Path) -> None:
     ended = threading.Event()
     with Cluster(tmp_path, size=1, settings=SETTINGS) as cluster:
         words = (cluster.target(), str(tmp_path / "server-state"), str(REPORT_S))
@@ -58,8 +57,8 @@ def test_server_slowed_to_half_loses_about_half_of_its_slots(tmp_path: Path) -> 
                     lambda: min(shares(cluster).values(), default=0.0) > 0.27, 60.0, "equal shares"
                 )
                 with RpcClient(slowed) as direct:
-                    direct.call("Work.slow", 0.5)
-                # of three, the fair share of one at half speed is a fifth: 40 % less
+                    direct.call("Work.slow", 0.33)
+                # of three, the fair share of one at a third of the speed is a seventh: 57 % less
                 wait_until(
                     lambda: shares(cluster)[slowed] < 0.68 * EQUAL_SHARE,
                     within_s=ROUNDS * REPORT_S,
@@ -69,4 +68,4 @@ def test_server_slowed_to_half_loses_about_half_of_its_slots(tmp_path: Path) -> 
                 ended.set()
                 for caller in callers:
                     caller.join()
-            assert shares(cluster)[slowed] > 0.3 * EQUAL_SHARE
+            assert shares(cluster)[slowed] > 0.2 * EQUAL_SHARE

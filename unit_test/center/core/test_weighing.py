@@ -3,6 +3,7 @@
 from collections import Counter
 from dataclasses import dataclass
 from random import Random
+from statistics import fmean, median
 
 import pytest
 
@@ -310,6 +311,23 @@ def test_a_hundred_unequal_machines_come_to_rest_below_their_limits():
     service.run(20)
     assert max(each.load for each in service.usage.values()) < 0.7 * DEAD_BAND
     assert service.moved == 0
+
+
+@pytest.mark.untraced
+def test_drifting_capacities_stay_balanced_with_little_moved():
+    rng = Random(8)
+    machines = {f"m{n}": Machine(rng.choice((100, 200, 400))) for n in range(100)}
+    service = Service(0.6 * sum(each.capacity for each in machines.values()), 0, **machines)
+    service.run(30)
+    service.moved, peaks = 0, []
+    for _ in range(60):
+        for each in machines.values():
+            each.capacity *= rng.uniform(0.95, 1.05)
+        service.run(1)
+        loads = [each.load for each in service.usage.values()]
+        peaks.append(max(loads) / fmean(loads))
+    assert median(peaks) <= 1.35
+    assert service.moved / 60 <= 0.01
 
 
 # -- starts and drains ----------------------------------------------------------------
