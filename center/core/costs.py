@@ -43,6 +43,8 @@ BUSY_LOAD = 0.6
 FULL_LOAD = 0.9
 """Where a server is overloaded, failing servers lose no more calls than bring the others to this
 load. Otherwise, the overload would pass from one server to the next."""
+OVERLOAD_SHARE = 0.15
+"""A full server is overloaded if it fails more of its calls. Fewer faults may be usual."""
 SATURATED_LOAD = 0.98
 """From this load on, the load no longer shows how much is asked of a server."""
 EVEN_LOADS = 1.07
@@ -204,7 +206,10 @@ class _GroupFaults:
         self._error_share = _lower_quartile([each.errors / each.calls for each in called])
         self.bearable = self._bearable(group)
         trusted = (each.evidence for each in group if each.health.value == 1.0)
-        self.overloaded = any(each.load >= FULL_LOAD and each.last.faults for each in trusted)
+        self.overloaded = any(
+            each.load >= FULL_LOAD and each.last.faults and each.fault_share > OVERLOAD_SHARE
+            for each in trusted
+        )
 
     def _bearable(self, group: Sequence[Rating]) -> float:
         capacity = sound_weight = failing_weight = 0.0
@@ -258,9 +263,10 @@ def _wanted_health(server: Rating, group: _GroupFaults, now_s: float) -> float:
     if server.health.keeps_excuse(wanted < 1.0, now_s) and own.fault_share <= EXCUSED_SHARE_MAX:
         return 1.0
     # Full servers alone are no overload: callers that wait for each reply always keep them full.
-    is_overload = own.load >= BUSY_LOAD or group.overloaded or server.spares_others
+    is_overload = server.spares_others or (group.overloaded and server.health.value < 1.0)
     server.spares_others = is_overload and group.bearable > wanted
-    if server.spares_others:
+    # The server's own load counts only while it lasts, because it may predate the faults.
+    if server.spares_others or (own.load >= BUSY_LOAD and group.bearable > wanted):
         return 1.0 if group.bearable * DEAD_BAND > 1.0 else group.bearable
     return wanted
 

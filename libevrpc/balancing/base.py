@@ -240,7 +240,7 @@ class Balancer:
         if state is None:
             return
         if latency_s == FAILED:
-            state.add_error()
+            state.add_error(is_fault=True)
         if self._outliers and self._outliers.add(state, latency_s, now_s):
             state.forget_latency()
             self._refresh()
@@ -324,7 +324,7 @@ class Balancer:
         error_share = state.error_share
         self.finished(endpoint, now_s, 0.0, True)
         state.error_share = error_share  # it was a success only for the breaker
-        state.add_error()
+        state.add_error(is_fault=False)
 
     def set_aside(self, endpoint: Endpoint, now_s: float) -> None:
         """Stop using `endpoint` at once: its connection failed, or it is stopping (2003).
@@ -371,7 +371,8 @@ class Balancer:
         Not for users.
         """
         own = self._states.get(leaving.address)
-        errors_max = (own.error_share if own else 0.0) + ERROR_WEIGHT  # a recent error reaches it
+        own_share = own.error_share if own and own.last_error_is_fault else 0.0
+        errors_max = own_share + ERROR_WEIGHT  # one recent fault reaches it
         others = (each for each in self._states.values() if each is not own)
         usable = [each for each in others if each.breaker.closed and each.weight > 0.0]
         return [
@@ -379,7 +380,7 @@ class Balancer:
             for each in self._tiers(usable)[0]
             if not each.breaker.failing
             and each.results.probe_s == NEVER_S
-            and each.error_share < errors_max
+            and not (each.last_error_is_fault and each.error_share >= errors_max)
         ]
 
     def all_fail(self) -> bool:

@@ -42,6 +42,7 @@ class EndpointState:
     # `tier` has a bit for each of `Balancer.prefer_tags` that the endpoint lacks; lower is better.
     # `breaker` is closed while calls may go to the endpoint.
     # `error_share` is the smoothed share of its calls that ended in an error of any kind.
+    # `last_error_is_fault` is whether the latest of those errors counts against the server.
     # `failed_at_s` has the times of its last STALE_FAILURES failures, the newest last.
     # `slow_calls` counts its latest calls in a row that took longer than the mean of all endpoints.
 
@@ -55,6 +56,7 @@ class EndpointState:
         "failed_at_s",
         "failures",
         "in_flight",
+        "last_error_is_fault",
         "limit",
         "peak_s",
         "results",
@@ -76,6 +78,7 @@ class EndpointState:
         self.failures = 0
         self.failed_at_s = _NO_FAILURES
         self.error_share = 0.0
+        self.last_error_is_fault = False
         self.slow_calls = 0
         self.breaker = Breaker(policy)
         self.results = Results()
@@ -114,9 +117,10 @@ class EndpointState:
             self.peak_s = latency_s + (self.peak_s - latency_s) * keep
         self._measured_s = now_s
 
-    def add_error(self) -> None:
+    def add_error(self, *, is_fault: bool) -> None:
         """Count a call that has ended in an error. Not for users."""
         self.error_share += (1.0 - self.error_share) * ERROR_WEIGHT
+        self.last_error_is_fault = is_fault
 
     def forget_latency(self) -> None:
         """Count as average again. Not for users."""

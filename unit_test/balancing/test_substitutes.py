@@ -42,6 +42,13 @@ def test_only_a_sound_server_of_the_best_zone_is_a_substitute():
     assert balancer.sound_substitutes_for(near[0]) == [near[1]]
 
 
+def test_a_server_that_has_declined_calls_is_a_substitute():
+    balancer, near = zoned("p2c", [1, 1])
+    for _ in range(3):
+        balancer.finished_as_declined(near[1], 1.0, 0.001)
+    assert balancer.sound_substitutes_for(near[0]) == [near[1]]
+
+
 def test_the_result_of_a_server_that_has_left_is_not_compared():
     balancer, near = zoned("p2c", [1, 1])
     balancer.update(EndpointSet((near[1],)))

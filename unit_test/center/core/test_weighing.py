@@ -231,6 +231,17 @@ def test_a_failing_majority_loses_its_weight_until_the_service_has_been_idle_for
     assert (service.run(55), service.run(10)) == ([0.1, 0.1, 1], [1, 1, 1])
 
 
+@pytest.mark.parametrize("usual", [0.0, 0.02])
+def test_a_failing_server_loses_its_keys_where_waiting_callers_keep_all_servers_full(usual):
+    service = Service(800, **{name: Machine(failing=usual) for name in "abcd"})
+    service.run(20)
+    service["a"].failing = 1.0
+    for _ in range(15):
+        service.calls = 600 / (1 - service.owners().count("a") / len(service.owners()))
+        weights = service.run(1)
+    assert weights == about(0.1, 1, 1, 1)
+
+
 def test_an_election_returns_no_key_to_a_failing_server():
     service = Service(a=Machine(failing=0.2))
     before = service.run(30)
