@@ -24,7 +24,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, assert_never
 
-from center.bus import Bus, public_key
 from center.centers_list import CentersList
 from center.core.assignment import AssignmentKind
 from center.core.events import (
@@ -55,16 +54,17 @@ from center.core.messages import State
 from center.core.node import Node
 from center.core.planning import SlotPlanner, WeightPolicy
 from center.core.record import MapRecord, Record, Voters
-from center.dials import Dials
-from center.exchange import OVERVIEW
-from center.figures import Figures
-from center.history import History
-from center.keys import open_key_ring
-from center.long_polls import LongPolls
-from center.overview import Overview
+from center.monitoring.exchange import OVERVIEW
+from center.monitoring.figures import Figures
+from center.monitoring.history import History
+from center.monitoring.overview import Overview
+from center.peers.bus import Bus, public_key
+from center.peers.keys import open_key_ring
 from center.precedence import Precedence
-from center.served_snapshot import ServedSnapshot
-from center.service import WAIT_MAX_S, CenterService, status_message
+from center.serving.dials import Dials
+from center.serving.long_polls import LongPolls
+from center.serving.served_snapshot import ServedSnapshot
+from center.serving.service import WAIT_MAX_S, CenterService, status_message
 from center.store import Store
 from libevrpc import Deferred, RpcServer
 from libevrpc.balancing.endpoints import format_address
@@ -79,7 +79,7 @@ from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import MonitorPage
 
 if TYPE_CHECKING:
-    from center.monitor import ClusterView
+    from center.monitoring.monitor import ClusterView
     from center.xds.service import Discovery
 
 __all__ = ["JobThread", "Mailbox", "ReadMap", "Runner", "StatusRequest", "timing_of"]
@@ -531,7 +531,9 @@ class Runner:
 
     def _view(self) -> ClusterView:
         """Wait for the node's status. On the thread that makes pages; an exception is a 500."""
-        from center.monitor import ClusterView  # pages take memory only where they are read
+        from center.monitoring.monitor import (
+            ClusterView,  # pages take memory only where they are read
+        )
 
         answers: Inbox[NodeStatus] = Inbox()
         self.request_status(lambda status, _: answers.put(status))

@@ -50,10 +50,10 @@ from center.core.messages import (
 )
 from center.core.node import Node
 from center.core.record import NO_STAMP, MapRecord, Record, Voters
-from center.figures import Figures
-from center.long_polls import WaitingClients
-from center.served_snapshot import ServedSnapshot
-from center.service import CenterService
+from center.monitoring.figures import Figures
+from center.serving.long_polls import WaitingClients
+from center.serving.served_snapshot import ServedSnapshot
+from center.serving.service import CenterService
 from center.sim.checker import PlannedMap, decoded_map
 from center.sim.scenario import Moment, StepCrash
 from center.sim.world import Disk, Network, World, brief, client_addresses_of, list_text

@@ -10,7 +10,7 @@ from random import Random
 
 from center.core.events import Occasion
 from center.core.planning import SlotPlanner
-from center.long_polls import SPREAD_S
+from center.serving.long_polls import SPREAD_S
 from center.traffic.clients import (
     SERVICE,
     Client,

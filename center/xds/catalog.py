@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from center.lookup import is_numeric
-from center.served_snapshot import ServedSnapshot
+from center.serving.served_snapshot import ServedSnapshot
 from center.xds import resources
 from center.xds.hosts import Hosts
 from libevrpc.balancing.endpoints import is_canonical_ipv4, parse_endpoint

@@ -17,7 +17,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from center.served_snapshot import ServedSnapshot
+from center.serving.served_snapshot import ServedSnapshot
 from center.xds.backlog import Backlog
 from center.xds.catalog import Catalog
 from center.xds.subscription import NoRoomError, Subscription

@@ -49,7 +49,7 @@ FOREIGN_VARIABLES = {"SERVICE_HOST"}
 """Set by Kubernetes beside a service that is called libevrpc-server."""
 EXAMPLES = {"get_count", "long_name"}
 """Names that pages make up outside their examples."""
-MONITORS = ("center/monitor.py", "libevrpc/server/monitoring/monitor.py")
+MONITORS = ("center/monitoring/monitor.py", "libevrpc/server/monitoring/monitor.py")
 """The files that name the metrics, without their prefix."""
 COMPOSED_METRICS = (
     *(f"center_service_{x}" for x in ("calls_per_second", "errors_per_second", "clients")),

@@ -6,7 +6,7 @@ import secrets
 from pathlib import Path
 from typing import Any
 
-from center.bus import public_key
+from center.peers.bus import public_key
 from libevrpc import RpcClient, RpcError
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.credentials import write_secret

@@ -16,9 +16,7 @@ import msgpack
 import pytest
 import zmq
 
-from center import bus as bus_module
 from center import lookup as lookup_module
-from center.bus import BATCH_MAX, Bus, host_of
 from center.core import codec
 from center.core.events import LinkDown, LinkUp, Message
 from center.core.messages import (
@@ -31,6 +29,8 @@ from center.core.messages import (
     Report,
     State,
 )
+from center.peers import bus as bus_module
+from center.peers.bus import BATCH_MAX, Bus, host_of
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, ProtocolError
 from unit_test.support.net import free_port, free_ports
@@ -338,7 +338,7 @@ def read_past(sock: socket.socket, wanted: bytes, more: int = 0) -> bytes:
 
 FLOODED = """
 import os, socket, sys
-from center.bus import Bus, host_of
+from center.peers.bus import Bus, host_of
 from unit_test.center.test_bus import read_past, shake_hands
 
 read_fd, _ = os.pipe()

@@ -6,15 +6,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from center import history
 from center.core.events import CenterStatus, NodeStatus
 from center.core.messages import State
-from center.exchange import Exchange
-from center.figures import Figures
-from center.long_polls import WaitingClients
-from center.monitor import ClusterView
-from center.overview import Overview
-from center.served_snapshot import ServedSnapshot
+from center.monitoring import history
+from center.monitoring.exchange import Exchange
+from center.monitoring.figures import Figures
+from center.monitoring.monitor import ClusterView
+from center.monitoring.overview import Overview
+from center.serving.long_polls import WaitingClients
+from center.serving.served_snapshot import ServedSnapshot
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
 from libevrpc.gen.center_pb2 import FiguresResponse, ReportRequest
 from libevrpc.protocols.http.report import render

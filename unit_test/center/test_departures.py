@@ -1,6 +1,6 @@
 """How a center tells a crashed server from a stopped one."""
 
-from center.overview import (
+from center.monitoring.overview import (
     DEPARTED_S,
     LEFT,
     LOST,

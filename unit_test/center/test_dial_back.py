@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from center import dials
 from center.core.events import DialOutcome, DialResult
-from center.dials import Dials, dial, same_host
+from center.serving import dials
+from center.serving.dials import Dials, dial, same_host
 from libevrpc import RpcClient
 from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.gen import center_pb2

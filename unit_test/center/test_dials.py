@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from center import dials
 from center.core.events import DialOutcome, DialResult
-from center.dials import HOLD_S, Dials, dial
+from center.serving import dials
+from center.serving.dials import HOLD_S, Dials, dial
 from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.net.transport import reset_at_end
 from unit_test.support.net import dead_address, free_port

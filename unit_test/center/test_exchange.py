@@ -8,10 +8,11 @@ import pytest
 import trustme
 from launch.centers import CenterCluster
 
-from center import exchange, runner
+from center import runner
 from center.embed import CenterNode
-from center.exchange import FAILURES_LOGGED, OVERVIEW, Exchange
-from center.served_snapshot import places_of
+from center.monitoring import exchange
+from center.monitoring.exchange import FAILURES_LOGGED, OVERVIEW, Exchange
+from center.serving.served_snapshot import places_of
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.gen.center_pb2 import FiguresResponse
 from unit_test.support.pages import get, report

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from center import figures as module
-from center.figures import Figures
+from center.monitoring import figures as module
+from center.monitoring.figures import Figures
 from libevrpc.cluster.usage import Usage
 from libevrpc.gen import center_pb2
 

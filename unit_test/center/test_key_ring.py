@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from center.bus import public_key
 from center.centers_list import CentersList, parse_centers_list
-from center.keys import ZapHandler, open_key_ring
+from center.peers.bus import public_key
+from center.peers.keys import ZapHandler, open_key_ring
 from libevrpc.errors import ConfigError
 
 SECRETS = [bytes([number]) * 32 for number in range(1, 5)]

@@ -15,12 +15,12 @@ import pytest
 import zmq
 from zmq.utils import z85
 
-from center import bus as bus_module
-from center.bus import REFUSALS_LOGGED_MAX, Bus, public_key
 from center.core import codec
 from center.core.events import LinkUp, Message
 from center.core.messages import Inquiry
-from center.keys import KeyRing
+from center.peers import bus as bus_module
+from center.peers.bus import REFUSALS_LOGGED_MAX, Bus, public_key
+from center.peers.keys import KeyRing
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError
 from unit_test.support.net import free_ports
@@ -105,7 +105,7 @@ def table(monkeypatch: pytest.MonkeyPatch) -> Iterator[Table]:
 @pytest.fixture
 def logged(caplog: pytest.LogCaptureFixture) -> Callable[[str], int]:
     """Give the count of log lines with a text."""
-    caplog.set_level(logging.INFO, logger="center.bus")
+    caplog.set_level(logging.INFO, logger="center.peers.bus")
     return lambda text: caplog.text.count(text)
 
 
@@ -306,7 +306,7 @@ def test_a_peer_that_is_no_center_is_named_once(table: Table, logged: Callable[[
 
 FLOODED = """
 import os, socket, sys
-from center.bus import Bus
+from center.peers.bus import Bus
 
 read_fd, _ = os.pipe()
 port, connections = int(sys.argv[1]), int(sys.argv[2])

@@ -14,10 +14,11 @@ from launch.process import closed_address, free_ports
 from launch.xds.clients import SERVICE, named_server
 from launch.xds.stream import AdsStream, StreamEndedError
 
-from center import memory, overview, precedence
+from center import memory, precedence
 from center.embed import CenterNode
-from center.figures import Figures
-from center.served_snapshot import ServedSnapshot
+from center.monitoring import overview
+from center.monitoring.figures import Figures
+from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import RpcError
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.gen.center_pb2 import PullRequest, PullResponse

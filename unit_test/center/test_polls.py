@@ -10,13 +10,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from center import long_polls
-from center import service as service_module
 from center.core.messages import State
 from center.core.record import MapRecord
-from center.long_polls import LongPoll, LongPolls, WaitingClients, pull_response
-from center.served_snapshot import ServedSnapshot
-from center.service import CenterService
+from center.serving import long_polls
+from center.serving import service as service_module
+from center.serving.long_polls import LongPoll, LongPolls, WaitingClients, pull_response
+from center.serving.served_snapshot import ServedSnapshot
+from center.serving.service import CenterService
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 from libevrpc.gen.center_pb2 import PullRequest
@@ -220,7 +220,7 @@ def test_a_part_is_encoded_once_per_snapshot(monkeypatch: pytest.MonkeyPatch) ->
     snapshot = snapshot_of(1)
     assert snapshot.part("x.Y") is snapshot.part("x.Y")
     assert ClusterMap.decode(snapshot.part("no.Such")).servers == ()
-    monkeypatch.setattr("center.served_snapshot.PARTS_MAX", 0)
+    monkeypatch.setattr("center.serving.served_snapshot.PARTS_MAX", 0)
     full = replace(snapshot, _parts={})
     assert full.part("x.Y") == snapshot.part("x.Y")
     assert full.part("x.Y") is not full.part("x.Y")
@@ -228,7 +228,7 @@ def test_a_part_is_encoded_once_per_snapshot(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_parts_of_unknown_services_are_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client may ask for any name, of any length."""
-    monkeypatch.setattr("center.served_snapshot.PARTS_MAX", 1)
+    monkeypatch.setattr("center.serving.served_snapshot.PARTS_MAX", 1)
     snapshot = snapshot_of(1)
     snapshot.part("no.Such")
     assert snapshot.part("x.Y") is snapshot.part("x.Y")

@@ -16,12 +16,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from center import runner as runner_module
-from center import service as service_module
 from center.core.events import ListAnswer, NodeStatus, PlannedMap, ServerReport
 from center.core.messages import Report, State
 from center.core.record import MapRecord, Record
 from center.runner import Item, Mailbox, ReadMap, Runner, ask_for_list, timing_of
-from center.service import status_message
+from center.serving import service as service_module
+from center.serving.service import status_message
 from center.startup import load_center
 from center.store import Store
 from libevrpc import ConfigError, RpcClient, RpcError, StatusCode

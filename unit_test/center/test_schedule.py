@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from center.bus import (
+from center.peers.bus import (
     CONNECT_MAX_S,
     CONNECT_MIN_S,
     LOOKUP_EVERY_S,

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from center import overview, weight_log
 from center.core.messages import State
 from center.core.planning import SlotPlanner
-from center.figures import Figures
-from center.weight_log import LINES_MAX, PERIOD_S
+from center.monitoring import overview, weight_log
+from center.monitoring.figures import Figures
+from center.monitoring.weight_log import LINES_MAX, PERIOD_S
 from libevrpc.cluster.clustermap import ServerEntry
 from unit_test.center.test_cluster_view import map_of
 

@@ -248,7 +248,7 @@ sys.stdin.read()
 
 
 def test_the_peer_port_in_place_of_the_client_port_is_explained(run: Any, tmp_path: Path) -> None:
-    """A plain ROUTER always greets first. Closing it could abort its process: see `center.bus`."""
+    """A plain ROUTER always greets first. Closing it could abort its process: see `bus.py`."""
     router = Process([sys.executable, "-c", ROUTER], tmp_path / "router.log").start()
     try:
         done = run("status", f"127.0.0.1:{router.first_line()}")

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from center.served_snapshot import places_of
+from center.serving.served_snapshot import places_of
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.cluster.mapcache import Answer, Failed, MapAnswer, MapCache, Pull
 

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from uhashring import HashRing
 
-from center.served_snapshot import places_of
+from center.serving.served_snapshot import places_of
 from libevrpc.cluster.mapcache import Failed, Note, NotReady, PersistRecord
 from libevrpc.cluster.reporting import (
     Accepted,

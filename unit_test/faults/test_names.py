@@ -30,7 +30,7 @@ STALLED_MAX = 0.25
 
 PINGS = """
 import os, sys
-from center.bus import Bus
+from center.peers.bus import Bus
 from center.core.events import LinkUp
 from center.core.messages import Inquiry
 from libevrpc.clock import monotonic_s

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from launch.centers import ask
 
-from center.served_snapshot import places_of
+from center.serving.served_snapshot import places_of
 from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2
 from unit_test.interop.clusters import Cluster, wait_until

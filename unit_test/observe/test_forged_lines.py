@@ -58,7 +58,12 @@ def test_traceback_of_a_handler(rpc_serve, caplog, method):
 
 @pytest.mark.parametrize(
     "name",
-    ["center.bus", "libevrpc.client.future", "libevrpc.registry.http", "libevrpc.server.session"],
+    [
+        "center.peers.bus",
+        "libevrpc.client.future",
+        "libevrpc.registry.http",
+        "libevrpc.server.session",
+    ],
 )
 def test_message_with_text_of_a_peer(caplog, name):
     importlib.import_module(name).log.warning("100%% of %s", TEXT)

@@ -15,7 +15,7 @@ from launch.xds.stream import AdsStream, StreamEndedError, weights_in
 
 from center.core.messages import State
 from center.core.record import MapRecord
-from center.served_snapshot import ServedSnapshot
+from center.serving.served_snapshot import ServedSnapshot
 from center.xds import backlog, catalog, hosts, service
 from center.xds.resources import ASSIGNMENT, LISTENER
 from center.xds.service import Discovery

@@ -41,8 +41,8 @@ from center.centers_list import is_loopback
 from center.core import codec
 from center.core.events import LinkDown, LinkUp, LogLimiter, Message
 from center.core.messages import Body
-from center.keys import ZAP_DOMAIN, KeyRing, ZapHandler
 from center.lookup import Lookup, is_numeric, own_addresses
+from center.peers.keys import ZAP_DOMAIN, KeyRing, ZapHandler
 from libevrpc.balancing.endpoints import format_address, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, ProtocolError

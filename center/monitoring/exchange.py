@@ -9,7 +9,7 @@ from concurrent.futures import as_completed
 from contextlib import ExitStack
 from typing import Any
 
-from center.figures import EXCHANGE_S
+from center.monitoring.figures import EXCHANGE_S
 from libevrpc.errors import EvrpcError
 from libevrpc.gen import center_pb2
 from libevrpc.observe.failures import get_logger

@@ -11,7 +11,7 @@ from itertools import chain, islice
 from typing import TypeVar
 
 from center.core.record import NO_STAMP, Stamp
-from center.served_snapshot import ServedSnapshot
+from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import Deferred
 from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2

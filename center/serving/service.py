@@ -23,9 +23,9 @@ from center.core.events import (
 from center.core.members import NAMES_SHARED_MAX, error_in
 from center.core.messages import Report
 from center.core.record import NO_STAMP
-from center.figures import Figures
-from center.long_polls import LongPoll, LongPolls, WaitingClients, pull_response
-from center.served_snapshot import ServedSnapshot
+from center.monitoring.figures import Figures
+from center.serving.long_polls import LongPoll, LongPolls, WaitingClients, pull_response
+from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import Deferred, RpcError, ServerController, StatusCode
 from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2

@@ -18,10 +18,10 @@ from itertools import cycle
 from typing import Any, NamedTuple
 
 from center.core.messages import State
-from center.exchange import ASK_S, Exchange
-from center.figures import EXCHANGE_S, Figures
-from center.served_snapshot import ServedSnapshot
-from center.weight_log import WeightLog
+from center.monitoring.exchange import ASK_S, Exchange
+from center.monitoring.figures import EXCHANGE_S, Figures
+from center.monitoring.weight_log import WeightLog
+from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import RpcError, ServerController, StatusCode
 from libevrpc.balancing.tags import withheld_services
 from libevrpc.clock import monotonic_s

@@ -10,10 +10,9 @@ from urllib.parse import parse_qsl, urlencode
 
 from center.core.events import NodeStatus
 from center.core.messages import State
-from center.figures import RECENT_NUMBERS
-from center.history import History
-from center.long_polls import WaitingClients
-from center.overview import (
+from center.monitoring.figures import RECENT_NUMBERS
+from center.monitoring.history import History
+from center.monitoring.overview import (
     DRAINING,
     LOST,
     NOT_READY,
@@ -28,7 +27,8 @@ from center.overview import (
     services_of,
     state_of,
 )
-from center.served_snapshot import ServedSnapshot
+from center.serving.long_polls import WaitingClients
+from center.serving.served_snapshot import ServedSnapshot
 from libevrpc.balancing.endpoints import UNIX_PREFIX
 from libevrpc.balancing.tags import FIXED_WEIGHT, own_tags, share_of
 from libevrpc.clock import monotonic_s

@@ -1,0 +1,1 @@
+"""The figures, history and pages of a center."""

@@ -1,0 +1,1 @@
+"""The connections between centers, and their keys."""

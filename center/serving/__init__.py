@@ -1,0 +1,1 @@
+"""What a center answers at its port for servers and clients."""
