@@ -103,9 +103,16 @@ def _stamp(value: Any) -> tuple[int, int]:
     return (_int(value[0]), _int(value[1]))
 
 
+def _fields_of(kind: type[Any]) -> dict[str, str]:
+    """Return the names of the encoded fields, with those of their types."""
+    if kind is MapRecord:
+        return {"epoch": "int", "version": "int", "parent": "Stamp", "payload": "bytes"}
+    return {each.name: str(each.type) for each in fields(kind)}
+
+
 def _value(kind: type[Any]) -> Reader:
     """Return the reader of a dataclass that is encoded as the list of its fields."""
-    readers = [_READERS[str(each.type)] for each in fields(kind)]
+    readers = [_READERS[name] for name in _fields_of(kind).values()]
 
     def read(value: Any) -> Any:
         if type(value) is not list or len(value) != len(readers):
@@ -163,7 +170,7 @@ RECENT_KINDS = _KINDS[15:]
 _BODIES = tuple(_value(kind) for kind in _KINDS)
 _NUMBER_OF = {kind: number for number, kind in enumerate(_KINDS)}
 _NESTED = (Ballot, MapRecord, messages.SilentServer, messages.Report, messages.Departure)
-_FIELDS_OF = {kind: tuple(each.name for each in fields(kind)) for kind in (*_KINDS, *_NESTED)}
+_FIELDS_OF = {kind: tuple(_fields_of(kind)) for kind in (*_KINDS, *_NESTED)}
 
 
 def _plain(value: Any) -> Any:

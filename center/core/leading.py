@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from center.core.election import Candidacy, Outcome, majority, tally
+from center.core.election import Candidacy
 from center.core.events import (
     FULL_PLAN,
     Action,
@@ -24,167 +24,23 @@ from center.core.events import (
     SupersededError,
     Timing,
 )
+from center.core.lease import Lease
 from center.core.members import Members, error_in
-from center.core.messages import Departure, Forward, Ping, Pong, Put, Report
+from center.core.messages import Departure, Forward, Ping, Pong, Report
 from center.core.persistent_state import PersistentState
+from center.core.publication import Publication
 from center.core.record import NO_STAMP, MapRecord, Stamp
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.errors import UsageError
 
-__all__ = ["LeaderState", "Lease", "MapJob", "Publication"]
+__all__ = ["LeaderState", "MapJob"]
 
-PINGS_KEPT_MAX = 64
-"""Pings whose time is remembered; answers to older ones do not extend the lease."""
 LOAD_BAND = 0.1
 """A new map is made for a load only if it differs this much from the published one."""
 DROPPED_LOG_S = 1.0
 """Invalid reports are logged this often, with their number."""
 LIVE_PATIENCES = 2
 """The map lists a center as live until it was silent for this many times `patience_s`."""
-
-
-class Lease:
-    """The time for which a leader may claim to lead.
-
-    It ends `lease_s` after the leader *sent* the last pings that a quorum has answered. The others
-    wait longer than that before they elect a new leader, so two leaders never claim at once.
-    """
-
-    def __init__(self, me: int, voters: int, timing: Timing, now_s: float) -> None:
-        self._me = me
-        self._quorum = majority(voters)
-        self._timing = timing
-        self._began_s = now_s
-        self.first_until_s = now_s + timing.lease_s  # see `is_lost`
-        self._sequence = 0
-        self._sent_s: dict[int, float] = {}
-        self._contact_s: dict[int, float] = {}
-        self.ping_due_s = now_s
-
-    def next_ping(self, now_s: float) -> int:
-        """Return the sequence number of a ping that is sent now, and schedule the next ping."""
-        self._sequence += 1
-        self._sent_s[self._sequence] = now_s
-        self._sent_s.pop(self._sequence - PINGS_KEPT_MAX, None)
-        self.ping_due_s = now_s + self._timing.heartbeat_s
-        return self._sequence
-
-    def add_contact(self, sender: int, sent_s: float) -> None:
-        """Count an answer of `sender` to a message that was sent to it at `sent_s`."""
-        self._contact_s[sender] = max(sent_s, self._contact_s.get(sender, sent_s))
-
-    def add_answer(self, sender: int, sequence: int) -> None:
-        """Count an answer to the ping with this number, unless the number is unknown."""
-        sent_s = self._sent_s.get(sequence)
-        if sent_s is not None:
-            self.add_contact(sender, sent_s)
-
-    def until_s(self, now_s: float) -> float:
-        """Return the end of the lease."""
-        contacts = sorted([now_s, *self._contact_s.values()], reverse=True)
-        if len(contacts) < self._quorum:
-            return self._began_s
-        return contacts[self._quorum - 1] + self._timing.lease_s
-
-    def is_lost(self, now_s: float) -> bool:
-        """Return whether the leader must stop leading; a new leader has at least one `lease_s`."""
-        return now_s >= max(self.until_s(now_s), self.first_until_s)
-
-    def live_centers(self, now_s: float, within_s: float) -> tuple[int, ...]:
-        """Return this center and those that answered within `within_s`, ascending."""
-        live = (peer for peer, at_s in self._contact_s.items() if now_s - at_s < within_s)
-        return tuple(sorted((self._me, *live)))
-
-
-class Publication:
-    """Publish one map after the other; a map is committed once a quorum has stored it.
-
-    The next map is made only after the last one is committed, so a stamp identifies one map.
-
-    Attributes:
-        newest: the newest map: at first the adopted one, then those of this leader.
-        cluster_id: name of the cluster.
-        committed: stamp of the newest committed map of this leader.
-    """
-
-    def __init__(
-        self,
-        me: int,
-        epoch: int,
-        voters: int,
-        adopted: MapRecord | None,
-        *,
-        cluster_id: str = "",
-        version_min: int = 0,
-    ) -> None:
-        """Continue from the newest map of the quorum that promised `epoch`.
-
-        Versions of the next maps are over `version_min`, which clients may hold.
-        """
-        self._me = me
-        self._epoch = epoch
-        self._voters = voters
-        self._version_min = version_min
-        self._holders: set[int] = set()
-        self._put_s: dict[int, float] = {}
-        self.newest = adopted
-        self.cluster_id = cluster_id
-        self.committed: Stamp = NO_STAMP
-
-    @property
-    def is_own(self) -> bool:
-        """Whether the newest map was made by this leader."""
-        return self.newest is not None and self.newest.epoch == self._epoch
-
-    @property
-    def is_pending(self) -> bool:
-        """Whether the newest map was made by this leader and is not committed yet."""
-        return self.is_own and self.stamp != self.committed
-
-    @property
-    def stamp(self) -> Stamp:
-        """Stamp of the newest map."""
-        return NO_STAMP if self.newest is None else self.newest.stamp
-
-    @property
-    def next_version(self) -> int:
-        """The version of the next map: versions count on over epochs."""
-        return max(self.stamp[1], self._version_min) + 1
-
-    def publish(self, payload: bytes) -> MapRecord:
-        """Make `payload` the next map. Only while none is pending."""
-        self.newest = MapRecord(self._epoch, self.next_version, self.stamp, payload)
-        self._holders.clear()
-        self._put_s.clear()
-        return self.newest
-
-    def add_copy(self, holder: int, stamp: Stamp) -> MapRecord | None:
-        """Count a durable copy; return the map if it is committed by this copy.
-
-        The leader's own copy must be among them: it serves the map, and must have it after a
-        restart.
-        """
-        if not self.is_pending or stamp != self.stamp:
-            return None
-        self._holders.add(holder)
-        won = tally(len(self._holders), 0, self._voters) is Outcome.WON
-        if not won or self._me not in self._holders:
-            return None
-        self.committed = stamp
-        return self.newest
-
-    def put_for(self, peer: int, held: Stamp, now_s: float, again_s: float) -> Put | None:
-        """Return the `Put` for a center that has the map of `held`.
-
-        None: it has the newest map, or was sent it less than `again_s` ago.
-        """
-        if not self.is_own or self.newest is None or held >= self.stamp:
-            return None
-        last_s = self._put_s.get(peer)
-        if last_s is not None and now_s - last_s < again_s:
-            return None
-        self._put_s[peer] = now_s
-        return Put(self._epoch, self.cluster_id, self.newest)
 
 
 class LeaderState:

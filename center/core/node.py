@@ -54,7 +54,7 @@ from center.core.following import ReportBuffer
 from center.core.members import SERVERS_MAX, error_in
 from center.core.message_handler import MessageHandler
 from center.core.messages import Departure, Report, State
-from center.core.peers import CANNOT_WRITE
+from center.core.peers import CANNOT_WRITE, EXTENDED
 from center.core.persistent_state import PersistentState
 from center.core.record import MapRecord, Record, Voters
 from center.core.role import Role
@@ -116,7 +116,7 @@ class Node:
         self._me = me
         self._timing = timing or Timing()
         self._began_s = now_s
-        self._incarnation = rng.getrandbits(INCARNATION_BITS)
+        self._incarnation = EXTENDED | rng.getrandbits(INCARNATION_BITS)
         others = tuple(each for each in voters.ids if each != me)
         self._persistent = PersistentState(record, voters)
         self._voting_right = VotingRight(others, record, damaged=damaged, new_cluster=new_cluster)

@@ -10,7 +10,12 @@ from center.core.events import CenterStatus
 from center.core.messages import State
 from center.core.record import Voters
 
-__all__ = ["CANNOT_WRITE", "Peers"]
+__all__ = ["CANNOT_WRITE", "EXTENDED", "Peers"]
+
+EXTENDED = 1 << 62
+"""This bit of an incarnation shows that the process reads the kinds of messages that were added
+after version 0.2.0. Earlier versions draw 62 bits and accept 63. Every message carries the bit, so
+a rollback is noticed with the first one."""
 
 RETURNS_MIN = 4
 """Two processes share an id when the earlier incarnation sends again this often."""
@@ -85,6 +90,10 @@ class Peers:
         """Return whether a message of `peer` has arrived since then."""
         received_s = self._peers[peer].received_s
         return received_s is not None and received_s >= since_s
+
+    def is_extended(self, peer: int) -> bool:
+        """Return whether `peer` reads all kinds of messages; see EXTENDED."""
+        return bool((self._peers[peer].incarnation or 0) & EXTENDED)
 
     def host(self, peer: int) -> str:
         """Return the host that the last message of `peer` came from; empty if unknown."""

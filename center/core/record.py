@@ -4,11 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from center.core.map_patch import MapPatch
+from center.core.map_state import MapState
+from libevrpc.cluster.clustermap import ClusterMap
+from libevrpc.errors import ProtocolError
+
 __all__ = [
     "LEAP_MAX",
     "NO_STAMP",
     "RECORD_MAX",
     "MapRecord",
+    "Patch",
     "Record",
     "Stamp",
     "Voters",
@@ -30,6 +36,10 @@ RECORD_MAX = 1 << 62
 """Largest epoch or version of a valid record: beyond it, the center's next promises would exceed
 the numbers that messages carry."""
 
+PATCHES_MAX, PATCHES_BYTES_MAX = 256, 192 * 1024
+"""The latest patches that a map keeps for slow followers and disks. They fit into one message. A
+larger change is sent and stored as a whole map."""
+
 
 def exceeds(held: Stamp, own: Stamp) -> bool:
     """Return whether `held` has a larger epoch or a larger version than `own`.
@@ -45,31 +55,131 @@ def dotted(stamp: Stamp) -> str:
 
 
 @dataclass(frozen=True, slots=True)
+class Patch:
+    """The step to the next version of the same epoch, as it is stored and sent. Immutable.
+
+    Attributes:
+        parent: the stamp of the only map to which it applies.
+        digest: `MapState.digest` of the result.
+        payload: the encoded `MapPatch`.
+    """
+
+    parent: Stamp
+    digest: int
+    payload: bytes
+
+    @property
+    def stamp(self) -> Stamp:
+        """The stamp of the result."""
+        return self.parent[0], self.parent[1] + 1
+
+
 class MapRecord:
-    """One version of the map as it is stored and sent. Immutable.
+    """One version of the map. It is encoded or decoded when that is first needed. Any thread.
+
+    Args:
+        content: the encoded `ClusterMap`, or the decoded one.
 
     Attributes:
         epoch: epoch of the leader that made it, >= 1.
         version: counts on over epochs, >= 1.
         parent: stamp of the map it was made from; (0, 0) for the first one. It shows that
             committed maps form one line.
-        payload: the encoded `ClusterMap`; election, storage and replication do not read it.
     """
 
-    epoch: int
-    version: int
-    parent: Stamp
-    payload: bytes
+    __slots__ = ("_patches", "_patches_bytes", "_payload", "_state", "epoch", "parent", "version")
+
+    def __init__(self, epoch: int, version: int, parent: Stamp, content: bytes | MapState) -> None:
+        self.epoch = epoch
+        self.version = version
+        self.parent = parent
+        self._payload = content if isinstance(content, bytes) else None
+        self._state = None if isinstance(content, bytes) else content
+        self._patches: tuple[Patch, ...] = ()
+        self._patches_bytes = 0
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, MapRecord):
+            return NotImplemented
+        same_place = (self.stamp, self.parent) == (other.stamp, other.parent)
+        return same_place and self.payload == other.payload
+
+    def __hash__(self) -> int:
+        return hash(self.stamp)
+
+    def __repr__(self) -> str:
+        return f"MapRecord({dotted(self.stamp)} after {dotted(self.parent)})"
+
+    def __deepcopy__(self, memo: object) -> MapRecord:
+        return self
 
     @property
     def stamp(self) -> Stamp:
         """(epoch, version): the order of maps."""
         return (self.epoch, self.version)
 
+    @property
+    def is_encoded(self) -> bool:
+        """Whether `payload` takes no time."""
+        return self._payload is not None
+
+    @property
+    def payload(self) -> bytes:
+        """The encoded `ClusterMap`."""
+        if self._payload is None:
+            self._payload = self.state().whole().encode()
+        return self._payload
+
+    def state(self, like: MapState | None = None) -> MapState:
+        """Return the decoded map, which shares equal rows with `like` if it is decoded now.
+
+        Raises:
+            ProtocolError: the payload is not a map.
+        """
+        if self._state is None:
+            known = None if like is None else ClusterMap("", 0, 0, tuple(like.rows.copy().values()))
+            self._state = MapState.of(ClusterMap.decode(self.payload, known))
+        return self._state
+
+    def patched(self, patch: Patch) -> MapRecord:
+        """Return the next version.
+
+        Raises:
+            ProtocolError: the patch is invalid, or was made for another map.
+        """
+        if patch.parent != self.stamp:
+            raise ProtocolError(f"a patch of {dotted(patch.parent)} follows {dotted(self.stamp)}")
+        before = self.state()
+        state = before.patched(MapPatch.decode(patch.payload))
+        expected = before.cluster_id, patch.stamp, patch.digest
+        if (state.cluster_id, state.stamp, state.digest) != expected:
+            raise ProtocolError(f"the patch was made for another map {dotted(self.stamp)}")
+        return self.followed_by(patch, state)
+
+    def followed_by(self, patch: Patch, state: MapState) -> MapRecord:
+        """Return the next version, where `state` is known to be the result of `patch`."""
+        patches = (*self._patches, patch)
+        size = self._patches_bytes + len(patch.payload)
+        first = 0
+        while len(patches) - first > PATCHES_MAX or size > PATCHES_BYTES_MAX:
+            size -= len(patches[first].payload)
+            first += 1
+        record = MapRecord(state.epoch, state.version, self.stamp, state)
+        record._patches = patches[first:]
+        record._patches_bytes = size
+        return record
+
+    def patches_since(self, held: Stamp) -> tuple[Patch, ...] | None:
+        """Return the patches that lead from the map of `held` to this one; None if not all do."""
+        count = self.version - held[1]
+        if held[0] != self.epoch or not 0 <= count <= len(self._patches):
+            return None
+        return self._patches[len(self._patches) - count :]
+
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Everything that one center keeps on disk, written as a whole.
+    """Everything that one center keeps on disk.
 
     Attributes:
         cluster_id: name of the cluster, drawn by its first leader; "" before its first map.

@@ -275,7 +275,7 @@ def _figures(column: tuple[int, ...], scale: int) -> Iterator[float]:
     return map(figure_of.__getitem__, column)
 
 
-def _pack_indexes(wide: bytes, count: int) -> bytes:
+def pack_indexes(wide: bytes, count: int) -> bytes:
     """Drop the high bytes of 16-bit indexes if all are below `count` <= 256."""
     return wide[0::2] if count <= _NARROW_MAX else wide
 
@@ -292,11 +292,11 @@ def _column_of(rows: Sequence[tuple[str, ...]]) -> tuple[list[list[str]], bytes]
     """Store equal rows once: (distinct rows in order of first use, index of each row)."""
     index_of: dict[tuple[str, ...], int] = {}
     indexes = [index_of.setdefault(row, len(index_of)) for row in rows]
-    return [list(row) for row in index_of], _pack_indexes(_u16(indexes), len(index_of))
+    return [list(row) for row in index_of], pack_indexes(_u16(indexes), len(index_of))
 
 
 def _rows_of(distinct: Any, column: bytes, count: int) -> list[tuple[str, ...]]:
-    rows = [_names(row) for row in distinct]
+    rows = [names_in(row) for row in distinct]
     return [rows[index] for index in _from_u16(_unpack_indexes(column, len(rows)), count)]
 
 
@@ -305,11 +305,12 @@ def _pack_table(table: ServiceTable, servers: int) -> list[Any]:
     return [
         list(table.services),
         None if all_servers else _u16(table.members),
-        _pack_indexes(table.owners, len(table.members)),
+        pack_indexes(table.owners, len(table.members)),
     ]
 
 
-def _names(value: Any) -> tuple[str, ...]:
+def names_in(value: Any) -> tuple[str, ...]:
+    """Return a decoded list of names; raise ProtocolError or TypeError if it is not one."""
     names = tuple(value)
     if not isinstance(value, list) or not all(isinstance(name, str) for name in names):
         raise ProtocolError("no cluster map: expected a list of names")
@@ -328,21 +329,26 @@ def _table_of(packed: Any, servers: int) -> ServiceTable:
         members = tuple(range(servers))
     else:
         members = _from_u16(members_column, len(members_column) // 2)
-    if not isinstance(owners_column, bytes):
-        raise ProtocolError("no cluster map: the owners of a table are not bytes")
-    owners = _unpack_indexes(owners_column, len(members))
-    slots = len(owners) // 2
     if len(set(members)) != len(members) or max(members, default=-1) >= servers:
         raise ProtocolError("no cluster map: a table names a server twice, or an unknown one")
+    return ServiceTable(names_in(services), members, unpack_owners(owners_column, len(members)))
+
+
+def unpack_owners(column: Any, members: int) -> bytes:
+    """Return the owners that `pack_indexes` has packed; raise ProtocolError if they are invalid."""
+    if not isinstance(column, bytes):
+        raise ProtocolError("no cluster map: the owners of a table are not bytes")
+    owners = _unpack_indexes(column, members)
+    slots = len(owners) // 2
     if len(owners) % 2 or slots & (slots - 1) or slots > SLOTS_MAX or (members and not slots):
         raise ProtocolError(f"no cluster map: table of {len(owners)} bytes")
-    if len(members) <= _NARROW_MAX:  # a hundred times as fast as looking at each owner
-        unknown = bool(owners_column.translate(None, bytes(range(len(members)))))
+    if members <= _NARROW_MAX:  # a hundred times as fast as looking at each owner
+        unknown = bool(column.translate(None, bytes(range(members))))
     else:
-        unknown = max(_from_u16(owners, slots)) >= len(members)
+        unknown = max(_from_u16(owners, slots)) >= members
     if unknown:
         raise ProtocolError("no cluster map: the owner of a slot is unknown")
-    return ServiceTable(_names(services), members, owners)
+    return owners
 
 
 def _entry_of(address: str, *fields: Any) -> ServerEntry:

@@ -2,10 +2,10 @@ from __future__ import annotations
 
 import pytest
 
-from center.core import leading as leading_module
+from center.core import lease as lease_module
 from center.core import persistent_state as persistent_state_module
 from center.core.events import Action, Log, Persist, Timing
-from center.core.leading import Lease
+from center.core.lease import Lease
 from center.core.persistent_state import PersistentState
 from center.core.record import MapRecord, Record, Voters
 from libevrpc.errors import ConfigError
@@ -134,7 +134,7 @@ def test_a_lone_leaders_lease_never_ends() -> None:
 
 
 def test_pings_are_remembered_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(leading_module, "PINGS_KEPT_MAX", 1)
+    monkeypatch.setattr(lease_module, "PINGS_KEPT_MAX", 1)
     lease = Lease(1, 3, Timing(), 0.0)
     first = lease.next_ping(1.0)
     lease.next_ping(2.0)

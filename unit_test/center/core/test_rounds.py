@@ -4,7 +4,8 @@ from unittest.mock import Mock
 
 from center.core.election import Candidacy
 from center.core.events import Plan, Timing
-from center.core.leading import LeaderState, Lease
+from center.core.leading import LeaderState
+from center.core.lease import Lease
 from center.core.messages import Departure, Report
 from center.core.planning import SlotPlanner
 from libevrpc.cluster.clustermap import ClusterMap

@@ -19,11 +19,13 @@ from center.core.assignment import _Stock, _Table
 from center.core.election import Candidacy, Election, Outcome, VotingRight
 from center.core.events import Persist, Send
 from center.core.following import FollowerState
-from center.core.leading import LeaderState, Lease, Publication
+from center.core.leading import LeaderState
+from center.core.lease import Lease
 from center.core.members import Members
 from center.core.message_handler import MessageHandler
 from center.core.messages import Pong, State, Stored
 from center.core.persistent_state import PersistentState
+from center.core.publication import Publication
 from center.core.record import Record
 from center.core.role import Role
 from center.core.served_map import NewerMaps

@@ -1,0 +1,64 @@
+"""The lease of a leader, which its pings extend."""
+
+from __future__ import annotations
+
+from center.core.election import majority
+from center.core.events import Timing
+
+__all__ = ["Lease"]
+
+PINGS_KEPT_MAX = 64
+"""Pings whose time is remembered; answers to older ones do not extend the lease."""
+
+
+class Lease:
+    """The time for which a leader may claim to lead.
+
+    It ends `lease_s` after the leader *sent* the last pings that a quorum has answered. The others
+    wait longer than that before they elect a new leader, so two leaders never claim at once.
+    """
+
+    def __init__(self, me: int, voters: int, timing: Timing, now_s: float) -> None:
+        self._me = me
+        self._quorum = majority(voters)
+        self._timing = timing
+        self._began_s = now_s
+        self.first_until_s = now_s + timing.lease_s  # see `is_lost`
+        self._sequence = 0
+        self._sent_s: dict[int, float] = {}
+        self._contact_s: dict[int, float] = {}
+        self.ping_due_s = now_s
+
+    def next_ping(self, now_s: float) -> int:
+        """Return the sequence number of a ping that is sent now, and schedule the next ping."""
+        self._sequence += 1
+        self._sent_s[self._sequence] = now_s
+        self._sent_s.pop(self._sequence - PINGS_KEPT_MAX, None)
+        self.ping_due_s = now_s + self._timing.heartbeat_s
+        return self._sequence
+
+    def add_contact(self, sender: int, sent_s: float) -> None:
+        """Count an answer of `sender` to a message that was sent to it at `sent_s`."""
+        self._contact_s[sender] = max(sent_s, self._contact_s.get(sender, sent_s))
+
+    def add_answer(self, sender: int, sequence: int) -> None:
+        """Count an answer to the ping with this number, unless the number is unknown."""
+        sent_s = self._sent_s.get(sequence)
+        if sent_s is not None:
+            self.add_contact(sender, sent_s)
+
+    def until_s(self, now_s: float) -> float:
+        """Return the end of the lease."""
+        contacts = sorted([now_s, *self._contact_s.values()], reverse=True)
+        if len(contacts) < self._quorum:
+            return self._began_s
+        return contacts[self._quorum - 1] + self._timing.lease_s
+
+    def is_lost(self, now_s: float) -> bool:
+        """Return whether the leader must stop leading; a new leader has at least one `lease_s`."""
+        return now_s >= max(self.until_s(now_s), self.first_until_s)
+
+    def live_centers(self, now_s: float, within_s: float) -> tuple[int, ...]:
+        """Return this center and those that answered within `within_s`, ascending."""
+        live = (peer for peer, at_s in self._contact_s.items() if now_s - at_s < within_s)
+        return tuple(sorted((self._me, *live)))

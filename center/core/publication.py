@@ -1,0 +1,100 @@
+"""The maps of a leader, from their making to their commit."""
+
+from __future__ import annotations
+
+from center.core.election import Outcome, tally
+from center.core.messages import Put
+from center.core.record import NO_STAMP, MapRecord, Stamp
+
+__all__ = ["Publication"]
+
+
+class Publication:
+    """Publish one map after the other; a map is committed once a quorum has stored it.
+
+    The next map is made only after the last one is committed, so a stamp identifies one map.
+
+    Attributes:
+        newest: the newest map: at first the adopted one, then those of this leader.
+        cluster_id: name of the cluster.
+        committed: stamp of the newest committed map of this leader.
+    """
+
+    def __init__(
+        self,
+        me: int,
+        epoch: int,
+        voters: int,
+        adopted: MapRecord | None,
+        *,
+        cluster_id: str = "",
+        version_min: int = 0,
+    ) -> None:
+        """Continue from the newest map of the quorum that promised `epoch`.
+
+        Versions of the next maps are over `version_min`, which clients may hold.
+        """
+        self._me = me
+        self._epoch = epoch
+        self._voters = voters
+        self._version_min = version_min
+        self._holders: set[int] = set()
+        self._put_s: dict[int, float] = {}
+        self.newest = adopted
+        self.cluster_id = cluster_id
+        self.committed: Stamp = NO_STAMP
+
+    @property
+    def is_own(self) -> bool:
+        """Whether the newest map was made by this leader."""
+        return self.newest is not None and self.newest.epoch == self._epoch
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the newest map was made by this leader and is not committed yet."""
+        return self.is_own and self.stamp != self.committed
+
+    @property
+    def stamp(self) -> Stamp:
+        """Stamp of the newest map."""
+        return NO_STAMP if self.newest is None else self.newest.stamp
+
+    @property
+    def next_version(self) -> int:
+        """The version of the next map: versions count on over epochs."""
+        return max(self.stamp[1], self._version_min) + 1
+
+    def publish(self, payload: bytes) -> MapRecord:
+        """Make `payload` the next map. Only while none is pending."""
+        self.newest = MapRecord(self._epoch, self.next_version, self.stamp, payload)
+        self._holders.clear()
+        self._put_s.clear()
+        return self.newest
+
+    def add_copy(self, holder: int, stamp: Stamp) -> MapRecord | None:
+        """Count a durable copy; return the map if it is committed by this copy.
+
+        The leader's own copy must be among them: it serves the map, and must have it after a
+        restart.
+        """
+        if not self.is_pending or stamp != self.stamp:
+            return None
+        self._holders.add(holder)
+        won = tally(len(self._holders), 0, self._voters) is Outcome.WON
+        if not won or self._me not in self._holders:
+            return None
+        self.committed = stamp
+        return self.newest
+
+    def put_for(self, peer: int, held: Stamp, now_s: float, again_s: float) -> Put | None:
+        """Return the `Put` for a center that has the map of `held`.
+
+        None: it has the newest map, or was sent it less than `again_s` ago.
+        """
+        if not self.is_own or self.newest is None or held >= self.stamp:
+            return None
+        last_s = self._put_s.get(peer)
+        if last_s is not None and now_s - last_s < again_s:
+            return None
+        self._put_s[peer] = now_s
+        return Put(self._epoch, self.cluster_id, self.newest)
