@@ -49,6 +49,7 @@ from center.core.events import (
     Tick,
     Timing,
 )
+from center.core.map_state import MapState
 from center.core.members import SERVERS_MAX, is_other_session
 from center.core.messages import State
 from center.core.node import Node
@@ -318,10 +319,10 @@ def plan_map(plan: Plan) -> Planned:
     return Planned(plan.token, made)
 
 
-def read_map(record: MapRecord, like: ClusterMap | None = None) -> ReadMap:
+def read_map(record: MapRecord, like: MapState | None = None) -> ReadMap:
     """Decode a committed map; `like` is the one before it."""
     try:
-        return ReadMap(record, ClusterMap.decode(record.payload, like))
+        return ReadMap(record, record.state(like).whole())
     except Exception:  # as MemoryError: the node's thread waits for a result
         log.exception("committed map cannot be read stamp=%s", record.stamp)
         return ReadMap(record, None)
@@ -749,7 +750,8 @@ class Runner:
     def _node_status(self, now_s: float) -> NodeStatus:
         """Return the node's status, kept for a while: for ten thousand servers it takes 0.1 s."""
         if self._status is None or now_s >= self._status_until_s:
-            self._status = self._node.snapshot(now_s, self._snapshot.map)
+            served = self._snapshot.map
+            self._status = self._node.snapshot(now_s, served.whole() if served else None)
             cost_s = boottime_s() - now_s
             self._status_until_s = now_s + max(STATUS_S, cost_s / STATUS_SHARE)
         return self._status
@@ -815,7 +817,7 @@ class Runner:
 
     def _serve_map(self, read: ReadMap) -> None:
         if read.map is not None and read.record.stamp > self._snapshot.stamp:
-            self._snapshot = self._snapshot.with_map(read.map, read.record)
+            self._snapshot = self._snapshot.with_map(read.record)
             self._snapshot_changed()
             self._polls.post(partial(self._history.add_map, read.map))  # after the clients
 

@@ -1,19 +1,33 @@
-"""Which services have changed from one served map to the next. Loads and ages do not count."""
+"""Which services have changed from one served map to the next, and in what way."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from operator import attrgetter
+from enum import IntEnum
 
-from center.core.record import NO_STAMP, Stamp
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
+from center.core.layered import LayeredMap
+from center.core.map_state import MapState
+from center.core.record import Stamp
 
 VERSIONS_KEPT = 4096
 """A map that is this many versions old is not compared any more. A leader makes at most 50 maps a
 second, and a client pulls the newest one every minute."""
+STEPS_KEPT = 16
+"""The changed services are listed for this many maps, since their readers may skip some."""
+GONE_MAX = 1024
+"""Services without servers are forgotten once the names exceed those of the map by this many."""
 
-_STANDING = attrgetter("address", "state", "tags")
+
+class _Level(IntEnum):
+    """How much a change matters to clients. Each level includes the lower ones."""
+
+    FIGURES = 0
+    """Loads, ages, or the other services of a server."""
+    WEIGHTS = 1
+    """Weights or slots."""
+    SERVERS = 2
+    """The servers, their states or their tags."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,59 +35,102 @@ class Changes:
     """The recent changes of the maps that one center has served. Immutable, any thread.
 
     Attributes:
-        stamp: of the newest map.
+        newest: the newest of those maps.
         served: bit i is set if this center has served the version i before that one, in its epoch.
-        changed_in: by service, the version of its last change.
-        urgent_in: the same for changes of its servers, their states or their tags; without those
-            of weights and slots alone.
+        changed_in: by service, the version of its last change of each level.
+        forgotten_in: the version up to which a service that is neither in `changed_in` nor in the
+            map may have had servers.
+        steps: for the latest maps of the epoch, newest first, the stamp of the map before and the
+            services that changed in more than their figures.
     """
 
-    stamp: Stamp = NO_STAMP
+    newest: MapState = field(default_factory=MapState)
     served: int = 0
-    changed_in: Mapping[str, int] = field(default_factory=dict)
-    urgent_in: Mapping[str, int] = field(default_factory=dict)
+    changed_in: LayeredMap[tuple[int, ...]] = field(default_factory=lambda: LayeredMap({}))
+    forgotten_in: int = 0
+    steps: tuple[tuple[Stamp, tuple[str, ...]], ...] = ()
 
-    def after(self, old: ClusterMap | None, new: ClusterMap) -> Changes:
-        """Return the changes once `new` has replaced `old`, the map of `stamp`."""
-        if old is None or old.cluster_id != new.cluster_id:
-            return Changes(new.stamp, 1)
-        oldest, steps = new.version - VERSIONS_KEPT, new.version - self.stamp[1]
-        changed_in = {name: at for name, at in self.changed_in.items() if at > oldest}
-        urgent_in = {name: at for name, at in self.urgent_in.items() if at > oldest}
-        before, now = _services_of(old), _services_of(new)
-        for service in before.keys() | now.keys():
-            was, current = before.get(service, ([], b"")), now.get(service, ([], b""))
-            if was == current:  # quick: unchanged servers are the same objects
-                continue
-            if list(map(_STANDING, was[0])) != list(map(_STANDING, current[0])):
-                changed_in[service] = urgent_in[service] = new.version
-            elif was[1] != current[1] or [e.weight for e in was[0]] != [
-                e.weight for e in current[0]
-            ]:
-                changed_in[service] = new.version
-        continues = 0 < steps < VERSIONS_KEPT and new.epoch == self.stamp[0]
-        served = (self.served << steps | 1) % (1 << VERSIONS_KEPT) if continues else 1
-        return Changes(new.stamp, served, changed_in, urgent_in)
+    def after(self, new: MapState) -> Changes:
+        """Return the changes once `new` has replaced the newest map."""
+        old = self.newest
+        if old.cluster_id != new.cluster_id:
+            return Changes(new, 1)
+        levels: dict[str, _Level] = {}
+        for service, level in _differences(old, new):
+            levels[service] = max(level, levels.get(service, level))
+        changed_in = self.changed_in.updated(
+            {
+                service: (new.version,) * (level + 1) + self._versions_of(service)[level + 1 :]
+                for service, level in levels.items()
+            }
+        )
+        forgotten_in = self.forgotten_in
+        if len(changed_in) > len(new.tables) + GONE_MAX:
+            offered = {name: at for name, at in changed_in.copy().items() if name in new.tables}
+            changed_in, forgotten_in = LayeredMap(offered), new.version
+        distance = new.version - old.version
+        if new.epoch != old.epoch or not 0 < distance < VERSIONS_KEPT:
+            return Changes(new, 1, changed_in, forgotten_in)
+        served = (self.served << distance | 1) & ((1 << VERSIONS_KEPT) - 1)
+        step = old.stamp, tuple(name for name, level in levels.items() if level > _Level.FIGURES)
+        return Changes(new, served, changed_in, forgotten_in, (step, *self.steps)[:STEPS_KEPT])
 
-    def is_unchanged(self, service: str, held: Stamp) -> bool:
-        """Return whether `service` is known to be the same in the map of `held` as in the newest.
+    def services_since(self, held: Stamp) -> list[str] | None:
+        """Return the services that have changed since the map of `held`; None if any may have."""
+        if held == self.newest.stamp:
+            return []
+        services: dict[str, None] = {}
+        for before, changed in self.steps:
+            services.update(dict.fromkeys(changed))
+            if before == held:
+                return list(services)
+        return None
+
+    def has_served(self, held: Stamp) -> bool:
+        """Return whether the map of `held` is among those that were compared.
 
         Nothing is known of a version that this center has skipped: a server may have come with it,
         and left with the next one.
         """
-        age = self.stamp[1] - held[1]
-        known = held[0] == self.stamp[0] and 0 <= age < VERSIONS_KEPT and self.served >> age & 1
-        return bool(known) and self.changed_in.get(service, 0) <= held[1]
+        age = self.newest.version - held[1]
+        is_recent = held[0] == self.newest.epoch and 0 <= age < VERSIONS_KEPT
+        return is_recent and bool(self.served >> age & 1)
+
+    def is_unchanged(self, service: str, held: Stamp) -> bool:
+        """Return whether at most the figures of `service` have changed since the map of `held`."""
+        return self._versions_of(service)[_Level.WEIGHTS] <= held[1] and self.has_served(held)
 
     def is_urgent(self, service: str, held: Stamp) -> bool:
         """Return whether more than weights and slots of `service` have changed since `held`."""
-        return self.urgent_in.get(service, 0) > held[1]
+        return self._versions_of(service)[_Level.SERVERS] > held[1]
+
+    def same_since(self, service: str) -> int:
+        """Return the version from which all served maps have the same part for `service`."""
+        return self._versions_of(service)[_Level.FIGURES]
+
+    def _versions_of(self, service: str) -> tuple[int, ...]:
+        versions = self.changed_in.get(service)
+        if versions is None:
+            version = 0 if service in self.newest.tables else self.forgotten_in
+            return version, version, version
+        return versions
 
 
-def _services_of(whole: ClusterMap) -> dict[str, tuple[list[ServerEntry], bytes]]:
-    """Return the servers and the slots of each service."""
-    found: dict[str, tuple[list[ServerEntry], bytes]] = {}
-    for table in whole.tables:
-        servers = [whole.servers[member] for member in table.members]
-        found |= dict.fromkeys(table.services, (servers, table.owners))
-    return found
+def _differences(old: MapState, new: MapState) -> Iterator[tuple[str, _Level]]:
+    """Yield the services of each changed table and row, with the level of that change."""
+    for service in new.tables.differences(old.tables):
+        before, table = old.tables.get(service), new.tables.get(service)
+        if before is None or table is None or before.members != table.members:
+            yield service, _Level.SERVERS
+        elif before.owners != table.owners:
+            yield service, _Level.WEIGHTS
+    for address in new.rows.differences(old.rows):
+        was, row = old.rows.get(address), new.rows.get(address)
+        if was is None or row is None or was == row:
+            continue  # a server that comes or goes has changed its tables
+        if (was.state, was.tags) != (row.state, row.tags):
+            level = _Level.SERVERS
+        else:
+            level = _Level.FIGURES if was.weight == row.weight else _Level.WEIGHTS
+        for service in row.services:
+            yield service, level

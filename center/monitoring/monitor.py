@@ -73,9 +73,10 @@ class ClusterView:
         xds_streams: int | None = None,
     ) -> None:
         self._xds_streams = xds_streams
-        self._status, self._map, self._overview = status, snapshot.map, overview
+        served = None if snapshot.map is None else snapshot.map.whole()
+        self._status, self._map, self._overview = status, served, overview
         self._clients, self._refused = clients.polls(), clients.refused
-        self._services = overview.services(snapshot.map)
+        self._services = overview.services(served)
         # Followers hear little of each other, so the leader's list counts.
         self._live = snapshot.map.centers if snapshot.map and status.leader else ()
 

@@ -337,7 +337,8 @@ class Overview:
 
     def _extend_charts(self) -> None:
         charts, empty = {}, (array("f"),) * 3
-        for service, summary in self.services(self._snapshot().map).items():
+        served = self._snapshot().map
+        for service, summary in self.services(served.whole() if served else None).items():
             points = summary.servers[UP], summary.calls, summary.errors
             charts[service] = tuple(
                 chart[1 - POINTS :] + array("f", [point])

@@ -161,8 +161,7 @@ class WaitingClients:
             compared, self._compared = self._compared, snapshot.stamp
             gains_leader = snapshot.has_leader and not self._has_leader
             self._note_leader(snapshot, now_s)
-            changed = [v for k, v in self._by_service.items() if snapshot.has_changed(k, compared)]
-            for poll in chain(self._ahead, *changed):
+            for poll in chain(self._ahead, *self._affected(snapshot, compared)):
                 if not snapshot.has_changed(poll.service, poll.stamp):
                     continue
                 if not poll.service or snapshot.changes.is_urgent(poll.service, poll.stamp):
@@ -210,6 +209,16 @@ class WaitingClients:
         with self._lock:
             polls = self._take(self.polls())
         self._answer(polls)
+
+    def _affected(self, snapshot: ServedSnapshot, compared: Stamp) -> list[_Polls]:
+        """Return the clients of the services that may have changed since the map of `compared`."""
+        changed = snapshot.changes.services_since(compared)
+        services = self._by_service if changed is None else ("", *changed)
+        return [
+            self._by_service[service]
+            for service in services
+            if service in self._by_service and snapshot.has_changed(service, compared)
+        ]
 
     def _next_turn_s(self) -> float:
         """Return when the next clients have their turn; none has during an election."""

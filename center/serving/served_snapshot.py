@@ -11,9 +11,9 @@ from typing import Any
 from uhashring import HashRing
 
 from center.core.changes import Changes
+from center.core.map_state import MapState
 from center.core.messages import State
 from center.core.record import NO_STAMP, MapRecord, Stamp, exceeds
-from libevrpc.cluster.clustermap import ClusterMap
 
 __all__ = ["ServedSnapshot", "places_of"]
 
@@ -79,15 +79,16 @@ class ServedSnapshot:
     addresses: dict[int, str]
     state: State = State.LOOKING
     leader: int | None = None
-    map: ClusterMap | None = None
+    map: MapState | None = None
     record: MapRecord | None = None
     changes: Changes = field(default_factory=Changes)
     _parts: dict[str, bytes] = field(default_factory=dict)
-    _registered: dict[str, frozenset[str]] = field(default_factory=dict)
+    _listed: list[str] = field(default_factory=list)
 
-    def with_map(self, served: ClusterMap, record: MapRecord) -> ServedSnapshot:
-        """Return the snapshot that serves the next committed map."""
-        changes = self.changes.after(self.map, served)
+    def with_map(self, record: MapRecord) -> ServedSnapshot:
+        """Return the snapshot that serves the next committed map, which is decoded if need be."""
+        served = record.state(self.map)
+        changes = self.changes.after(served)
         return ServedSnapshot(self.addresses, self.state, self.leader, served, record, changes)
 
     @property
@@ -142,29 +143,17 @@ class ServedSnapshot:
 
     def has_server(self, address: str) -> bool:
         """Return whether the map has the server at `address`."""
-        if self.map is None:
-            return False
-        registered = self._registered.get("servers")
-        if registered is None:
-            registered = frozenset(each.address for each in self.map.servers)
-            self._registered["servers"] = registered
-        return address in registered
+        return self.map is not None and address in self.map.rows
 
     def offers(self, service: str) -> bool:
         """Return whether the map has a server of `service`."""
-        return service in self._services()
+        return self.map is not None and service in self.map.tables
 
     def services(self) -> list[str]:
         """Return the first names of the services in the map."""
-        return sorted(self._services())[:SERVICES_LISTED_MAX]
-
-    def _services(self) -> frozenset[str]:
-        names = self._registered.get("services")
-        if names is None:
-            tables = self.map.tables if self.map is not None else ()
-            names = frozenset(name for table in tables for name in table.services)
-            self._registered["services"] = names
-        return names
+        if self.map is not None and not self._listed:
+            self._listed[:] = sorted(self.map.tables)[:SERVICES_LISTED_MAX]
+        return self._listed
 
     def part(self, service: str) -> bytes:
         """Return the encoded part of the map for `service`; "": the whole map.
@@ -178,7 +167,7 @@ class ServedSnapshot:
         part = self._parts.get(service)
         if part is None:
             cut = self.map.part(service)
-            part = self.record.payload if cut == self.map else cut.encode()
+            part = cut.encode()
             # Requests may have any name: only those of existing services are kept.
             if cut.tables and len(self._parts) < PARTS_MAX:
                 self._parts[service] = part

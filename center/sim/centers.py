@@ -312,7 +312,8 @@ class CenterHost:
         self._arm_waiting()
 
     def _check_waiting(self) -> None:
-        if (served := self.snapshot.map) is not None:
+        if (record := self.snapshot.record) is not None:
+            served = decoded_map(record.payload)
             for poll in self._waiting.polls():
                 for check in self._world.checkers.client_waits:
                     check(self.id, poll.service, poll.stamp, served)
@@ -534,7 +535,7 @@ class CenterHost:
         world.on_change()
 
     def _serve(self, record: MapRecord) -> None:
-        self.snapshot = self.snapshot.with_map(decoded_map(record.payload), record)
+        self.snapshot = self.snapshot.with_map(record)
         self._snapshot_changed()
 
     def _change_role(self, node: Node, state: State, leader: int | None, epoch: int) -> None:

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice
 
+from center.core.map_state import MapState
 from center.lookup import is_numeric
 from center.serving.served_snapshot import ServedSnapshot
 from center.xds import resources
 from center.xds.hosts import Hosts
 from libevrpc.balancing.endpoints import is_canonical_ipv4, parse_endpoint
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.clustermap import ServiceTable
 from libevrpc.config.inifile import nearest
 
 REMOVED_S = 2.0
@@ -61,7 +61,7 @@ class Catalog:
         self._snapshot = ServedSnapshot({})
         self._on_resolved = on_resolved
         self._hosts = Hosts(self._note_resolved)
-        self._tables: dict[str, ServiceTable] = {}
+        self._map = MapState()
         self._services: dict[str, _Service] = {}
         self._resolved: set[str] = set()
         self._updates = 0
@@ -74,17 +74,20 @@ class Catalog:
         old, served = self._snapshot, snapshot.map
         if served is None or (served is old.map and not self._resolved):
             return {}
-        changed = {}
-        if served is not old.map:
-            had, changes, held = self._tables, snapshot.changes, old.stamp
-            self._tables = {name: table for table in served.tables for name in table.services}
-            for name in had.keys() | self._tables.keys():
-                if snapshot.cluster_id != old.cluster_id or not changes.is_unchanged(name, held):
-                    changed[name] = changes.is_urgent(name, held)
+        changes, held = snapshot.changes, old.stamp
+        same_cluster = snapshot.cluster_id == old.cluster_id
+        names = changes.services_since(held) if same_cluster else None
+        if names is None:
+            names = [*self._map.tables, *served.tables]
+        changed = {
+            name: changes.is_urgent(name, held)
+            for name in names
+            if not (same_cluster and changes.is_unchanged(name, held))
+        }
         for name, kept in self._services.items() if self._resolved else ():
             if not kept.hosts.isdisjoint(self._resolved):
                 changed[name] = True
-        self._snapshot, self._resolved = snapshot, set()
+        self._snapshot, self._map, self._resolved = snapshot, served, set()
         return self._outdate(changed)
 
     def expire(self) -> dict[str, bool]:
@@ -117,17 +120,17 @@ class Catalog:
 
     def offers(self, service: str) -> bool:
         """See `Source`."""
-        return service in self._tables
+        return service in self._map.tables
 
     def similar_to(self, service: str) -> str:
         """Return a hint for the log about the services of the map that may be meant."""
-        return nearest(service, list(islice(self._tables, _COMPARED_MAX)))
+        return nearest(service, list(islice(self._map.tables, _COMPARED_MAX)))
 
     def assignment(self, service: str) -> bytes | None:
         """See `Source`."""
         kept = self._services.get(service)
         if kept is None:
-            if service not in self._tables:
+            if service not in self._map.tables:
                 return None
             kept = self._services[service] = _Service(monotonic_s() + FIRST_WAIT_S)
         if kept.outdated:
@@ -140,7 +143,7 @@ class Catalog:
 
     def drop_map(self) -> None:
         """Free the map, which no `update` replaces while there are no subscribers."""
-        self._snapshot, self._tables = ServedSnapshot({}), {}
+        self._snapshot, self._map = ServedSnapshot({}), MapState()
 
     def _note_resolved(self, host: str) -> None:
         self._resolved.add(host)
@@ -158,9 +161,8 @@ class Catalog:
 
     def _located(self, service: str, kept: _Service) -> list[resources.Located]:
         """Return the servers of a service; none while its first list waits for a name."""
-        served, table = self._snapshot.map, self._tables.get(service)
         servers, kept.hosts, waits = [], set(), False
-        for entry in (served.servers[each] for each in table.members) if served and table else ():
+        for entry in self._map.part(service).servers:
             endpoint = parse_endpoint(entry.address)
             addresses: tuple[str, ...] | None = (endpoint.host,)
             if endpoint.path:  # A27 has IP addresses only

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from center.core.events import CenterStatus, NodeStatus
+from center.core.map_state import MapState
 from center.core.messages import State
 from center.monitoring import history
 from center.monitoring.exchange import Exchange
@@ -43,7 +44,7 @@ def text_of(served, center=1, state=State.LEADING):
     status = NodeStatus(
         center, state, 1, 1, 1, 1, (1, 1), 0, "c", True, centers, served.servers, ""
     )
-    snapshot = ServedSnapshot({}, map=served)
+    snapshot = ServedSnapshot({}, map=served and MapState.of(served))
     overview = Overview(lambda: snapshot, Figures(3.0), {}, {})
     view = ClusterView(status, snapshot, WaitingClients(lambda: snapshot), overview)
     report = view.report(history.History(print), "k")
@@ -114,7 +115,9 @@ def service_page(monkeypatch):
         monkeypatch.setattr(Exchange, "ask", lambda *_: answers.items())
         served = map_of(1)
         served = replace(served, servers=(replace(served.servers[0], **fields),))
-        snapshot = ServedSnapshot({}, state=State.FOLLOWING, leader=1, map=served)
+        snapshot = ServedSnapshot(
+            {}, state=State.FOLLOWING, leader=1, map=served and MapState.of(served)
+        )
         status = NodeStatus(2, State.FOLLOWING, 1, 1, 1, 1, (1, 1), 0, "c", True, (), (), "")
         overview = Overview(lambda: snapshot, Figures(600.0), {}, {})
         overview.figures.keep(ADDRESS, ReportRequest(**reported))

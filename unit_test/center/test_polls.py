@@ -33,7 +33,9 @@ def snapshot_of(
     servers = (ServerEntry("10.0.0.1:1", services),)
     table = ServiceTable(services, (0,), b"\x00\x00" * 64)
     found = ClusterMap("c", 1, version, servers, (table,), (1, 2))
-    return ServedSnapshot(ADDRESSES, state, 1, found, MapRecord(1, version, (0, 0), found.encode()))
+    return ServedSnapshot(ADDRESSES, state, 1).with_map(
+        MapRecord(1, version, (0, 0), found.encode())
+    )
 
 
 class Waiting:
@@ -234,12 +236,6 @@ def test_parts_of_unknown_services_are_not_kept(monkeypatch: pytest.MonkeyPatch)
     assert snapshot.part("x.Y") is snapshot.part("x.Y")
 
 
-def test_the_part_of_the_only_service_is_the_map_itself() -> None:
-    snapshot = snapshot_of(1, services=("x.Y",))
-    assert snapshot.part("x.Y") is snapshot.part("")
-    assert snapshot.part("x.W") != snapshot.part("")
-
-
 def test_a_response_for_an_unknown_service_lists_the_known_ones() -> None:
     snapshot = snapshot_of(2)
     for with_map in (True, False):
@@ -282,7 +278,7 @@ class Fleet:
         version = self.snapshot.stamp[1] + step
         found = ClusterMap("c", epoch, version, tuple(self.servers.values()), tables)
         record = MapRecord(epoch, version, (0, 0), found.encode())
-        self.snapshot = self.snapshot.with_map(found, record)
+        self.snapshot = self.snapshot.with_map(record)
         self.clients.snapshot_changed(self.now_s)
 
     def wait(self, service: str, version: int = 1, count: int = 1) -> Waiting:

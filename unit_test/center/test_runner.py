@@ -199,7 +199,7 @@ def test_the_response_to_a_report_shows_when_the_map_has_the_server(runner: Runn
         wait_until(lambda: report(request).in_map)
     found = runner.snapshot().map
     assert found is not None
-    assert [server.address for server in found.servers] == [SERVER]
+    assert [server.address for server in found.servers()] == [SERVER]
 
 
 @pytest.mark.parametrize(
@@ -386,7 +386,7 @@ def read_beside(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
 
     def newest_is_served() -> bool:
         held = runner.snapshot().map
-        return held is not None and len(held.servers) == 3
+        return held is not None and len(held.rows) == 3
 
     wait_until(newest_is_served)
     assert readers == {"center-read"}
@@ -404,7 +404,7 @@ def test_a_leader_does_not_read_what_it_made(
     wait_until(lambda: runner.snapshot().has_server(SERVER))
     front = runner.snapshot()
     assert front.map is not None
-    assert front.map.encode() == front.part("")
+    assert front.map.whole().encode() == front.part("")
     assert read == []
 
 

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from center.core.changes import VERSIONS_KEPT, Changes
+from center.core.changes import GONE_MAX, STEPS_KEPT, VERSIONS_KEPT, Changes
+from center.core.map_state import MapState
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
 
 A, B = ServerEntry("a:1", ("A",)), ServerEntry("b:1", ("B",))
@@ -13,9 +14,9 @@ FIRST = ClusterMap("c", 1, 1, (A, B), TABLES)
 
 
 def after(*maps):
-    changes, old = Changes(), None
+    changes = Changes()
     for each in maps:
-        changes, old = changes.after(old, each), each
+        changes = changes.after(MapState.of(each))
     return changes
 
 
@@ -41,6 +42,8 @@ def test_a_change_concerns_its_service_alone(new, changed, urgent):
     changes = after(FIRST, new)
     assert changes.is_unchanged("A", (1, 1)) is not changed
     assert changes.is_urgent("A", (1, 1)) is urgent
+    assert changes.services_since((1, 1)) == ["A"] * changed
+    assert changes.same_since("A") == (0 if new.centers else 2)
     assert changes.is_unchanged("A", (1, 2))
     assert changes.is_unchanged("B", (1, 1))
     assert changes.is_unchanged("unknown", (1, 1))
@@ -57,9 +60,25 @@ def test_another_epoch_or_cluster_changes_every_service(other):
     assert not changes.is_unchanged("B", (1, 1))
 
 
-def test_old_versions_and_their_changes_are_forgotten():
+def test_old_versions_are_forgotten():
     maps = FIRST, with_a(tags=("x",)), with_a(VERSIONS_KEPT, tags=("x",))
     assert after(*maps).is_unchanged("B", (1, 1))
     changes = after(*maps, with_a(VERSIONS_KEPT + 2, tags=("x",)))
     assert not changes.is_unchanged("A", (1, 1))
-    assert (changes.changed_in, changes.urgent_in, changes.served) == ({}, {}, 0b101)
+    assert changes.served == 0b101
+
+
+def test_changed_services_are_listed_for_the_latest_maps():
+    last = STEPS_KEPT + 2
+    changes = after(FIRST, with_a(), *(with_a(n, weight=2.0) for n in range(3, last + 1)))
+    assert [changes.services_since((1, n)) for n in (1, 2, 3, last)] == [None, ["A"], [], []]
+
+
+def test_services_that_are_gone_are_forgotten_but_count_as_changed():
+    names = tuple(f"gone{number}" for number in range(GONE_MAX + 3))
+    crowded = replace(with_a(), tables=(*TABLES, replace(TABLES[0], services=names)))
+    changes = after(FIRST, crowded, with_a(3, weight=2.0))
+    assert list(changes.changed_in) == ["A"]
+    assert [changes.is_unchanged(name, (1, 2)) for name in ("A", "B", "gone0")] == [0, 1, 0]
+    assert changes.is_urgent("gone0", (1, 2))
+    assert changes.is_unchanged("gone0", (1, 3))

@@ -620,9 +620,9 @@ def all_added_centers_found_a_cluster(before):
     return lambda self, old, added: added
 
 
-@planted(11, "I14", "a client misses a change of its service", changes, "_services_of")
+@planted(11, "I14", "a client misses a change of its service", changes, "_differences")
 def client_misses_a_change(before):
-    return lambda whole: dict(sorted(before(whole).items())[:1])
+    return lambda old, new: sorted(before(old, new))[:1]
 
 
 @planted(395, "I14", "a skipped version counts as unchanged", changes.Changes, "is_unchanged")

@@ -13,6 +13,7 @@ from dataclasses import replace
 import pytest
 from launch.xds.stream import AdsStream, StreamEndedError, weights_in
 
+from center.core.map_state import MapState
 from center.core.messages import State
 from center.core.record import MapRecord
 from center.serving.served_snapshot import ServedSnapshot
@@ -50,7 +51,7 @@ class Center:
             tables.append(ServiceTable((name,), members, b"\0\0"))
         version = self.snapshot.stamp[1] + 1
         made = ClusterMap(cluster_id, 1, version, tuple(servers), tuple(tables))
-        self.snapshot = self.snapshot.with_map(made, MapRecord(1, version, (0, 0), b""))
+        self.snapshot = self.snapshot.with_map(MapRecord(1, version, (0, 0), MapState.of(made)))
         self.change_role(State.FOLLOWING)
 
     def change_role(self, state):
