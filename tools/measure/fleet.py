@@ -1,12 +1,19 @@
-"""Measure three centers under a fleet of servers and waiting clients, and etcd's watches beside.
+"""Measure three centers under a fleet of servers and waiting clients, and etcd under the same.
 
 Usage: python tools/measure/fleet.py [--services N] [--servers N] [--clients N] [--changes N]
-                                   [--seconds S] [--drift S] [--systems center,etcd] [--json]
+           [--everywhere-clients N] [--seconds S] [--drift S] [--systems center,etcd] [--json]
+
+Each server offers its own service and one that is on every server. It reports, or renews its lease,
+once a second. Each server and each client has its own connection.
 
 * cores, memory_mib: of each node, the leader first, while only the loads drift.
-* change_ms: from the start or stop of a server until the last client of its service knows of it.
-* restart_elections: while all servers of one service restart, one after the other.
-* recovery_s, recovery_elections: from SIGKILL of the leader until every client is current again.
+* generator_cores: of the made-up servers and of the made-up clients, in the same time.
+* change_ms: from the start or stop of a server until the last client of its services knows of it.
+* elections, false_removals, false_suspicions: from the first registration until the leader is
+  killed. That includes a restart of all servers of one service, one after the other.
+* full_size_s: for how much of that time all servers and clients were there.
+* recovery_s, recovery_elections, ...: from SIGKILL of the leader until every client is current.
+* ratio: the centers' figure divided by etcd's.
 """
 
 from __future__ import annotations
@@ -32,11 +39,15 @@ from launch.process import closed_address, keep_compiled, wait_until
 
 from measure.crowd import of_centers
 from measure.crowd.process import Remote
+from measure.crowd.roster import EVERYWHERE
 
 CLIENTS_PER_PROCESS = 10_000
 """Each takes a descriptor."""
 PAUSE_S = 0.25
 """Mean time between two changes."""
+REGISTER_S = 120.0
+AFTERMATH_S = 8.0
+"""After an election, a server whose reports no longer count is removed within this time."""
 
 
 class Fleet:
@@ -52,13 +63,20 @@ class Fleet:
             for number in range(given.servers)
         ]
         self.clients: list[Remote] = []
+        self._first_leader = cluster.leader()
+        self.first_term = self.term()
 
     def start_servers(self, make: Any, *more: object) -> None:
         self.reporter = self._stack.enter_context(Remote(make, self.nodes, self.servers, *more))
-        self.reporter.call("weights_moved")
+        wait_until(
+            lambda: self.reporter.call("counts")["listed"] == len(self.servers),
+            REGISTER_S,
+            lambda: f"all servers\n{self.cluster.logs()[-4000:]}",
+        )
 
     def start_clients(self, make: Any) -> None:
         wanted = [self.services[each % len(self.services)] for each in range(self.given.clients)]
+        wanted += [EVERYWHERE] * self.given.everywhere_clients
         for first in range(0, len(wanted), CLIENTS_PER_PROCESS):
             part = wanted[first : first + CLIENTS_PER_PROCESS]
             self.clients.append(self._stack.enter_context(Remote(make, self.nodes, part)))
@@ -77,10 +95,20 @@ class Fleet:
         return last_s
 
     def change_s(self, address: str, service: str, running: bool) -> float:
-        """Start or stop a server; return the time until the last client of its service knows."""
-        self.ask_clients("expect_change", service, address, running)
+        """Start or stop a server; return the time until the last client of its services knows."""
+        self.ask_clients("expect_change", (service, EVERYWHERE), address, running)
         began_s: float = self.reporter.call("change", address, running)
         return self.last_client_s() - began_s
+
+    def leader(self) -> int:
+        """Return the leader. Ask only after an election, since a status lists all servers."""
+        return self._first_leader if self.term() == self.first_term else self.cluster.leader()
+
+    def mishaps(self) -> dict[str, int]:
+        """Return the elections so far, and how often a running server was removed or suspected."""
+        counts = self.reporter.call("counts")
+        mistakes = {name: counts[name] for name in ("false_removals", "false_suspicions")}
+        return {"elections": self.term() - self.first_term, **mistakes}
 
     def term(self) -> int:
         """Return the number of the present leadership."""
@@ -96,21 +124,16 @@ class CenterFleet(Fleet):
 
     def start(self) -> None:
         self.start_servers(of_centers.Servers, self.given.drift)
-        self.cluster.await_servers(*(address for address, _ in self.servers), within_s=60.0)
         self.start_clients(of_centers.Clients)
 
     def term(self) -> int:
-        return max(map(self.cluster.epoch, self.cluster.running()))
+        parts = [self.cluster.map(each, self.services[0]) for each in self.cluster.running()]
+        return max(each.epoch for each in parts if each is not None)
 
     def recovery_s(self, leader: int) -> float:
         self.ask_clients("expect_new_leader", self.term())
         killed_s = self.cluster.kill(leader)
-        took_s = self.last_client_s() - killed_s
-        time.sleep(5.0)  # longer than `expiry_s`: no server may be lost over the election
-        found = self.cluster.map(self.cluster.running()[0])
-        if found is None or sum(each.weight > 0 for each in found.servers) != len(self.servers):
-            sys.exit(f"servers were lost over the election\n{self.cluster.logs()[-4000:]}")
-        return took_s
+        return self.last_client_s() - killed_s
 
 
 class EtcdFleet(Fleet):
@@ -128,7 +151,7 @@ class EtcdFleet(Fleet):
     def recovery_s(self, leader: int) -> float:
         self.ask_clients("expect_loss_of", self.cluster.address(leader))
         killed_s = self.cluster.nodes[leader].kill()
-        self.reporter.call("change", self.servers[0][0], True)  # returns once there is a leader
+        self.reporter.call("await_commit")
         return max(time.monotonic(), self.last_client_s()) - killed_s
 
 
@@ -149,27 +172,31 @@ def fleet_of(system: str, given: argparse.Namespace, folder: Path) -> Iterator[F
 
 def steady(fleet: Fleet, seconds: float) -> dict[str, Any]:
     """Measure the nodes while no server starts or stops."""
-    leader = fleet.cluster.leader()
+    leader = fleet.leader()
     nodes = [fleet.cluster.nodes[each] for each in sorted(fleet.cluster.ids, key=leader.__ne__)]
 
     def counts() -> list[float]:
-        moved, maps = fleet.reporter.call("weights_moved"), sum(fleet.ask_clients("maps"))
-        return [moved, maps, *(each.processor_s() for each in nodes)]
+        moved, maps = fleet.reporter.call("counts")["weights_moved"], sum(fleet.ask_clients("maps"))
+        generators = fleet.reporter.processor_s(), sum(each.processor_s() for each in fleet.clients)
+        return [moved, maps, *generators, *(each.processor_s() for each in nodes)]
 
     before = counts()
     time.sleep(seconds)
-    moved, maps, *cores = ((new - old) / seconds for old, new in zip(before, counts(), strict=True))
+    moved, maps, servers, clients, *cores = (
+        (new - old) / seconds for old, new in zip(before, counts(), strict=True)
+    )
     return {
         "weights_moved_per_s": round(moved),
         "answers_with_news_per_s": round(maps),
-        "cores": [round(each, 2) for each in cores],
+        "cores": [round(each, 3) for each in cores],
+        "generator_cores": {"servers": round(servers, 3), "clients": round(clients, 3)},
         "memory_mib": [round(each.memory_bytes() / 2**20) for each in nodes],
     }
 
 
 def measured(fleet: Fleet) -> dict[str, Any]:
     """Measure everything."""
-    given, first_term = fleet.given, fleet.term()
+    given, began_s = fleet.given, time.monotonic()
     time.sleep(given.seconds)  # until the slots of the servers that came last have moved
     figures = steady(fleet, given.seconds)
     took_ms = []
@@ -183,15 +210,33 @@ def measured(fleet: Fleet) -> dict[str, Any]:
         name: round(took_ms[math.ceil(share * len(took_ms)) - 1], 1)
         for name, share in ranks.items()
     }
-    figures["elections_so_far"] = (term := fleet.term()) - first_term
     for address, service in fleet.servers[:: given.services]:
         for running in (False, True):
             fleet.change_s(address, service, running)
-    figures["restart_elections"] = fleet.term() - term
-    term = fleet.term()
-    figures["recovery_s"] = round(fleet.recovery_s(fleet.cluster.leader()), 2)
-    figures["recovery_elections"] = fleet.term() - term
+    figures["full_size_s"] = round(time.monotonic() - began_s)
+    figures |= fleet.mishaps()
+    figures["recovery_s"] = round(fleet.recovery_s(fleet.leader()), 2)
+    time.sleep(min(AFTERMATH_S, given.seconds))
+    for name, count in fleet.mishaps().items():
+        figures[f"recovery_{name}"] = count - figures[name]
     return figures
+
+
+def ratios(center: dict[str, Any], etcd: dict[str, Any]) -> dict[str, float | None]:
+    """Divide the figures of the centers by those of etcd."""
+    pairs = {
+        "change_median": [each["change_ms"]["median"] for each in (center, etcd)],
+        "change_p99": [each["change_ms"]["p99"] for each in (center, etcd)],
+        "leader_cores": [each["cores"][0] for each in (center, etcd)],
+        "all_cores": [sum(each["cores"]) for each in (center, etcd)],
+    }
+    return {name: round(own / other, 2) if other else None for name, (own, other) in pairs.items()}
+
+
+def show(title: str, figures: dict[str, Any]) -> None:
+    """Print a line for each figure."""
+    for name, value in figures.items():
+        print(f"{title:7} {name:26} {value}", flush=True)
 
 
 def main() -> int:
@@ -200,6 +245,9 @@ def main() -> int:
     parser.add_argument("--services", type=int, default=200)
     parser.add_argument("--servers", type=int, default=2000)
     parser.add_argument("--clients", type=int, default=20_000)
+    parser.add_argument(
+        "--everywhere-clients", type=int, default=0, help="of the service on every server"
+    )
     parser.add_argument("--changes", type=int, default=400, help="starts and stops that are timed")
     parser.add_argument(
         "--seconds", type=float, default=30.0, help="of the warm-up, and of `cores`"
@@ -218,10 +266,14 @@ def main() -> int:
             keep_compiled(Path(folder, "compiled"))
             with fleet_of(system, given, Path(folder)) as fleet:
                 figures[system] = measured(fleet)
-        for name, value in () if given.json else figures[system].items():
-            print(f"{system:7} {name:24} {value}", flush=True)
+        if not given.json:
+            show(system, figures[system])
+    if figures.keys() == {"center", "etcd"}:
+        figures["ratio"] = ratios(figures["center"], figures["etcd"])
     if given.json:
         print(json.dumps(figures))
+    else:
+        show("ratio", figures.get("ratio", {}))
     return 0
 
 

@@ -5,158 +5,93 @@ They are not the library's classes, whose threads and decoded maps would take th
 
 from __future__ import annotations
 
-import gc
-import heapq
-import itertools
 import math
 import random
-import select
-import socket
 import struct
-import threading
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
-from launch.centers import ask
+import msgpack
 
-from libevrpc.balancing.backoff import Backoff
 from libevrpc.clock import monotonic_s
-from libevrpc.cluster.centers import CENTER_BACKOFF
-from libevrpc.cluster.clustermap import ClusterMap
+from libevrpc.cluster.clustermap import ServerState
 from libevrpc.cluster.mapcache import PullPolicy
+from libevrpc.config.settings import CenterSettings
 from libevrpc.gen import center_pb2
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta
 from libevrpc.protocols.prpc.codec import encode_request
 from measure.crowd.goal import Goal
+from measure.crowd.loop import Loop, Peer
+from measure.crowd.roster import EVERYWHERE, Roster
 
 POLICY = PullPolicy()
 DRIFT = 0.3
 """The work that a call causes at a server swings by this share around its mean."""
-STARTS_PER_S = 2000
-_TICK_S = 0.005
+_REPORT_S = CenterSettings().report_s
 _HEAD = struct.Struct(">4xII")
 
 
-class _Loop:
-    """One thread that serves many `_Peer`s."""
+class Part(NamedTuple):
+    """The first columns of an encoded `ClusterMap`. The weights are in thousandths."""
 
-    def __init__(self, centers: Sequence[str]) -> None:
-        self.centers = [(host, int(port)) for host, port in (each.split(":") for each in centers)]
-        self.peers: dict[int, _Peer] = {}
-        self.epoll = select.epoll()
-        self.lock = threading.Lock()
-        self._timers: list[tuple[float, int, Callable[[], object]]] = []
-        self._numbers = itertools.count()
-        gc.disable()  # its pauses would count against the centers
-        threading.Thread(target=self._run, daemon=True).start()
-
-    def after(self, delay_s: float, job: Callable[[], object]) -> None:
-        heapq.heappush(self._timers, (monotonic_s() + delay_s, next(self._numbers), job))
-
-    def _run(self) -> None:
-        while True:
-            ready = self.epoll.poll(_TICK_S)
-            with self.lock:
-                for descriptor, _ in ready:
-                    if peer := self.peers.get(descriptor):
-                        peer.read()
-                now_s = monotonic_s()
-                while self._timers and self._timers[0][0] <= now_s:
-                    heapq.heappop(self._timers)[2]()
+    cluster_id: str = ""
+    stamp: tuple[int, int] = (0, 0)
+    addresses: Sequence[str] = ()
+    weights: Sequence[int] = ()
+    states: bytes = b""
 
 
-class _Peer:
-    """A connection to one center after the other. `resume` runs on each new connection."""
+@lru_cache(maxsize=64)
+def part_of(encoded: bytes) -> Part:
+    """Read a map without checking it, and without an object for each server."""
+    _, cluster_id, epoch, version, joined, weights, states, *_ = msgpack.unpackb(encoded)
+    thousandths = struct.unpack(f"<{len(states)}H", weights)
+    return Part(cluster_id, (epoch, version), joined.split(), thousandths, states)
 
-    def __init__(self, loop: _Loop, number: int) -> None:
-        self.loop, self.number = loop, number
-        self.sock: socket.socket | None = None
-        self.spread_s = 0.0
-        self._center = number
-        self.backoff = Backoff(CENTER_BACKOFF, random.Random(number))
-        self._unread = b""
 
-    def connect(self) -> None:
-        sock = socket.socket()
-        if sock.connect_ex(self.loop.centers[self._center % len(self.loop.centers)]):
-            sock.close()
-            self.move_on()
-            return
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.sock, self._unread, self.loop.peers[sock.fileno()] = sock, b"", self
-        self.loop.epoll.register(sock, select.EPOLLIN)
-        self.resume()
-
-    def move_on(self, delay_s: float = 0.0) -> None:
-        """Close the connection, and try another center after a delay or a back-off."""
-        if self.sock is not None:
-            del self.loop.peers[self.sock.fileno()]
-            self.sock.close()
-            self.sock = None
-        self._center += random.randrange(1, max(2, len(self.loop.centers)))
-        delay_s = delay_s or self.backoff.failed() + self.spread_s * random.random()
-        self.spread_s = 0.0
-        self.loop.after(delay_s, self.connect)
-
+class _Peer(Peer):
     def send(self, method: str, call_id: int, request: Any, timeout_s: float = 2.0) -> None:
         body, timeout_ms = request.SerializeToString(), int(timeout_s * 1000)
         frame = encode_request("evrpc.Center", method, call_id, body, timeout_ms=timeout_ms)
-        try:
-            if self.sock is not None:
-                self.sock.sendall(bytes(frame))
-        except OSError:
-            self.move_on()
+        self.write(bytes(frame))
 
-    def read(self) -> None:
-        sock = self.sock
-        assert sock is not None
-        try:
-            data = sock.recv(65536, socket.MSG_DONTWAIT)
-        except BlockingIOError:  # the event was of a connection that has had this descriptor
-            return
-        except OSError:
-            data = b""
-        if not data:
+    def take_frame(self, data: bytes) -> int:
+        if len(data) < _HEAD.size:
+            return 0
+        size, meta_size = _HEAD.unpack_from(data)
+        end, body = _HEAD.size + size, _HEAD.size + meta_size
+        if len(data) < end:
+            return 0
+        meta = RpcMeta.FromString(data[_HEAD.size : body])
+        if meta.response.error_code:
             self.move_on()
-            return
-        data = self._unread + data
-        while len(data) >= _HEAD.size and self.sock is sock:
-            body, meta = (_HEAD.size + each for each in _HEAD.unpack_from(data))
-            if len(data) < body:
-                break
-            parsed = RpcMeta.FromString(data[_HEAD.size : meta])
-            if parsed.response.error_code:
-                self.move_on()
-            else:
-                self.answered(parsed.correlation_id, data[meta:body])
-            data = data[body:]
-        self._unread = data
-
-    def resume(self) -> None:
-        """Send the first request of a connection."""
+        else:
+            self.answered(meta.correlation_id, data[body:end])
+        return end
 
     def answered(self, call_id: int, payload: bytes) -> None:
         """Take a response. A server needs none: without a leader it reports again in a second."""
 
 
 class _Server(_Peer):
-    def __init__(
-        self, loop: _Loop, number: int, address: str, service: str, drift_s: float
-    ) -> None:
+    def __init__(self, loop: Loop, number: int, address: str, service: str, drift_s: float) -> None:
         super().__init__(loop, number)
         self.report = center_pb2.ReportRequest(
-            address=address, services=[service], weight=1, session="0", memory_bytes=1 << 25
+            address=address,
+            services=[EVERYWHERE, service],
+            weight=1,
+            session="0",
+            memory_bytes=1 << 25,
         )
-        self.report.service_rates.extend((100.0, 0.0))
-        self.report.recent_calls.extend((6000, 0, 2000, 10_000))
+        self.report.service_rates.extend((1.0, 0.0, 100.0, 0.0))
+        self.report.recent_calls.extend((60, 0, 100, 1000, 6000, 0, 2000, 10_000))
         self.running, self.weight = True, 1.0
         self._drift_s, self._phase = drift_s, random.random()
-        loop.after(random.random(), self.connect)
-        loop.after(1.0 + random.random(), self._tick)
+        loop.after(_REPORT_S * random.random(), self._tick)
 
     def _tick(self) -> None:
-        self.loop.after(1.0, self._tick)
+        self.loop.after(_REPORT_S, self._tick)
         self.resume()
 
     def resume(self) -> None:
@@ -169,37 +104,43 @@ class _Server(_Peer):
 
 
 class Servers:
-    """Reports each second for the servers, each an address and a service."""
+    """Reports each second for the servers, each an address and a service.
+
+    One more client of each service follows their weights and states. Pulling the whole map instead
+    would delay the changes that are timed.
+    """
 
     def __init__(
         self, centers: Sequence[str], servers: Sequence[tuple[str, str]], drift_s: float
     ) -> None:
-        self._loop, self._centers = _Loop(centers), centers
+        self._loop, self._roster, self._moved = Loop(centers), Roster(), 0
         with self._loop.lock:
             self._servers = {
                 address: _Server(self._loop, number, address, service, drift_s)
                 for number, (address, service) in enumerate(servers)
             }
-        self._moved = 0
-        threading.Thread(target=self._follow_weights, daemon=True).start()
+            for number, service in enumerate({service for _, service in servers}):
+                _Client(self._loop, number, service, self._on_map)
 
-    def _follow_weights(self) -> None:
-        request, pause = center_pb2.PullRequest(), threading.Event()
-        while not pause.wait(2.0):
-            found = ask(random.choice(self._centers), "Pull", request, center_pb2.PullResponse)
-            for entry in ClusterMap.decode(found.map).servers if found and found.map else ():
-                server = self._servers[entry.address]
-                self._moved += entry.weight != server.weight
-                server.weight = entry.weight
+    def _on_map(self, client: _Client, before: Part) -> None:
+        part = client.part
+        for address in set(before.addresses).difference(part.addresses):
+            self._roster.note_removed(address)
+        for address, weight, state in zip(part.addresses, part.weights, part.states, strict=True):
+            self._roster.note_listed(address, state == ServerState.SUSPECT)
+            server = self._servers[address]
+            self._moved += weight / 1000 != server.weight
+            server.weight = weight / 1000
 
-    def weights_moved(self) -> int:
-        """Return how many changes of a weight were seen so far."""
-        return self._moved
+    def counts(self) -> dict[str, int]:
+        """Return `Roster.counts`, and how many changes of a weight were seen so far."""
+        return {**self._roster.counts(), "weights_moved": self._moved}
 
     def change(self, address: str, running: bool) -> float:
         """Start or stop a server; return the moment."""
         with self._loop.lock:
             server, now_s = self._servers[address], monotonic_s()
+            self._roster.note_change(address, running)
             server.running = running
             if running:
                 server.report.session = str(now_s)
@@ -210,21 +151,15 @@ class Servers:
             return now_s
 
 
-@lru_cache(maxsize=1024)
-def _summary(encoded: bytes) -> tuple[str, int, int, frozenset[str]]:
-    found = ClusterMap.decode(encoded)
-    return found.cluster_id, *found.stamp, frozenset(each.address for each in found.servers)
-
-
 class _Client(_Peer):
     _PULL, _POLL = 1, 2
 
     def __init__(
-        self, loop: _Loop, number: int, service: str, on_map: Callable[[Any], object]
+        self, loop: Loop, number: int, service: str, on_map: Callable[[_Client, Part], object]
     ) -> None:
         super().__init__(loop, number)
         self.request = center_pb2.PullRequest(client_id=f"client {number}", service=service)
-        self.servers: frozenset[str] = frozenset()
+        self.part = Part()
         self._on_map = on_map
         self._wait_s = random.uniform(1.0, POLICY.long_poll_s)  # as if started at any time
         loop.after(random.uniform(0.0, POLICY.pull_max_s), self._pull)
@@ -242,11 +177,11 @@ class _Client(_Peer):
         response, request = center_pb2.PullResponse.FromString(payload), self.request
         self.spread_s = response.spread_ms / 1000 or self.spread_s
         if encoded := response.map:
-            cluster_id, epoch, version, servers = _summary(encoded)
-            if (epoch, version) > (request.epoch, request.version):
-                request.cluster_id, request.epoch, request.version = cluster_id, epoch, version
-                self.servers = servers
-                self._on_map(self)
+            before, part = self.part, part_of(encoded)
+            if part.stamp > before.stamp:
+                request.cluster_id, request.epoch, request.version = part.cluster_id, *part.stamp
+                self.part = part
+                self._on_map(self, before)
         elif call_id == self._POLL:
             self._wait_s = POLICY.long_poll_s
         if response.not_ready or response.retry_after_ms:
@@ -260,17 +195,16 @@ class Clients:
     """Long-polls and pulls for clients of these services."""
 
     def __init__(self, centers: Sequence[str], services: Sequence[str]) -> None:
-        self._loop, self._maps = _Loop(centers), 0
+        self._loop, self._maps = Loop(centers), 0
         self._by_service: dict[str, list[_Client]] = {}
-        self._has_news: Callable[[_Client], object] = lambda client: client.servers
+        self._has_news: Callable[[_Client], object] = lambda client: client.part.addresses
         with self._loop.lock:
             self._all = [_Client(self._loop, *each, self._on_map) for each in enumerate(services)]
             self._goal = Goal(self._all)
             for client in self._all:
                 self._by_service.setdefault(client.request.service, []).append(client)
-                self._loop.after(client.number / STARTS_PER_S, client.connect)
 
-    def _on_map(self, client: _Client) -> None:
+    def _on_map(self, client: _Client, _: Part) -> None:
         self._maps += 1
         if client in self._goal.lacking and self._has_news(client):
             self._goal.reach(client)
@@ -279,9 +213,10 @@ class Clients:
         """Return how many newer maps the clients have received so far."""
         return self._maps
 
-    def expect_change(self, service: str, address: str, running: bool) -> None:
-        """Let `wait` wait until the clients of a service know that a server runs, or does not."""
-        self._expect(self._by_service[service], lambda each: (address in each.servers) == running)
+    def expect_change(self, services: Sequence[str], address: str, running: bool) -> None:
+        """Let `wait` wait until the clients of services know that a server runs, or does not."""
+        clients = [each for name in services for each in self._by_service.get(name, ())]
+        self._expect(clients, lambda each: (address in each.part.addresses) == running)
 
     def expect_new_leader(self, epoch: int) -> None:
         """Let `wait` wait until all clients have a map of a larger epoch."""

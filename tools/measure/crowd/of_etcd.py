@@ -1,105 +1,200 @@
-"""Servers and clients of etcd: a key for each server, and a watch of its service for each client.
+"""Servers and clients of etcd, each with its own connection.
 
-etcd has less to do than the centers: its servers send no loads and renew no leases, and the watches
-share a few connections, since grpcio would need a thread for each stream.
+A server holds a lease with a key for each of its services, and a client watches one service. etcd
+still has less to do than the centers, since its servers send no loads. A stopped server keeps its
+lease, so that a start is one commit in both systems.
 """
 
 from __future__ import annotations
 
-import itertools
+import math
+import random
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
-import grpc
-
 from libevrpc.clock import monotonic_s
-from measure.compare.etcd_wire import EtcdApi, message
+from libevrpc.config.settings import CenterSettings
+from measure.compare.etcd_wire import message
 from measure.crowd.goal import Goal
+from measure.crowd.grpc_peer import GrpcPeer, message_frame
+from measure.crowd.loop import Loop
+from measure.crowd.roster import EVERYWHERE, Roster
 
-WATCHES_PER_STREAM = 500
-_PUT, _WATCH = message("PutRequest"), message("WatchRequest")
-_RUNNING, _STOPPED = b"x" * 100, b""
-_TRY_S = 0.25
+_CENTER = CenterSettings()
+_GRANT, _GRANTED = message("LeaseGrantRequest"), message("LeaseGrantResponse")
+_RENEW, _RENEWED = message("LeaseKeepAliveRequest"), message("LeaseKeepAliveResponse")
+_WATCH, _WATCHED = message("WatchRequest"), message("WatchResponse")
+_TRANSACTION = message("TxnRequest")
+_PUT_EVENT = 0
+_VALUE = b"x" * 100
+_TRY_S = 0.05
+
+
+class _Server(GrpcPeer):
+    def __init__(self, loop: Loop, number: int, address: str, service: str) -> None:
+        super().__init__(loop, number)
+        self.running = True
+        self._keys = [f"{each}/{address}".encode() for each in (EVERYWHERE, service)]
+        self._lease = 0
+        self._renewal = b""
+        self._stored = False
+        loop.after(_CENTER.report_s * random.random(), self._tick)
+
+    def _tick(self) -> None:
+        self.loop.after(_CENTER.report_s, self._tick)
+        if self._lease:
+            self.write(self._renewal)
+
+    def resume(self) -> None:
+        super().resume()
+        if self._lease:
+            self._keep_alive()
+        else:
+            request = _GRANT(TTL=math.ceil(_CENTER.expiry_s))
+            self.call("/etcdserverpb.Lease/LeaseGrant", request, self._on_granted)
+
+    def _on_granted(self, payload: bytes) -> None:
+        self._lease, self._stored = _GRANTED.FromString(payload).ID, False
+        self._keep_alive()
+
+    def _keep_alive(self) -> None:
+        path, request = "/etcdserverpb.Lease/LeaseKeepAlive", _RENEW(ID=self._lease)
+        stream = self.call(path, request, self._on_renewed, unary=False)
+        self._renewal = message_frame(stream, request)
+        if not self._stored:
+            self.store()
+
+    def _on_renewed(self, payload: bytes) -> None:
+        if _RENEWED.FromString(payload).TTL <= 0:  # the lease has expired
+            self._lease = 0
+            self.move_on()
+
+    def store(self, then: Callable[[], object] = lambda: None) -> None:
+        """Put or delete the keys in one transaction."""
+
+        def on_stored(_: bytes) -> None:
+            self._stored = True
+            then()
+
+        self._stored, request = False, _TRANSACTION()
+        for key in self._keys:
+            if self.running:
+                request.success.add(request_put={"key": key, "value": _VALUE, "lease": self._lease})
+            else:
+                request.success.add(request_delete_range={"key": key})
+        self.call("/etcdserverpb.KV/Txn", request, on_stored)
+
+
+class _Client(GrpcPeer):
+    """Watches a service from `revision` on; 0 stands for the present one."""
+
+    def __init__(
+        self,
+        loop: Loop,
+        number: int,
+        service: str,
+        on_answer: Callable[[_Client, Any], object],
+        revision: int = 0,
+    ) -> None:
+        super().__init__(loop, number)
+        self.service, self._on_answer, self._revision = service, on_answer, revision
+
+    def resume(self) -> None:
+        super().resume()
+        request, name = _WATCH(), self.service.encode()
+        create = request.create_request
+        create.key, create.range_end = name + b"/", name + b"0"
+        create.start_revision = self._revision
+        self.call("/etcdserverpb.Watch/Watch", request, self._on_message, unary=False)
+
+    def _on_message(self, payload: bytes) -> None:
+        answer = _WATCHED.FromString(payload)
+        if answer.events or not self._revision:
+            self._revision = answer.header.revision + 1
+        self._on_answer(self, answer)
+
+
+def _changes_in(answer: Any) -> list[tuple[str, bool]]:
+    """Return the address of each event, and whether that server runs."""
+    return [(e.kv.key.decode().partition("/")[2], e.type == _PUT_EVENT) for e in answer.events]
 
 
 class Servers:
-    """Writes the keys of the servers, each an address and a service."""
+    """Holds the leases and keys of the servers, each an address and a service."""
 
     def __init__(self, nodes: Sequence[str], servers: Sequence[tuple[str, str]]) -> None:
-        self._apis = itertools.cycle([EtcdApi(each) for each in nodes])
-        self._services = dict(servers)
-        for address in self._services:
-            self.change(address, True)
+        self._loop, self._roster = Loop(nodes), Roster()
+        with self._loop.lock:
+            self._servers = {
+                address: _Server(self._loop, number, address, service)
+                for number, (address, service) in enumerate(servers)
+            }
+            for number, service in enumerate({service for _, service in servers}):
+                _Client(self._loop, number, service, self._on_answer, revision=1)
 
-    def weights_moved(self) -> int:
-        """Return 0: etcd has no weights that follow loads."""
-        return 0
+    def _on_answer(self, _: _Client, answer: Any) -> None:
+        for address, running in _changes_in(answer):
+            if running:
+                self._roster.note_listed(address)
+            else:
+                self._roster.note_removed(address)
+
+    def counts(self) -> dict[str, int]:
+        """Return `Roster.counts`. etcd has no weights that follow loads."""
+        return {**self._roster.counts(), "weights_moved": 0}
 
     def change(self, address: str, running: bool) -> float:
-        """Start or stop a server, at one node after the other until it works; return the moment."""
-        key, now_s = f"{self._services[address]}/{address}".encode(), monotonic_s()
-        while True:
-            try:
-                request = _PUT(key=key, value=_RUNNING if running else _STOPPED)
-                next(self._apis).put(request, timeout=_TRY_S)
-            except grpc.RpcError:
-                continue
+        """Start or stop a server; return the moment."""
+        with self._loop.lock:
+            server, now_s = self._servers[address], monotonic_s()
+            self._roster.note_change(address, running)
+            server.running = running
+            server.store()
             return now_s
+
+    def await_commit(self) -> None:
+        """Repeat writes until one succeeds. One that went to a dead leader fails only late."""
+        committed, servers = threading.Event(), list(self._servers.values())
+        while not committed.wait(_TRY_S):
+            with self._loop.lock:
+                random.choice(servers).store(committed.set)
 
 
 class Clients:
     """Watches these services, once for each client."""
 
     def __init__(self, nodes: Sequence[str], services: Sequence[str]) -> None:
-        self._nodes, self._services, self._events = nodes, services, 0
-        self._goal, self._news = Goal(range(len(services))), (b"", b"")
-        self._node_of: dict[range, str] = {}
-        for turn, first in enumerate(range(0, len(services), WATCHES_PER_STREAM)):
-            clients = range(first, min(len(services), first + WATCHES_PER_STREAM))
-            threading.Thread(target=self._watch, args=(turn, clients), daemon=True).start()
+        self._loop, self._nodes, self._answers = Loop(nodes), nodes, 0
+        self._news: tuple[str, bool] | None = None
+        self._by_service: dict[str, list[_Client]] = {}
+        with self._loop.lock:
+            self._all = [_Client(self._loop, *e, self._on_answer) for e in enumerate(services)]
+            self._goal = Goal(self._all)
+            for client in self._all:
+                self._by_service.setdefault(client.service, []).append(client)
 
-    def _watch(self, turn: int, clients: range) -> None:
-        """Watch at one node after the other, from the last revision on."""
-        revision = 0
-        for at in itertools.count(turn):
-            self._node_of[clients] = node = self._nodes[at % len(self._nodes)]
-            start = revision and revision + 1
-            try:
-                for answer in EtcdApi(node).watch(self._requests(clients, start)):
-                    client = clients[answer.watch_id]  # etcd numbers a stream's watches from 0
-                    if answer.events or not start:
-                        revision = max(revision, answer.header.revision)
-                    self._events += len(answer.events)
-                    if answer.created or self._news in (
-                        (each.kv.key, each.kv.value) for each in answer.events
-                    ):
-                        self._goal.reach(client)
-            except grpc.RpcError:
-                continue
-
-    def _requests(self, clients: range, start: int) -> Iterator[Any]:
-        for client in clients:
-            request, service = _WATCH(), self._services[client].encode()
-            create = request.create_request
-            create.key, create.range_end = service + b"/", service + b"0"
-            create.start_revision = start
-            yield request
-        threading.Event().wait()
+    def _on_answer(self, client: _Client, answer: Any) -> None:
+        self._answers += not answer.created
+        has_news = answer.created if self._news is None else self._news in _changes_in(answer)
+        if has_news:
+            self._goal.reach(client)
 
     def maps(self) -> int:
-        """Return how many events the clients have received so far."""
-        return self._events
+        """Return how many answers with events the clients have received so far."""
+        return self._answers
 
-    def expect_change(self, service: str, address: str, running: bool) -> None:
-        """Let `wait` wait until the clients of a service know that a server runs, or does not."""
-        self._news = f"{service}/{address}".encode(), _RUNNING if running else _STOPPED
-        self._goal = Goal(at for at, each in enumerate(self._services) if each == service)
+    def expect_change(self, services: Sequence[str], address: str, running: bool) -> None:
+        """Let `wait` wait until the clients of services know that a server runs, or does not."""
+        with self._loop.lock:
+            self._news = address, running
+            self._goal = Goal(each for name in services for each in self._by_service.get(name, ()))
 
     def expect_loss_of(self, node: str) -> None:
         """Let `wait` wait until the clients of a node watch at another one."""
-        self._news = b"", b""
-        self._goal = Goal(at for each, used in self._node_of.items() if used == node for at in each)
+        with self._loop.lock:
+            self._news = None
+            self._goal = Goal(each for each in self._all if self._nodes[each.node] == node)
 
     def wait(self) -> float:
         """Return the moment at which the last client had the news; at first, its watch."""

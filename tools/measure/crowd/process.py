@@ -8,6 +8,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import Any
 
+import psutil
 from launch.process import ServiceError
 
 ANSWER_S = 180.0
@@ -37,6 +38,11 @@ class Remote:
         """Call a method and return its result."""
         self.begin(method, *arguments)
         return self.result()
+
+    def processor_s(self) -> float:
+        """Return the processor time that the process has used, in user and kernel mode."""
+        times = psutil.Process(self._process.pid).cpu_times()
+        return float(times.user + times.system)
 
     def __enter__(self) -> Remote:
         return self
