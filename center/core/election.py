@@ -269,7 +269,8 @@ class Candidacy:
 
     Attributes:
         epoch: the epoch that the other centers are asked to promise.
-        until_s: when to give up.
+        until_s: when to give up, unless only disks are awaited.
+        willing_s: when each center last showed that it writes the promise, or has written it.
         accepted: the centers that have promised it.
         asked_s: when each center was first asked; the leader's lease begins then.
         newest: the newest map of all that have promised; the leader continues from it.
@@ -283,6 +284,7 @@ class Candidacy:
         self.accepted: set[int] = set()
         self.refused: set[int] = set()
         self.asked_s: dict[int, float] = {}
+        self.willing_s: dict[int, float] = {}
         self.newest: MapRecord | None = None
 
     def accept_own(self, own: MapRecord | None) -> None:
@@ -304,6 +306,11 @@ class Candidacy:
         """Count a refusal, unless the same center has promised."""
         if sender not in self.accepted:
             self.refused.add(sender)
+
+    def awaits_disks(self, since_s: float) -> bool:
+        """Return whether a quorum has been willing since then; another election would not help."""
+        willing = 1 + sum(at_s > since_s for at_s in self.willing_s.values())
+        return willing >= majority(self._voters)
 
     def outcome(self) -> Outcome:
         """Return the result: LOST once too few centers are left that can still promise."""

@@ -63,14 +63,16 @@ class Timing:
     Attributes:
         heartbeat_s: a leader pings every center this often. No node waits longer between two
             steps, so that it notices when its own process runs late.
-        lease_s: a leader stops leading when a quorum has answered no ping sent within this span.
-        patience_s: a follower that receives no ping for this long starts an election.
+        lease_s: a leader claims to lead while a quorum has answered a ping sent within this span.
+        patience_s: a follower that receives no ping for this long starts an election, and so does
+            a leader without answers. Pauses raise it: see `Patience`.
         patience_jitter: the actual patience is random in patience_s * [1, 1 + patience_jitter].
         finalize_s: how long a candidate with a quorum of votes waits for a better one, while
             votes are missing.
         retry_min_s: the first delay after which a vote is sent again.
         retry_max_s: the delay doubles up to this.
-        handshake_s: a candidate that is not leading after this span starts a new election.
+        handshake_s: a candidate that is not leading after this span starts a new election, unless
+            a quorum is still writing its promises.
         batch_s: registrations are collected for this long before the next map.
         round_s: loads are compared and weights adjusted this often.
         expire_s: a server that has not reported for this long is removed.

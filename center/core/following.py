@@ -9,6 +9,7 @@ from typing import TypeVar
 from center.core.events import RandomSource, Timing
 from center.core.members import SERVERS_MAX, SILENT_AFTER_S, is_other_session
 from center.core.messages import Departure, Forward, Report, SilentServer
+from center.core.patience import Patience
 from center.core.record import NO_STAMP, Stamp
 
 __all__ = ["FollowerState", "ReportBuffer"]
@@ -39,6 +40,7 @@ class FollowerState:
     """What a center knows about the leader that it follows or is about to follow.
 
     Attributes:
+        patience: how long to wait for it.
         committed: stamp of the newest map that the leader has committed.
         silent: the silent servers of the leader's last ping.
         pinged: whether the leader has pinged since this center promised its epoch.
@@ -51,6 +53,7 @@ class FollowerState:
     def __init__(self, timing: Timing, rng: RandomSource, now_s: float) -> None:
         self._timing = timing
         self._rng = rng
+        self.patience = Patience(timing)
         self.committed: Stamp = NO_STAMP
         self.silent: tuple[SilentServer, ...] = ()
         self.pinged = False
@@ -63,7 +66,7 @@ class FollowerState:
     def lease_is_longer(self) -> bool:
         """Whether the leader's lease is longer than that of this center.
 
-        If the connection to it was cut, this center closes it after its own lease. The leader may
+        If the connection to it was cut, this center closes it by its own settings. The leader may
         still claim to lead then.
         """
         return self.lease_s > self._timing.lease_s
@@ -72,7 +75,8 @@ class FollowerState:
         """Wait again for the next ping, for longer than the leader's lease."""
         timing = self._timing
         jitter = 1 + timing.patience_jitter * self._rng.random()
-        self.timeout_s = now_s + jitter * max(timing.patience_s, PATIENCE_OVER_LEASE * self.lease_s)
+        patience_s = self.patience.span_s(now_s)
+        self.timeout_s = now_s + jitter * max(patience_s, PATIENCE_OVER_LEASE * self.lease_s)
 
     def note_ping(self, committed: Stamp, silent: tuple[SilentServer, ...]) -> None:
         """Keep what a ping says about the map and the servers."""

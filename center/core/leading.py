@@ -27,6 +27,7 @@ from center.core.events import (
 from center.core.lease import Lease
 from center.core.members import Members, error_in
 from center.core.messages import Departure, Forward, Ping, Pong, Report
+from center.core.patience import Grace, Patience
 from center.core.persistent_state import PersistentState
 from center.core.publication import Publication
 from center.core.record import NO_STAMP, MapRecord, Stamp
@@ -67,6 +68,8 @@ class LeaderState:
         persistent: PersistentState,
         planner: Planner,
         timing: Timing,
+        patience: Patience,
+        grace: Grace,
         on_commit: Callable[[MapRecord, float], list[Action]],
         now_s: float,
     ) -> None:
@@ -78,6 +81,10 @@ class LeaderState:
         self._me = me
         self._others = others
         self._timing = timing
+        self._patience = patience
+        self._grace = grace
+        self._answering: set[int] = set()
+        self._stored: dict[int, Stamp] = {}
         self._persistent = persistent
         self._planner = planner
         self._on_commit = on_commit
@@ -152,7 +159,7 @@ class LeaderState:
         ping repairs the loss.
         """
         self._followers.add(peer)
-        self.lease.add_answer(peer, pong.sequence)
+        self.lease.add_answer(peer, pong.sequence, now_s)
         actions = self._send_map(peer, pong.stamp, now_s)
         return actions + self.add_copy(peer, pong.stamp, now_s)
 
@@ -162,10 +169,16 @@ class LeaderState:
 
     def add_copy(self, holder: int, stamp: Stamp, now_s: float) -> list[Action]:
         """Count a durable copy of a map; once it is committed, announce that by a ping."""
+        self._stored[holder] = stamp
         committed = None if self.ended else self.publication.add_copy(holder, stamp)
         if committed is None:
             return []
         return [*self._on_commit(committed, now_s), *self._ping(now_s)]
+
+    def centers_ahead(self) -> set[int]:
+        """Return the centers that have stored a newer map than this one has."""
+        own = self._persistent.durable.stamp
+        return {holder for holder, stamp in self._stored.items() if stamp > own}
 
     # Time -----------------------------------------------------------------------------------
 
@@ -180,7 +193,7 @@ class LeaderState:
             self._weigh = True
         if now_s >= self._sweep_s and now_s < self.lease.until_s(now_s):
             self._sweep_s = now_s + self._timing.heartbeat_s
-            changed, dials = self.members.sweep(now_s)
+            changed, dials = self.members.sweep(now_s - self._grace_s(now_s))
             self._note_change(changed, now_s)
             actions += dials
         if self._is_plan_due(now_s):
@@ -189,14 +202,22 @@ class LeaderState:
         self.members.log.clear()
         return actions
 
-    def postpone(self, lag_s: float) -> None:
-        """Exclude the time that this process ran late from the silence of servers.
+    def _grace_s(self, now_s: float) -> float:
+        """Return how much later servers expire now, because centers are or were away."""
+        self._grace.note_leader(now_s)
+        answering = set(self.lease.live_centers(now_s, self._timing.patience_s))
+        if self._answering - answering:
+            # A follower that is cut off accepts reports until its patience ends. At frozen ones,
+            # a report times out once for each.
+            silent = len(self._others) + 1 - len(answering)
+            timeouts_s = silent * self._timing.round_s
+            self._grace.allow(max(self._patience.span_s(now_s), timeouts_s), now_s)
+        self._answering = answering
+        return self._grace.span_s(now_s)
 
-        The lease is not extended: the other centers did not wait. But a new leader gets more time
-        for its first answers, in which it claims nothing: taking over a large map makes it late.
-        """
-        if not self.publication.is_own:
-            self.lease.first_until_s += lag_s
+    def postpone(self, lag_s: float, now_s: float) -> None:
+        """Exclude the time that this process ran late from the silence of servers and centers."""
+        self.lease.postpone(lag_s, now_s)
         self.members.postpone(lag_s)
 
     def deadline_s(self) -> float:

@@ -16,6 +16,9 @@ class Lease:
 
     It ends `lease_s` after the leader *sent* the last pings that a quorum has answered. The others
     wait longer than that before they elect a new leader, so two leaders never claim at once.
+
+    A leader whose lease has ended keeps its epoch for a while. If a quorum answers a new ping, that
+    quorum has elected no other leader, and the lease begins again.
     """
 
     def __init__(self, me: int, voters: int, timing: Timing, now_s: float) -> None:
@@ -23,7 +26,8 @@ class Lease:
         self._quorum = majority(voters)
         self._timing = timing
         self._began_s = now_s
-        self.first_until_s = now_s + timing.lease_s  # see `is_lost`
+        self._excused_s = now_s + timing.lease_s  # a new leader has this long for its first answers
+        self._heard_s: dict[int, float] = {}  # as `_contact_s`, but only time with a lease passes
         self._sequence = 0
         self._sent_s: dict[int, float] = {}
         self._contact_s: dict[int, float] = {}
@@ -40,12 +44,20 @@ class Lease:
     def add_contact(self, sender: int, sent_s: float) -> None:
         """Count an answer of `sender` to a message that was sent to it at `sent_s`."""
         self._contact_s[sender] = max(sent_s, self._contact_s.get(sender, sent_s))
+        self._heard_s[sender] = max(sent_s, self._heard_s.get(sender, sent_s))
 
-    def add_answer(self, sender: int, sequence: int) -> None:
+    def add_answer(self, sender: int, sequence: int, now_s: float) -> None:
         """Count an answer to the ping with this number, unless the number is unknown."""
         sent_s = self._sent_s.get(sequence)
-        if sent_s is not None:
-            self.add_contact(sender, sent_s)
+        if sent_s is None:
+            return
+        before_s = min(now_s, self.until_s(now_s))
+        self.add_contact(sender, sent_s)
+        lapse_s = min(now_s, self.until_s(now_s)) - before_s
+        if lapse_s > 0:
+            self._heard_s = {
+                peer: min(now_s, at_s + lapse_s) for peer, at_s in self._heard_s.items()
+            }
 
     def until_s(self, now_s: float) -> float:
         """Return the end of the lease."""
@@ -54,11 +66,20 @@ class Lease:
             return self._began_s
         return contacts[self._quorum - 1] + self._timing.lease_s
 
-    def is_lost(self, now_s: float) -> bool:
-        """Return whether the leader must stop leading; a new leader has at least one `lease_s`."""
-        return now_s >= max(self.until_s(now_s), self.first_until_s)
+    def postpone(self, lag_s: float, now_s: float) -> None:
+        """Exclude the time that this process ran late from `overdue_s`, not from the lease."""
+        due_s = max(self.until_s(now_s), self._excused_s)
+        self._excused_s = min(due_s + lag_s, now_s + self._timing.lease_s)
+
+    def overdue_s(self, now_s: float) -> float:
+        """Return how long the leader has run without a lease; negative while it has one."""
+        return now_s - max(self.until_s(now_s), self._excused_s)
 
     def live_centers(self, now_s: float, within_s: float) -> tuple[int, ...]:
-        """Return this center and those that answered within `within_s`, ascending."""
-        live = (peer for peer, at_s in self._contact_s.items() if now_s - at_s < within_s)
+        """Return this center and those that answered within `within_s`, ascending.
+
+        Time without a lease does not count, or all servers would move to the leader after a pause.
+        """
+        since_s = min(now_s, self.until_s(now_s)) - within_s
+        live = (peer for peer, at_s in self._heard_s.items() if at_s > since_s)
         return tuple(sorted((self._me, *live)))

@@ -54,6 +54,7 @@ class MessageHandler:
         """
         role = self._role
         role.peers.note_message(sender, incarnation, now_s, host)
+        role.follower.patience.note_message(sender, incarnation, now_s)
         actions: list[Action] = []
         if role.peers.is_two_processes(sender, now_s):
             actions = self._log(sender, "is two processes: give each its own id", now_s)
@@ -62,7 +63,10 @@ class MessageHandler:
         if number > number_max or round_ > role.election.round + LEAP_MAX:
             text = f"sent the epoch, version or round {max(number, round_)}, which is too large"
             return actions + self._log(sender, f"{text}: the message is ignored", now_s)
-        return actions + self._handle(sender, incarnation, body, now_s)
+        actions += self._handle(sender, incarnation, body, now_s)
+        if role.state is State.LEADING or (role.state is State.FOLLOWING and role.leader == sender):
+            role.follower.patience.expect(sender, incarnation, now_s)
+        return actions
 
     def _handle(self, sender: int, incarnation: int, body: Body, now_s: float) -> list[Action]:
         role = self._role
@@ -82,8 +86,7 @@ class MessageHandler:
             case Refusal():
                 return self._on_refusal(sender, body, now_s)
             case Announcement():
-                role.peers.note_role(sender, body.state, body.leader)
-                return []
+                return self._on_announcement(sender, body, now_s)
             case Join():
                 return self._on_join(sender, body, now_s)
             case Ping():
@@ -215,7 +218,7 @@ class MessageHandler:
             return []
         if role.disk_fails(now_s):
             return [Send(sender, role.cannot_write())]
-        if not asked.established and self._has_other_leader(sender):
+        if not asked.established and self._has_other_leader(sender, now_s):
             return [self._refuse(sender, asked.epoch)]
         if not role.may_promise(sender, incarnation, asked):
             return [self._refuse(sender, asked.epoch)]
@@ -233,11 +236,11 @@ class MessageHandler:
     def _is_other_cluster(self, cluster_id: str) -> bool:
         return self._role.persistent.cluster_id not in ("", cluster_id) and bool(cluster_id)
 
-    def _has_other_leader(self, sender: int) -> bool:
+    def _has_other_leader(self, sender: int, now_s: float) -> bool:
         """Return whether this center has a working leader other than `sender`."""
         role = self._role
         if role.state is State.LEADING:
-            return True
+            return role.may_claim(now_s)
         if role.state is not State.FOLLOWING:
             return False
         connected = role.follower.lease_is_longer or role.leader not in role.peers.down
@@ -246,6 +249,14 @@ class MessageHandler:
     def _refuse(self, sender: int, epoch: int) -> Action:
         role = self._role
         return Send(sender, Refusal(epoch, role.persistent.promised_epoch, role.leader))
+
+    def _on_announcement(self, sender: int, news: Announcement, now_s: float) -> list[Action]:
+        role = self._role
+        role.peers.note_role(sender, news.state, news.leader)
+        candidacy = role.candidacy
+        if candidacy is not None and (news.leader, news.epoch) == (role.me, candidacy.epoch):
+            candidacy.willing_s[sender] = now_s
+        return []
 
     def _on_acceptance(self, sender: int, promised: Acceptance, now_s: float) -> list[Action]:
         role = self._role
@@ -259,6 +270,7 @@ class MessageHandler:
             return role.leader_state.add_follower(sender, promised.stamp, now_s)
         if role.candidacy is None or role.candidacy.epoch != promised.epoch:
             return []
+        role.candidacy.willing_s[sender] = now_s
         role.candidacy.accept(sender, promised)
         return role.check_promises(role.candidacy, now_s)
 
@@ -301,6 +313,7 @@ class MessageHandler:
         role.peers.note_role(sender, State.LEADING, sender)
         if role.leader == sender and role.state is State.FOLLOWING and role.epoch == ping.epoch:
             role.follower.restart_timeout(now_s)
+            role.grace.note_leader(now_s)
             role.follower.note_ping(ping.committed, ping.silent)
             pong = Pong(ping.epoch, ping.sequence, role.persistent.durable.stamp)
             return [Send(sender, pong), *role.serve_committed(now_s)]

@@ -11,7 +11,7 @@ The nine steps of an election, as they happen here:
 7. Each center promises durably, or refuses (`Acceptance`, `Refusal`). With the promises of a
    quorum the candidate leads (`LeaderState`).
 8. Each center announces its leader to the others (`Announcement`).
-9. The election has ended. It is repeated once the leader loses its lease or learns of a larger
+9. The election has ended. It is repeated once the leader loses its quorum or learns of a larger
    epoch.
 """
 
@@ -54,6 +54,7 @@ from center.core.following import ReportBuffer
 from center.core.members import SERVERS_MAX, error_in
 from center.core.message_handler import MessageHandler
 from center.core.messages import Departure, Report, State
+from center.core.patience import PATIENCE_MAX_S
 from center.core.peers import CANNOT_WRITE, EXTENDED
 from center.core.persistent_state import PersistentState
 from center.core.record import MapRecord, Record, Voters
@@ -138,7 +139,7 @@ class Node:
         self._address = dict(voters.members)[me]
         self._started = False
         self._now_s = self._deadline_s = self._lagged_s = now_s
-        self._lag_s = 0.0  # the longest one within the last lease
+        self._lag_s = 0.0  # the longest one within PATIENCE_MAX_S
 
     @property
     def incarnation(self) -> int:
@@ -150,14 +151,19 @@ class Node:
         """The newest stored map that is known to be committed; servers and clients may have it."""
         return self._role.served.record
 
+    @property
+    def trouble(self) -> str:
+        """What is wrong with this center's disk; empty if nothing is. Any thread may read it."""
+        error = self._persistent.error
+        return f"{CANNOT_WRITE}: {error}" if error else ""
+
     def next_deadline_s(self) -> float:
         """Return when to feed the next `Tick`, at the latest."""
         return self._deadline_s
 
     def may_claim(self, now_s: float) -> bool:
         """Return whether the node leads and its lease has not ended at `now_s`."""
-        leader_state = self._role.leader_state
-        return leader_state is not None and now_s < leader_state.lease.until_s(now_s)
+        return self._role.may_claim(now_s)
 
     def step(self, event: Event, now_s: float) -> list[Action]:
         """Handle one event at `now_s` and return what to do, in order.
@@ -173,13 +179,14 @@ class Node:
             actions += self._start(now_s)
         elif now_s - self._deadline_s > LAG_MIN_S:
             self._note_lag(now_s - self._deadline_s, now_s)
-        if role.leader_state is not None and role.leader_state.lease.is_lost(now_s):
+        if role.must_resign(now_s):
             actions += role.start_election(now_s, self._lease_end_reason(now_s))
         actions += self._handle(event, now_s)
         actions += role.tick(now_s)
         actions += role.check_election(now_s)
         actions += role.check_newer_maps(now_s)
         actions += self._forward_reports(now_s)
+        actions += self._persistent.watch(now_s, role.others_are_ahead)
         actions += self._diagnosis.tick(now_s)
         self._deadline_s = self._next_deadline_s(now_s)
         return self._limit_dials(actions)
@@ -191,8 +198,8 @@ class Node:
         return questions + role.start_election(now_s, "started")
 
     def _note_lag(self, lag_s: float, now_s: float) -> None:
-        self._role.postpone(lag_s)
-        if lag_s >= self._lag_s or now_s - self._lagged_s > self._timing.lease_s:
+        self._role.postpone(lag_s, now_s)
+        if lag_s >= self._lag_s or now_s - self._lagged_s > PATIENCE_MAX_S:
             self._lag_s, self._lagged_s = lag_s, now_s
 
     def _lease_end_reason(self, now_s: float) -> str:
@@ -201,7 +208,7 @@ class Node:
         text = (
             f"lease ran out: this leader reached no quorum of centers within lease_s, {lease_s:g} s"
         )
-        if self._lag_s < heartbeat_s or now_s - self._lagged_s > lease_s:
+        if self._lag_s < heartbeat_s or now_s - self._lagged_s > PATIENCE_MAX_S:
             return text
         return f"{text}; its own process ran {self._lag_s:.2f} s late, so this machine may be busy"
 
@@ -336,9 +343,7 @@ class Node:
             decoded: the served map, if the caller has decoded it already.
         """
         role = self._role
-        error = self._persistent.error
-        trouble = f"{CANNOT_WRITE}: {error}" if error else ""
-        own = CenterStatus(self._me, self._address, role.state, role.leader, 0.0, trouble)
+        own = CenterStatus(self._me, self._address, role.state, role.leader, 0.0, self.trouble)
         stamp = role.served.stamp
         return NodeStatus(
             self._me,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
@@ -17,17 +18,36 @@ are sent again."""
 PROBE_S = 1.0
 """After a failed write the disk is tested this often, even if nothing has changed."""
 
+HUNG_MIN_S = 3.0
+HUNG_MAX_S = 15.0
+HUNG_OVER_LAST = 3.0
+"""A write hangs once it takes this many times as long as the one before, within the limits above.
+So a disk that is always slow does not count as hung."""
+BEHIND_S = 1.0
+"""A hung disk counts as failing once a quorum of other centers has been ahead for this long. Disks
+that stall together do not return at quite the same moment."""
+
 OnDurable = Callable[[float], list[Action]]
 """Called with the time once a change is durable; returns the actions that depend on it."""
 
 
 @dataclass(slots=True)
 class _Write:
-    """Changes that are written together; `refused`: more than WAITING_MAX were requested."""
+    """Changes that are written together.
+
+    Attributes:
+        refused: more than WAITING_MAX were requested.
+        began_s: when the write began.
+        hangs: it takes far longer than usual.
+        behind_s: since when it hangs although a quorum of other centers has written.
+    """
 
     record: Record
     on_durable: list[OnDurable] = field(default_factory=list)
     refused: bool = False
+    began_s: float = math.inf
+    hangs: bool = False
+    behind_s: float = math.inf
 
 
 class PersistentState:
@@ -38,7 +58,7 @@ class PersistentState:
 
     Attributes:
         durable: the record on disk. Only what is in it may be confirmed to others.
-        error: why the last write failed; empty if it succeeded.
+        error: why the last write failed, or that the present one hangs; else empty.
     """
 
     def __init__(self, record: Record | None, voters: Voters) -> None:
@@ -53,6 +73,7 @@ class PersistentState:
         self._failures = 0
         self._failing_since_s = 0.0
         self._probe_s = 0.0
+        self._hung_s = HUNG_MIN_S
 
     @property
     def newest(self) -> Record:
@@ -135,11 +156,15 @@ class PersistentState:
         same_cluster = done.record.cluster_id == self.durable.cluster_id
         self._has_committed = (self._has_committed and same_cluster) or _shows_commit(done.record)
         self.durable = done.record
+        took_s = now_s - done.began_s
+        self._hung_s = min(max(HUNG_MIN_S, HUNG_OVER_LAST * took_s), HUNG_MAX_S)
         actions: list[Action] = []
         if self._failures:
             actions.append(Log(LogLevel.INFO, f"disk writes again failures={self._failures}"))
-            self._failures = 0
-            self.error = ""
+        elif done.hangs:
+            actions.append(Log(LogLevel.INFO, f"disk writes again after {took_s:.1f} s"))
+        self._failures = 0
+        self.error = ""
         self._writing, self._waiting = self._waiting, None
         if self._writing is not None:
             actions.append(self._persist(self._writing.record))
@@ -160,8 +185,36 @@ class PersistentState:
         self._failing_since_s = now_s
         return [Log(LogLevel.ERROR, f"durable state not written: {text}")]
 
+    def watch(self, now_s: float, others_are_ahead: Callable[[], bool]) -> list[Action]:
+        """Time the present write, and log it if it hangs. Call it at the end of each step."""
+        write = self._writing
+        if write is None:
+            return []
+        write.began_s = min(write.began_s, now_s)
+        if now_s - write.began_s < self._hung_s:
+            return []
+        if others_are_ahead():
+            write.behind_s = min(write.behind_s, now_s)
+        if write.hangs:
+            return []
+        write.hangs = True
+        self.error = f"the disk hangs: a write has taken over {self._hung_s:.0f} s"
+        return [Log(LogLevel.ERROR, self.error)]
+
+    def postpone(self, lag_s: float) -> None:
+        """Exclude the time that this process ran late from the duration of the present write."""
+        if self._writing is not None and not self.hangs:
+            self._writing.began_s += lag_s
+
+    @property
+    def hangs(self) -> bool:
+        """Whether the present write takes far longer than usual."""
+        return self._writing is not None and self._writing.hangs
+
     def failing(self, now_s: float, span_s: float) -> bool:
-        """Return whether every write has failed for `span_s` or longer."""
+        """Return whether every write has failed for `span_s`, or one hangs while others succeed."""
+        if self._writing is not None and now_s - self._writing.behind_s >= BEHIND_S:
+            return True
         return self._failures > 0 and now_s - self._failing_since_s >= span_s
 
     def probe(self, now_s: float, *, damaged: bool) -> list[Action]:

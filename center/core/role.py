@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from center.core.election import Candidacy, Election, Outcome, VotingRight
+from center.core.election import Candidacy, Election, Outcome, VotingRight, majority
 from center.core.events import (
     Action,
     Log,
@@ -18,6 +18,7 @@ from center.core.events import (
 )
 from center.core.following import FollowerState
 from center.core.leading import LeaderState
+from center.core.members import SILENT_AFTER_S
 from center.core.messages import (
     Acceptance,
     Announcement,
@@ -32,6 +33,7 @@ from center.core.messages import (
     Proposal,
     State,
 )
+from center.core.patience import Grace
 from center.core.peers import Peers
 from center.core.persistent_state import PersistentState
 from center.core.record import MapRecord, Stamp, Voters, dotted, exceeds
@@ -71,6 +73,7 @@ class Role:
         candidacy: set while this center asks for promises.
         leader_state: set while it leads.
         follower: what it knows about its leader.
+        grace: how much later servers expire.
     """
 
     def __init__(
@@ -98,6 +101,7 @@ class Role:
         self.served = ServedMap(record.map if record.committed else None, now_s)
         self.newer_maps = NewerMaps()
         self.follower = FollowerState(timing, rng, now_s)
+        self.grace = Grace(timing, restarted=record.map is not None)
         self.state = State.LOOKING
         self.leader: int | None = None
         self.epoch = persistent.promised_epoch
@@ -161,11 +165,39 @@ class Role:
         return max(record.accepted_epoch, record.stamp[1])
 
     def disk_fails(self, now_s: float) -> bool:
-        """Return whether every write has failed for `patience_s`.
+        """Return whether every write has failed for `patience_s`, or only this disk hangs.
 
         Such a center neither leads nor follows: every new map would wait for it.
         """
         return self.persistent.failing(now_s, self.timing.patience_s)
+
+    def others_are_ahead(self) -> bool:
+        """Return whether a quorum of other centers has stored what this one has not."""
+        if self.leader_state is not None:
+            ahead = self.leader_state.centers_ahead()
+        elif self.candidacy is not None:
+            ahead = self.candidacy.accepted
+        else:
+            return self.follower.committed > self.persistent.durable.stamp
+        return len(ahead - self.peers.down) >= majority(len(self.voters.ids))
+
+    def may_claim(self, now_s: float) -> bool:
+        """Return whether this center leads and its lease has not ended."""
+        return self.leader_state is not None and now_s < self.leader_state.lease.until_s(now_s)
+
+    def must_resign(self, now_s: float) -> bool:
+        """Return whether this center leads, and has waited long enough for its lease to return."""
+        if self.leader_state is None:
+            return False
+        overdue_s = self.leader_state.lease.overdue_s(now_s)
+        if overdue_s < 0:
+            return False
+        voters = len(self.voters.ids)
+        if voters - len(self.peers.down) < majority(voters):
+            return True
+        # The first ping without an answer was sent a heartbeat after the lease began.
+        unanswered_s = overdue_s + self.timing.lease_s - self.timing.heartbeat_s
+        return unanswered_s >= self.follower.patience.span_s(now_s)
 
     def _change(
         self, state: State, leader: int | None, epoch: int, reason: str, now_s: float
@@ -205,7 +237,7 @@ class Role:
         actions = self._change(State.LOOKING, None, promised, reason, now_s)
         map_epoch, map_version = self.persistent.durable.stamp
         own = Ballot(map_epoch, map_version, self.uptime_ms(now_s), self.me)
-        if self.disk_fails(now_s):
+        if self.disk_fails(now_s) or self.persistent.hangs:
             own = Ballot(0, 0, 0, self.me)
         self.election.begin(own, now_s)
         return actions + self.send_vote(now_s)
@@ -274,7 +306,7 @@ class Role:
         return self.persistent.promise(candidacy.epoch, on_durable)
 
     def _send_confirmations(self, candidacy: Candidacy, now_s: float) -> list[Action]:
-        """Ask the centers that have not promised; it is repeated at each heartbeat."""
+        """Ask all centers, at each heartbeat: those that have promised then keep waiting."""
         self._ask_s = now_s + self.timing.heartbeat_s
         question = Confirmation(
             candidacy.epoch,
@@ -284,12 +316,13 @@ class Role:
             self.voters.digest,
             self.timing.lease_s,
         )
-        waiting = [peer for peer in self.peers if peer not in candidacy.accepted]
-        for peer in waiting:
+        for peer in self.peers:
             candidacy.asked_s.setdefault(peer, now_s)
-        return [Send(peer, question) for peer in waiting]
+        return self.to_all(question)
 
     def _tick_candidacy(self, candidacy: Candidacy, now_s: float) -> list[Action]:
+        if now_s >= candidacy.until_s and candidacy.awaits_disks(now_s - self.timing.patience_s):
+            candidacy.until_s = now_s + self.timing.patience_s
         if now_s >= candidacy.until_s:
             return self.start_election(now_s, "too few promises in time")
         if now_s < self._ask_s:
@@ -331,12 +364,14 @@ class Role:
             tuple(self.peers),
             candidacy,
             adopted,
-            self._ages_s(adopted),
+            self._ages_s(adopted, now_s),
             cluster_id=adopted.cluster_id or f"{self._rng.getrandbits(64):016x}",
             version_min=self._version_min,
             persistent=self.persistent,
             planner=self._planner(),
             timing=self.timing,
+            patience=self.follower.patience,
+            grace=self.grace,
             on_commit=self._commit_own,
             now_s=now_s,
         )
@@ -344,8 +379,10 @@ class Role:
         actions = self._change(State.LEADING, self.me, candidacy.epoch, "a quorum promised", now_s)
         return actions + self.leader_state.tick(now_s)
 
-    def _ages_s(self, adopted: ClusterMap) -> dict[str, float]:
+    def _ages_s(self, adopted: ClusterMap, now_s: float) -> dict[str, float]:
         """Return the ages of servers as of the last ping, if the map is of the same leader."""
+        if self.grace.follows_outage(now_s):  # a server that was silent then may be back by now
+            return {entry.address: SILENT_AFTER_S for entry in adopted.servers}
         if not self.follower.pinged or self.follower.committed[0] != adopted.epoch:
             return {}
         return self.follower.ages_s(entry.address for entry in adopted.servers)
@@ -444,8 +481,10 @@ class Role:
         follower.promised_to = (asked.epoch, sender, incarnation)
         if self.persistent.durable.accepted_epoch == asked.epoch:
             return actions + self._follow(sender, incarnation, asked, now_s)
-        if self.is_promising(asked.epoch):
-            return actions
+        if self.is_promising(
+            asked.epoch
+        ):  # the candidate waits for a slow disk while it gets answers
+            return [*actions, Send(sender, Announcement(sender, asked.epoch, self.state))]
         follower.promising = (asked.epoch, sender)
         return actions + self.persistent.promise(
             asked.epoch,
@@ -513,14 +552,15 @@ class Role:
         self._fetches += 1
         return [Send(peers[self._fetches % len(peers)], Fetch(self.served.stamp))]
 
-    def postpone(self, lag_s: float) -> None:
+    def postpone(self, lag_s: float, now_s: float) -> None:
         """Move every deadline by the time that this process ran late, except that of the lease."""
         self.follower.timeout_s += lag_s
         self.election.postpone(lag_s)
+        self.persistent.postpone(lag_s)
         if self.candidacy is not None:
             self.candidacy.until_s += lag_s
         if self.leader_state is not None:
-            self.leader_state.postpone(lag_s)
+            self.leader_state.postpone(lag_s, now_s)
 
     def deadline_s(self) -> float:
         """Return when the next step of the present role is due."""

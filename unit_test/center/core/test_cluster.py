@@ -93,8 +93,7 @@ def test_a_leader_logs_why_its_lease_ended(busy: bool) -> None:
     old = pump.leader()
     if busy:
         pump.freeze(old, 0.75)
-    else:
-        pump.isolate(old)
+    pump.isolate(old)
     pump.run(3.0)
     (line,) = (line for line in pump.hosts[old].logs if "lease ran out" in line)
     assert "this leader reached no quorum of centers within lease_s, 0.3 s" in line

@@ -194,11 +194,11 @@ def test_a_second_map_of_one_leader_shows_that_its_first_was_committed() -> None
 # No more than is needed
 
 
-def test_only_centers_that_have_not_promised_are_asked_again() -> None:
+def test_a_candidate_asks_again_without_writing_again() -> None:
     bench = Bench(disk=False)
     bench.receive(2, bench.acceptance(bench.become_candidate()))
     again = bench.advance(0.1)
-    assert (sent(again, Confirmation, to=2), len(sent(again, Confirmation, to=3))) == ([], 1)
+    assert [len(sent(again, Confirmation, to=each)) for each in (2, 3)] == [1, 1]
     assert len(bench.writes) == 1
     bench.feed(Persisted(bench.writes[0].token))
     assert [each.record.map for each in bench.writes].count(RECORD.map) == 1

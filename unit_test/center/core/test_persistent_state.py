@@ -114,23 +114,22 @@ def test_a_lease_counts_from_the_sending_of_what_was_answered() -> None:
     timing = Timing()
     lease = Lease(1, 3, timing, 10.0)
     assert lease.until_s(10.0) == 10.0
-    assert not lease.is_lost(10.29)
-    assert lease.is_lost(10.3)
+    assert lease.overdue_s(10.3) == pytest.approx(0.0)
     sequence = lease.next_ping(10.1)
     lease.next_ping(10.2)
-    lease.add_answer(2, sequence)
+    lease.add_answer(2, sequence, 10.2)
     assert lease.until_s(10.25) == pytest.approx(10.4)
-    lease.add_answer(3, 99)
+    lease.add_answer(3, 99, 10.2)
     lease.add_contact(2, 10.0)
     assert lease.until_s(10.25) == pytest.approx(10.4)
     assert lease.live_centers(10.25, 1.0) == (1, 2)
-    assert lease.live_centers(12.0, 1.0) == (1,)
+    assert lease.live_centers(10.35, 0.1) == (1,)
 
 
 def test_a_lone_leaders_lease_never_ends() -> None:
     lease = Lease(1, 1, Timing(), 0.0)
     assert lease.until_s(50.0) > 50.0
-    assert not lease.is_lost(50.0)
+    assert lease.overdue_s(50.0) < 0
 
 
 def test_pings_are_remembered_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -138,7 +137,7 @@ def test_pings_are_remembered_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> 
     lease = Lease(1, 3, Timing(), 0.0)
     first = lease.next_ping(1.0)
     lease.next_ping(2.0)
-    lease.add_answer(2, first)
+    lease.add_answer(2, first, 2.0)
     assert lease.until_s(2.0) == 0.0
 
 

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 from center.core.election import Candidacy
 from center.core.events import Plan, Timing
 from center.core.leading import LeaderState
-from center.core.lease import Lease
 from center.core.messages import Departure, Report
+from center.core.patience import Grace, Patience
 from center.core.planning import SlotPlanner
 from libevrpc.cluster.clustermap import ClusterMap
 
@@ -28,6 +28,8 @@ class Leader:
             persistent=persistent,
             planner=SlotPlanner(),
             timing=Timing(expire_s=1000.0),
+            patience=Patience(Timing()),
+            grace=Grace(Timing(), restarted=False),
             on_commit=lambda record, now_s: [],
             now_s=0.0,
         )
@@ -67,13 +69,3 @@ def test_a_change_of_the_servers_ends_a_round_but_not_two_in_a_row():
         return superseded
 
     assert [round_beside_goodbye(name, 1.0 + n) for n, name in enumerate("abc")] == [1, 0, 1]
-
-
-def test_a_new_leader_that_runs_late_has_longer_for_its_first_answers():
-    leader = Leader()
-    lease = leader.state.lease = Lease(1, 3, Timing(), 0.0)
-    leader.state.postpone(1.0)
-    assert (lease.is_lost(1.2), lease.until_s(1.2), lease.is_lost(1.3)) == (False, 0.0, True)
-    leader.state.publication.publish(b"")
-    leader.state.postpone(1.0)
-    assert lease.is_lost(1.3)

@@ -49,15 +49,16 @@ def test_ours_sizes(staged: Staged, count: int) -> None:
 
 @pytest.mark.parametrize("way", ["outward", "inward"])
 def test_ours_a_leader_is_half_deaf(staged: Staged, way: str) -> None:
-    """Nothing leaves it, or nothing reaches it; it gives up before another one leads."""
+    """Nothing leaves it, or nothing reaches it; its claim ends before another one leads."""
     play = staged(3)
     play.start()
     leader = play.settle()
     others = [each for each in (1, 2, 3) if each != leader]
     play.note(f"{way} of {leader} is cut")
     play.cut = {(leader, each) if way == "outward" else (each, leader) for each in others}
+    play.run_until(lambda: not play.node(leader).may_claim(play.now_s), 0.35)
+    assert play.leaders() == [leader]
     play.run_until(lambda: play.state(leader) is not State.LEADING, 0.45)
-    assert play.leaders() == []
     play.run_until(lambda: play.leaders() != [], 2.0)
     assert play.leader() in others
     play.heal()

@@ -146,23 +146,24 @@ def test_f26_a_voter_changes_its_mind(staged: Staged, quorum: bool) -> None:
 
     if quorum:
         assert play.run_until(refuse) < 0.5
+        assert play.leader() == 5
     else:
         play.note("without 1 there is no quorum: the candidate gives up after its time")
         gave_up = "too few promises in time"
         play.run_until(lambda: refuse() or gave_up in "".join(play.hosts[5].logs), 4.0)
         assert play.leaders() == []
         loyal(play)
-    assert play.leader() == 5
 
 
 def loyal(play: Play) -> None:
     """Have 1 vote and promise like the others, until there is a leader."""
 
     def help_on() -> bool:
-        if play.last_vote(5).ballot.id == 5 and play.state(5) is State.LOOKING:
-            play.send_from(1, 5, play.last_vote(5))
+        best = play.last_vote(5).ballot.id
+        if play.state(best) is State.LOOKING:
+            play.send_from(1, best, play.last_vote(5))
         for asked in play.heard_of(1, Confirmation)[-1:]:
-            play.promise(1, 5, asked.epoch)
+            play.promise(1, best, asked.epoch)
         return bool(play.leaders())
 
     play.note("1 votes and promises from now on")

@@ -386,8 +386,8 @@ def longer_lease_forgotten(before):
 
 @planted(1, "I6", "a leader that was delayed prolongs its lease", LeaderState, "postpone")
 def delay_prolongs_the_lease(before):
-    def postpone(self, lag_s):
-        before(self, lag_s)
+    def postpone(self, lag_s, now_s):
+        before(self, lag_s, now_s)
         contacts = vars(self.lease)["_contact_s"]
         contacts.update({peer: at_s + lag_s for peer, at_s in contacts.items()})
 
@@ -396,7 +396,7 @@ def delay_prolongs_the_lease(before):
 
 @planted(2, "I6", "the lease counts from the answer, not from the question", Lease, "add_answer")
 def lease_counts_from_the_answer(before):
-    def add_answer(self, sender, sequence):
+    def add_answer(self, sender, sequence, now_s):
         self.add_contact(sender, max(self._sent_s.values(), default=0.0))
 
     return add_answer

@@ -1,0 +1,94 @@
+"""How much longer than configured a center waits: for other centers, and for silent servers."""
+
+from __future__ import annotations
+
+import math
+
+from center.core.events import Timing
+from libevrpc.cluster.centers import CENTER_BACKOFF
+
+__all__ = ["PATIENCE_MAX_S", "Grace", "Patience"]
+
+PATIENCE_MAX_S = 2.5
+"""Pauses raise the patience up to this. A longer silence is an outage, and raises nothing."""
+PATIENCE_OVER_PAUSE = 2.0
+HALF_LIFE_S = 120.0
+"""A raised patience halves within this span."""
+ABSENCE_MIN_S = 0.3
+"""After a shorter time without a leader, servers report again well within their usual expiry."""
+
+
+class Patience:
+    """How long a follower waits for its leader, and a leader for its followers.
+
+    A center that falls silent and returns as the same process was only paused, and may pause again.
+    Waiting longer is always safe, because the lease does not grow.
+    """
+
+    def __init__(self, timing: Timing) -> None:
+        self._timing = timing
+        self._raised_to_s = 0.0
+        self._raised_at_s = -math.inf
+        self._expected: dict[int, tuple[int, float]] = {}
+
+    def span_s(self, now_s: float) -> float:
+        """Return the present patience, at least `patience_s`."""
+        share = math.exp2((self._raised_at_s - now_s) / HALF_LIFE_S)
+        return max(self._timing.patience_s, share * self._raised_to_s)
+
+    def expect(self, peer: int, incarnation: int, now_s: float) -> None:
+        """Note that this process of `peer` should send again within a heartbeat."""
+        self._expected[peer] = (incarnation, now_s)
+
+    def note_message(self, peer: int, incarnation: int, now_s: float) -> None:
+        """Raise the patience if an expected message arrives after a pause."""
+        expected, since_s = self._expected.pop(peer, (None, now_s))
+        pause_s = now_s - since_s
+        if expected != incarnation or not self._timing.lease_s < pause_s <= PATIENCE_MAX_S:
+            return
+        wanted_s = min(PATIENCE_OVER_PAUSE * pause_s, PATIENCE_MAX_S)
+        if wanted_s > self.span_s(now_s):
+            self._raised_to_s, self._raised_at_s = wanted_s, now_s
+
+
+class Grace:
+    """The time that is added to the expiry of servers while centers may be why they are silent.
+
+    Several reasons do not add up, so dead servers expire however often centers fail. Followers keep
+    track too, since they may lead before all servers are back.
+    """
+
+    def __init__(self, timing: Timing, *, restarted: bool) -> None:
+        """Begin; a center that has `restarted` with a map was away for an unknown time."""
+        self._timing = timing
+        self._led_s = -math.inf if restarted else math.inf
+        self._span_s = 0.0
+        self._until_s = -math.inf
+
+    def span_s(self, now_s: float) -> float:
+        """Return the present grace.
+
+        It ends gradually, so that servers that fell silent together are still judged together.
+        """
+        return max(0.0, min(self._span_s, self._until_s - now_s))
+
+    def follows_outage(self, now_s: float) -> bool:
+        """Return whether the last leader is so long ago that servers back off as far as they do."""
+        return now_s - self._led_s >= CENTER_BACKOFF.max_s
+
+    def note_leader(self, now_s: float) -> None:
+        """Note that the cluster has a working leader. Call it at each heartbeat.
+
+        A server's back-off doubles, so it is about as long as the absence that caused it.
+        """
+        absent_s = now_s - self._led_s - self._timing.heartbeat_s
+        self._led_s = now_s
+        if absent_s >= ABSENCE_MIN_S:
+            self.allow(min(absent_s, CENTER_BACKOFF.max_s), now_s)
+
+    def allow(self, delay_s: float, now_s: float) -> None:
+        """Allow for reports that are late by `delay_s`, and for one more that a center has lost."""
+        span_s = delay_s + self._timing.round_s
+        self._span_s = max(span_s, self.span_s(now_s))
+        fades_s = now_s + self._timing.expire_s + span_s
+        self._until_s = max(self._until_s, fades_s + span_s)
