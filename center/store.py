@@ -1,9 +1,9 @@
-"""The durable record of one center on disk: one small file that is replaced as a whole.
+"""The durable record of one center on disk: one file with a snapshot and the changes since.
 
-``evrpc-center``, the format's version (1 byte), the CRC-32 of version and array (4 bytes,
-big-endian), and a msgpack array. A write goes to a second file, which is synced and renamed over
+A change is appended and synced. A snapshot goes to a second file, which is synced and renamed over
 the first one; then the folder is synced. So after a crash there is either the old record or the new
-one. The folder is locked while a center runs, so that no two processes use it.
+one, and a copy of the file is valid whenever it is made. The folder is locked while a center runs,
+so that no two processes use it.
 """
 
 from __future__ import annotations
@@ -11,26 +11,27 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
-import zlib
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import Any
+from typing import Protocol
 
-import msgpack
+from center import record_format
+from center.core.record import Record
+from libevrpc.errors import ConfigError, ProtocolError, UsageError
+from libevrpc.observe.failures import get_logger
 
-from center.core.record import RECORD_MAX, MapRecord, Record
-from libevrpc.errors import ConfigError
+__all__ = ["Files", "Journal", "Loaded", "Store"]
 
-__all__ = ["Loaded", "Store"]
+log = get_logger(__name__)
 
-MAGIC = b"evrpc-center"
-FORMAT = 2
-"""The version that is written and read. A file of a newer one may contain promises that this
-version does not understand, so the center refuses to start."""
-HEAD_BYTES = len(MAGIC) + 1 + 4
 RECORD_BYTES_MAX = 64 << 20
 """Length of the largest file that is read."""
+ROOM_BYTES_MIN = 256 << 10
+"""Changes may take as much room as their snapshot, and at least this much: a snapshot costs two
+syncs however small it is."""
+REPLAYED_MAX = 2000
+"""Most patches after one snapshot, which limits the time of a start after a crash."""
 
 RECORD_NAME = "record"
 SCRATCH_NAME = "record.new"
@@ -51,6 +52,121 @@ class Loaded:
     damaged: str = ""
 
 
+class Files(Protocol):
+    """The operations on a data folder, which the simulator replaces. Each may raise `OSError`."""
+
+    def read(self) -> bytes | None:
+        """Open the record and return its content; None if there is none."""
+
+    def create(self) -> None:
+        """Open an empty scratch file in place of the open file."""
+
+    def append(self, content: bytes) -> None:
+        """Write to the end of the open file."""
+
+    def sync(self) -> None:
+        """Make the content and the length of the open file durable."""
+
+    def rename(self) -> None:
+        """Make the scratch file the record. It stays open."""
+
+    def sync_folder(self) -> None:
+        """Make the name of the record durable."""
+
+    def is_record(self, length: int) -> bool:
+        """Return whether the open file is still the record, and has this length."""
+
+
+class Journal:
+    """Decides what is written to `files`, and in which order. Its methods block."""
+
+    def __init__(self, files: Files, folder: Path, center_id: int, replayed_max: int) -> None:
+        self._files = files
+        self._folder = folder
+        self._center_id = center_id
+        self._replayed_max = replayed_max
+        self._record: Record | None = None  # None: the file is not of format 3
+        # False after a start or a failure, when the file may end with a torn frame. Linux may also
+        # drop the pages of a failed sync and let the next sync succeed.
+        self._may_append = False
+        self._length = self._length_max = self._patches = 0
+
+    def load(self) -> Loaded:
+        """Read the record; see `Store.load`."""
+        path = self._folder / RECORD_NAME
+        self._record, self._may_append = None, False
+        try:
+            content = self._read_durably()
+            if content is None:
+                return Loaded(None)
+            if len(content) > RECORD_BYTES_MAX:
+                return Loaded(None, f"{path}: over {RECORD_BYTES_MAX} bytes")
+            center_id, record = record_format.decode(content)
+        except ProtocolError as exc:
+            return Loaded(None, f"{path}: {exc}")
+        except ConfigError as exc:
+            raise ConfigError(f"{path}: {exc}") from None
+        except OSError as exc:
+            raise ConfigError(f"{path}: {exc.strerror}; the center needs its record") from exc
+        if center_id != self._center_id:
+            raise ConfigError(
+                f"data folder {self._folder} belongs to center {center_id}, this is center "
+                f"{self._center_id}; set data_dir"
+            )
+        if record_format.is_journal(content):
+            self._record = record
+        return Loaded(record)
+
+    def _read_durably(self) -> bytes | None:
+        """Read and sync the file, whose writer may have been killed before its own sync."""
+        content = self._files.read()
+        if content is not None:
+            self._files.sync()
+            self._files.sync_folder()
+        return content
+
+    def write(self, record: Record) -> None:
+        """Append the change to `record` if possible, or else write a snapshot."""
+        stored = self._record if self._may_append else None
+        self._record, self._may_append = record, False
+        if stored is None or not self._append_change(stored, record):
+            content = record_format.encode_journal(self._center_id, record)
+            self._replace(content)
+            self._length, self._patches = len(content), 0
+            self._length_max = len(content) + max(len(content), ROOM_BYTES_MIN)
+        self._may_append = True
+
+    def finish(self) -> None:
+        """Leave the last record in format 2, which earlier releases read."""
+        record, self._record = self._record, None
+        if record is not None:
+            self._replace(record_format.encode_snapshot(self._center_id, record))
+
+    def _append_change(self, stored: Record, record: Record) -> bool:
+        """Append one frame; return False if a snapshot is needed."""
+        patches = record_format.patches_between(stored, record)
+        if patches is None:
+            return False
+        frame = record_format.encode_change(self._length, record, patches)
+        self._length += len(frame)
+        self._patches += len(patches)
+        if self._length > self._length_max or self._patches > self._replayed_max:
+            return False
+        self._append(frame)
+        return self._files.is_record(self._length)  # writes to a deleted file succeed
+
+    def _append(self, frame: bytes) -> None:
+        self._files.append(frame)
+        self._files.sync()
+
+    def _replace(self, content: bytes) -> None:
+        self._files.create()
+        self._files.append(content)
+        self._files.sync()
+        self._files.rename()
+        self._files.sync_folder()
+
+
 class Store:
     """The data folder of center `center_id`. One thread at a time; `write` blocks.
 
@@ -61,7 +177,8 @@ class Store:
     def __init__(self, folder: Path, center_id: int) -> None:
         """Create the folder (0700) if it is missing, and lock it until `close`."""
         self._folder = folder
-        self._center_id = center_id
+        self._files = _RealFiles(folder)
+        self._journal = Journal(self._files, folder, center_id, REPLAYED_MAX)
         try:
             _create(folder)
             self._lock_fd = os.open(
@@ -90,52 +207,31 @@ class Store:
         self.close()
 
     def close(self) -> None:
-        """Unlock the folder. Any number of times."""
-        if self._lock_fd >= 0:
+        """Compact the record to format 2, and unlock the folder. Any number of times."""
+        if self._lock_fd < 0:
+            return
+        try:
+            if os.fstat(self._lock_fd).st_nlink:  # else the folder may be another process's by now
+                self._journal.finish()
+        except (OSError, UsageError) as exc:  # the latter: the map is too large
+            log.warning(
+                "the record in %s was not compacted, so libevrpc 0.2.0 may refuse it: %s",
+                self._folder,
+                exc,
+            )
+        finally:
+            self._files.close()
             os.close(self._lock_fd)
             self._lock_fd = -1
 
     def load(self) -> Loaded:
-        """Read the record that was written last.
+        """Read the record that was written last, and make sure that it is durable.
 
         Raises:
             ConfigError: the record is of a newer version or of another center, or the file cannot
-                be opened.
+                be read or synced.
         """
-        path = self._folder / RECORD_NAME
-        try:
-            with path.open("rb") as file:
-                content = file.read(RECORD_BYTES_MAX + 1)
-        except FileNotFoundError:
-            return Loaded(None)
-        except OSError as exc:
-            raise ConfigError(f"{path}: {exc.strerror}; the center needs its record") from exc
-        if len(content) > RECORD_BYTES_MAX:
-            return Loaded(None, f"{path}: over {RECORD_BYTES_MAX} bytes")
-        return self._read(path, content)
-
-    def _read(self, path: Path, content: bytes) -> Loaded:
-        if len(content) < HEAD_BYTES or not content.startswith(MAGIC):
-            return Loaded(None, f"{path}: not a record of a center")
-        version = content[len(MAGIC)]
-        body = content[HEAD_BYTES:]
-        if _checksum(version, body) != content[len(MAGIC) + 1 : HEAD_BYTES]:
-            return Loaded(None, f"{path}: incomplete or changed (wrong checksum)")
-        if version > FORMAT:
-            raise ConfigError(
-                f"{path}: written by a newer libevrpc (format {version}, this one reads "
-                f"{FORMAT}); update this center"
-            )
-        try:
-            center_id, record = _unpack(msgpack.unpackb(body))
-        except (ValueError, TypeError) as exc:
-            return Loaded(None, f"{path}: not a record of a center: {exc}")
-        if center_id != self._center_id:
-            raise ConfigError(
-                f"data folder {self._folder} belongs to center {center_id}, this is center "
-                f"{self._center_id}; set data_dir"
-            )
-        return Loaded(record)
+        return self._journal.load()
 
     def write(self, record: Record) -> None:
         """Write `record` durably. Blocks until the disk has it.
@@ -143,17 +239,59 @@ class Store:
         Raises:
             OSError: the write failed; the disk may have the old record or this one.
         """
-        body = msgpack.packb(_pack(self._center_id, record))
-        head = MAGIC + bytes([FORMAT]) + _checksum(FORMAT, body)
-        scratch = self._folder / SCRATCH_NAME
-        fd = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        self._journal.write(record)
+
+
+class _RealFiles:
+    """The `Files` of a folder. The record stays open, since each system call gives up the GIL."""
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / RECORD_NAME
+        self._scratch = folder / SCRATCH_NAME
+        self._fd = self._inode = -1
+
+    def read(self) -> bytes | None:
         try:
-            _write_all(fd, head + body)
-            os.fsync(fd)
-        finally:
-            os.close(fd)
-        scratch.rename(self._folder / RECORD_NAME)
-        _sync(self._folder)
+            self._open(self._path, os.O_RDONLY)
+        except FileNotFoundError:
+            return None
+        with os.fdopen(self._fd, "rb", closefd=False) as file:
+            return file.read(RECORD_BYTES_MAX + 1)
+
+    def create(self) -> None:
+        self._open(self._scratch, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND)
+
+    def append(self, content: bytes) -> None:
+        rest = memoryview(content)
+        while rest:
+            rest = rest[os.write(self._fd, rest) :]
+
+    def sync(self) -> None:
+        os.fdatasync(self._fd)
+
+    def rename(self) -> None:
+        self._scratch.rename(self._path)
+
+    def sync_folder(self) -> None:
+        _sync(self._path.parent)
+
+    def is_record(self, length: int) -> bool:
+        try:
+            found = self._path.stat()
+        except FileNotFoundError:
+            return False
+        return (found.st_ino, found.st_size) == (self._inode, length)
+
+    def close(self) -> None:
+        fd, self._fd = self._fd, -1
+        if fd >= 0:
+            with contextlib.suppress(OSError):  # all that counts was synced
+                os.close(fd)
+
+    def _open(self, path: Path, flags: int) -> None:
+        self.close()
+        self._fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
+        self._inode = os.fstat(self._fd).st_ino
 
 
 def _create(folder: Path) -> None:
@@ -178,68 +316,3 @@ def _sync(folder: Path) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
-
-
-def _write_all(fd: int, content: bytes) -> None:
-    rest = memoryview(content)
-    while rest:
-        rest = rest[os.write(fd, rest) :]
-
-
-def _checksum(version: int, body: bytes) -> bytes:
-    # With the version, so that a flipped bit there counts as damage and not as a newer format.
-    return zlib.crc32(body, zlib.crc32(bytes([version]))).to_bytes(4, "big")
-
-
-def _pack(center_id: int, record: Record) -> list[Any]:
-    kept = record.map
-    packed = None if kept is None else [kept.epoch, kept.version, kept.parent, kept.payload]
-    return [
-        center_id,
-        record.cluster_id,
-        record.accepted_epoch,
-        packed,
-        record.committed,
-        record.list_digest,
-        record.list_generation,
-        record.lost_state,
-    ]
-
-
-def _unpack(packed: object) -> tuple[int, Record]:
-    """Return the center's id and its record: the inverse of `_pack`.
-
-    Raises:
-        ValueError: the checksum is right, but the content is not a record.
-    """
-    center_id, cluster_id, accepted_epoch, kept, committed, digest, generation, lost_state = (
-        _checked(packed, (int, str, int, list | None, bool, str, int, bool))
-    )
-    stored = None
-    if kept is not None:
-        epoch, version, parent, payload = _checked(kept, (int, int, list, bytes))
-        parent_epoch, parent_version = _checked(parent, (int, int))
-        stored = MapRecord(epoch, version, (parent_epoch, parent_version), payload)
-    record = Record(cluster_id, accepted_epoch, stored, committed, digest, generation, lost_state)
-    numbers = (accepted_epoch, *record.stamp)
-    if min(numbers) < 0 or max(numbers) > RECORD_MAX:
-        raise ValueError(f"epoch or version {max(numbers, key=abs)} is out of range")
-    return center_id, record
-
-
-def _checked(packed: object, kinds: tuple[Any, ...]) -> list[Any]:
-    """Return `packed` if it is a list of values of these types, in this order.
-
-    Raises:
-        ValueError: it is not.
-    """
-    if (
-        not isinstance(packed, list)
-        or len(packed) != len(kinds)
-        or not all(
-            isinstance(value, kind) and isinstance(value, bool) is (kind is bool)
-            for value, kind in zip(packed, kinds, strict=True)
-        )
-    ):
-        raise ValueError("values of other types")
-    return packed

@@ -45,7 +45,7 @@ STRUCT_USERS: dict[str, str] = {
     "libevrpc/encoding/": "gob has floats",
     "libevrpc/protocols/": "wire formats live here",
     "center/core/": "wire formats live here",
-    "center/store.py": "the record's envelope on disk",
+    "center/record_format.py": "the record's envelope on disk",
 }
 
 SHAPELESS = re.compile(r"(?i)(util|helper|manager|misc|common)s?(?=_|$|[A-Z])")

@@ -11,6 +11,7 @@ import pytest
 
 from center import store as store_module
 from center.core.record import MapRecord, Record
+from center.record_format import encode_journal, encode_snapshot
 from center.store import Loaded, Store
 from libevrpc.errors import ConfigError
 
@@ -56,9 +57,10 @@ def test_the_record_is_synced_before_it_is_renamed_and_the_folder_after(
 
     with Store(tmp_path, 1) as store:
         monkeypatch.setattr(store_module.os, "fsync", fsync)
+        monkeypatch.setattr(store_module.os, "fdatasync", fsync)
         monkeypatch.setattr(Path, "rename", rename)
         store.write(RECORD)
-    assert steps == ["file", "rename", "folder"]
+        assert steps == ["file", "rename", "folder"]
 
 
 def test_a_new_folder_is_as_durable_as_what_is_written_in_it(
@@ -78,7 +80,7 @@ def test_a_new_folder_is_as_durable_as_what_is_written_in_it(
     with Store(folder, 1) as store:  # it was not written to: its maker may have died at once
         assert synced[2:] == [folder.parent]
         store.write(RECORD)
-        synced.clear()
+    synced.clear()
     Store(folder, 1).close()
     assert synced == []
 
@@ -93,7 +95,7 @@ def test_the_parent_of_the_folder_need_not_be_readable(
     Store(tmp_path / "center-1", 1).close()
 
 
-def test_a_failed_write_leaves_the_old_record(
+def test_a_failed_snapshot_leaves_the_old_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(fd: int) -> None:
@@ -102,9 +104,9 @@ def test_a_failed_write_leaves_the_old_record(
     with Store(tmp_path, 1) as store:
         store.write(RECORD)
         with monkeypatch.context() as patch:
-            patch.setattr(store_module.os, "fsync", full)
+            patch.setattr(store_module.os, "fdatasync", full)
             with pytest.raises(OSError, match="No space"):
-                store.write(replace(RECORD, accepted_epoch=8))
+                store.write(replace(RECORD, list_generation=3))
         assert store.load() == Loaded(RECORD)
 
 
@@ -125,8 +127,8 @@ def test_another_centers_folder_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_newer_format_is_refused_by_name(tmp_path: Path) -> None:
-    checksum = zlib.crc32(b"\x03" + bytes(20)).to_bytes(4, "big")
-    (tmp_path / "record").write_bytes(b"evrpc-center\x03" + checksum + bytes(20))
+    checksum = zlib.crc32(b"\x04" + bytes(20)).to_bytes(4, "big")
+    (tmp_path / "record").write_bytes(b"evrpc-center\x04" + checksum + bytes(20))
     with Store(tmp_path, 1) as store, pytest.raises(ConfigError, match="newer libevrpc"):
         store.load()
 
@@ -138,11 +140,11 @@ def test_a_foreign_file_is_damage(tmp_path: Path, content: bytes) -> None:
         assert "not a record of a center" in store.load().damaged
 
 
-def test_any_torn_or_flipped_byte_is_damage_and_never_a_record(tmp_path: Path) -> None:
+@pytest.mark.parametrize("encode", [encode_snapshot, encode_journal])
+def test_any_torn_or_flipped_byte_of_a_snapshot_is_damage(tmp_path: Path, encode) -> None:
     with Store(tmp_path, 1) as store:
-        store.write(RECORD)
         path = tmp_path / "record"
-        whole = path.read_bytes()
+        whole = encode(1, RECORD)
         for cut in range(len(whole)):
             path.write_bytes(whole[:cut])
             loaded = store.load()
