@@ -63,6 +63,12 @@ def parser(program: str = "python -m center") -> Parser:
         "--parent-fd", type=open_descriptor, action="append", default=[], help=argparse.SUPPRESS
     )
     made.add_argument("--log-level", choices=("debug", "info", "warning", "error"))
+    made.add_argument(
+        "--register",
+        metavar="RULES",
+        action="append",
+        help="who may register which service, as in 'Stock=stock, *=ops'; others are read-only",
+    )
     return made
 
 
@@ -104,7 +110,11 @@ def run(given: argparse.Namespace) -> int:
         given.centers_list,
         config=given.config,
         new_cluster=given.new_cluster,
-        settings={"data_dir": given.data_dir, "log_level": given.log_level},
+        settings={
+            "data_dir": given.data_dir,
+            "log_level": given.log_level,
+            "register": given.register and ",".join(given.register),
+        },
     )
     raise_descriptors()
     keep_one_heap()

@@ -269,7 +269,9 @@ class _Child:
 
 def _environ_of(settings: CenterSettings) -> dict[str, str]:
     """Return the environment variables for these settings."""
-    return {
-        f"LIBEVRPC_CENTER_{each.name.upper()}": str(getattr(settings, each.name))
-        for each in dataclasses.fields(settings)
-    }
+    environ = {}
+    for each in dataclasses.fields(settings):
+        value = getattr(settings, each.name)
+        text = ", ".join(value) if isinstance(value, tuple) else str(value)
+        environ[f"LIBEVRPC_CENTER_{each.name.upper()}"] = text
+    return environ

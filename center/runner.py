@@ -516,7 +516,7 @@ class Runner:
             inline_warn_s=HELD_WARN_S,
             slow_call_s=2 * WAIT_MAX_S,
         )
-        service = CenterService(self.snapshot, self._polls, self, self._figures, xds=settings.xds)
+        service = CenterService(self.snapshot, self._polls, self, self._figures, settings=settings)
         server.add_service(service, inline=True)
         server.add_service({"Figures": self._overview.answer}, OVERVIEW, inline=True)
         if has_http:

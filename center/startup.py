@@ -10,6 +10,7 @@ from pathlib import Path
 from center.centers_list import CentersList, default_path, is_loopback, read_centers_list
 from center.lookup import OWN_NAME_S, Lookup, is_numeric
 from center.runner import Runner
+from center.serving.access import asks_for_certificates, check_rules
 from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.errors import ConfigError
@@ -38,7 +39,7 @@ class CenterConfig:
     @property
     def warnings(self) -> tuple[str, ...]:
         """What works but may surprise, for the log."""
-        return (*self.centers.warnings(), *xds_warnings(self.settings))
+        return (*self.centers.warnings(), *xds_warnings(self.settings), *check_rules(self.settings))
 
     def runner(self, on_end: Callable[[], object] | None = None) -> Runner:
         """Create the center; see `Runner`.
@@ -89,6 +90,8 @@ def load_center(
     centers.center(own_id)
     with loaded.located():
         check_security(centers, loaded)
+    with loaded.located("register"):
+        check_rules(loaded)
     return CenterConfig(own_id, centers, loaded, data_folder(loaded, own_id), new_cluster)
 
 
@@ -142,18 +145,16 @@ def check_security(centers: CentersList, settings: CenterSettings) -> None:
 
 def xds_warnings(settings: CenterSettings) -> list[str]:
     """Return what is amiss with the admission of xDS clients, which cannot send a token."""
-    asks = (
-        settings.tls_ca_file and tls_mode(settings) != "off" and settings.tls_client_cert != "off"
-    )
+    asks = asks_for_certificates(settings)
     if settings.xds and settings.token_file and not asks:
         return [
             "xds: gRPC's clients cannot send the token, and this center asks for no client"
             " certificate (tls_ca_file); only a proxy that adds the token gets them in"
         ]
-    if settings.xds and asks and not settings.token_file:
+    if settings.xds and asks and not (settings.token_file or settings.register):
         return [
             "xds: without token_file, the certificate of an xDS client also lets it register and"
-            " withdraw servers"
+            " withdraw servers; set register"
         ]
     return []
 

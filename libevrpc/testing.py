@@ -14,6 +14,7 @@ from libevrpc import aio
 from libevrpc.call.interception import Call, Chain, Interceptor
 from libevrpc.call.scope import CallScope
 from libevrpc.client.client import RpcClient
+from libevrpc.config.patterns import patterns_of
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, UsageError
 from libevrpc.protocols.events import Head, Request
@@ -21,7 +22,6 @@ from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.controller import EndHooks, ServerController
 from libevrpc.server.calls.methods import MethodEntry
-from libevrpc.server.calls.policy import patterns_of
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.server import RpcServer

@@ -20,7 +20,7 @@ from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.errors import ConfigError
 from libevrpc.observe.failures import get_logger
 
-__all__ = ["Dials", "dial", "same_host"]
+__all__ = ["Dials", "dial", "host_of", "same_host"]
 
 log = get_logger(__name__)
 
@@ -79,7 +79,7 @@ class Dials:
 
     def _dial(self, address: str, session: str) -> None:
         peer = self._reporters.get(address) or self._older.get(address, "")
-        reporter = peer.rpartition(":")[0].strip("[]")
+        reporter = host_of(peer)
         patient = self._patient.acquire(blocking=False)
         try:
             endpoint = parse_endpoint(address)
@@ -121,6 +121,11 @@ def _socket_address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
     kind, flags = socket.SOCK_STREAM, socket.AI_NUMERICHOST
     family, _, _, _, address = socket.getaddrinfo(host, port, type=kind, flags=flags)[0]
     return family, address
+
+
+def host_of(address: str) -> str:
+    """Return the host in host:port."""
+    return address.rpartition(":")[0].strip("[]")
 
 
 def same_host(one: str, other: str) -> bool:

@@ -12,39 +12,27 @@ from collections.abc import Callable, Collection
 from typing import Protocol
 
 from center.core.codec import TEXT_CHARS_MAX
-from center.core.events import (
-    Event,
-    NewerMapSeen,
-    NodeStatus,
-    ServerConnectionClosed,
-    ServerGoodbye,
-    ServerReport,
-)
-from center.core.members import NAMES_SHARED_MAX, error_in
-from center.core.messages import Report
-from center.core.record import NO_STAMP
+from center.core.events import NewerMapSeen, NodeStatus
+from center.core.record import NO_STAMP, Stamp
 from center.monitoring.figures import Figures
+from center.serving.access import Access
 from center.serving.long_polls import LongPoll, LongPolls, WaitingClients, pull_response
+from center.serving.reports import Reports, ReportSink
 from center.serving.served_snapshot import ServedSnapshot
 from libevrpc import Deferred, RpcError, ServerController, StatusCode
 from libevrpc.clock import monotonic_s
+from libevrpc.config.settings import CenterSettings
 from libevrpc.gen import center_pb2
 
 WAIT_MAX_S = 60.0
 """Longest time that a client may wait for a change."""
 
 
-class NodeHandle(Protocol):
+class NodeHandle(ReportSink, Protocol):
     """What the service needs of the node's thread. Thread-safe."""
-
-    def submit(self, event: Event) -> bool:
-        """Pass an event of a server to the node; return False if too many wait."""
 
     def give_way(self) -> None:
         """Pause for a moment if the node's thread is at work."""
-
-    def note_reporter(self, address: str, peer: str) -> None:
-        """Note that the server at `address` reported on the connection from `peer`."""
 
     def send_status(self, deferred: Deferred) -> bool:
         """Answer `deferred` with the node's status; return False if too many wait."""
@@ -104,7 +92,7 @@ class CenterService:
         node: the node's thread.
         figures: the figures of the servers that report here.
         clock: returns the time by which `polls` goes.
-        xds: the center answers xDS too.
+        settings: of the center; None: the defaults.
     """
 
     DESCRIPTOR = center_pb2.DESCRIPTOR.services_by_name["Center"]
@@ -117,15 +105,16 @@ class CenterService:
         figures: Figures,
         clock: Callable[[], float] = monotonic_s,
         *,
-        xds: bool = False,
+        settings: CenterSettings | None = None,
     ) -> None:
-        self._xds = xds
+        settings = settings or CenterSettings()
+        self._xds = settings.xds
         self._snapshot = snapshot
         self._polls = polls
         self._node = node
-        self._figures = figures
         self._clock = clock
-        self._names: dict[tuple[str, ...], tuple[str, ...]] = {}  # used by all loops, atomically
+        self._access = Access(settings.register)
+        self._reports = Reports(node, figures, self._access, clock, settings.expiry_s)
 
     def centers(self, request: center_pb2.CentersRequest) -> center_pb2.CentersResponse:
         """Return the addresses of all centers."""
@@ -153,51 +142,19 @@ class CenterService:
         snapshot = self._snapshot()
         if not snapshot.has_leader:
             return center_pb2.ReportResponse(not_ready=True, centers=snapshot.centers)
-        report = Report(
-            request.address,
-            self._shared(tuple(request.services)),
-            request.load,
-            request.weight or 1.0,
-            request.draining,
-            self._shared(tuple(request.tags)),
-            request.session,
-        )
-        error = error_in(report)
-        if error:
-            raise RpcError(StatusCode.INVALID_ARGUMENT, error)
-        self._share(report)
-        address, session, peer = report.address, report.session, controller.peer
-        in_map = snapshot.has_server(address)
-        registration = hash((report.services, report.weight, report.draining, report.tags, session))
-        self._submit(ServerReport(report, in_map and self._figures.has(address, registration)))
-        self._node.note_reporter(address, peer)
-        self._check_for_newer_map(snapshot, request)
-        self._figures.keep(address, request, registration)
+        cluster_id, held = request.cluster_id, (request.epoch, request.version)
+        response = self._reports.take(request, controller, snapshot)
+        self._check_for_newer_map(snapshot, cluster_id, held, controller)
+        return response
 
-        def on_close() -> None:
-            self._figures.remove(address)
-            # The center connects only to the host of the last reporter: it must be this one.
-            self._node.note_reporter(address, peer)
-            self._node.submit(ServerConnectionClosed(address, session))
-
-        controller.on_disconnect(address, on_close)
-        return center_pb2.ReportResponse(
-            centers=snapshot.centers,
-            places=snapshot.places_of_server(address),
-            epoch=snapshot.stamp[0],
-            in_map=in_map,
-            cluster_id=snapshot.cluster_id,
-            version=snapshot.stamp[1],
-        )
-
-    def goodbye(self, request: center_pb2.GoodbyeRequest) -> center_pb2.GoodbyeResponse:
+    def goodbye(
+        self, request: center_pb2.GoodbyeRequest, controller: ServerController
+    ) -> center_pb2.GoodbyeResponse:
         """Remove a server that stops."""
         snapshot = self._snapshot()
         if not snapshot.has_leader:
             return center_pb2.GoodbyeResponse(not_ready=True, centers=snapshot.centers)
-        if snapshot.has_server(request.address):
-            self._figures.note_goodbye(request.address)
-        self._submit(ServerGoodbye(request.address, request.session))
+        self._reports.withdraw(request, controller, snapshot)
         return center_pb2.GoodbyeResponse(centers=snapshot.centers)
 
     def pull(
@@ -212,7 +169,7 @@ class CenterService:
         held = (request.epoch, request.version)
         if snapshot.map is not None and snapshot.cluster_id != request.cluster_id:
             held = NO_STAMP  # no map, or one of another cluster
-        self._check_for_newer_map(snapshot, request)
+        self._check_for_newer_map(snapshot, request.cluster_id, held, controller)
         can_wait = request.wait_ms and snapshot.map is not None
         if not can_wait or snapshot.has_changed(request.service, held):
             response = pull_response(snapshot, request.service, snapshot.newer_than(held))
@@ -236,28 +193,13 @@ class CenterService:
         return None
 
     def _check_for_newer_map(
-        self, snapshot: ServedSnapshot, request: center_pb2.PullRequest | center_pb2.ReportRequest
+        self, snapshot: ServedSnapshot, cluster_id: str, held: Stamp, caller: ServerController
     ) -> None:
         """Inform the node if a client or server holds a newer map of this cluster.
 
         Some of thousands of such requests may be dropped: they are repeated.
         """
-        held = (request.epoch, request.version)
-        if snapshot.older_than(request.cluster_id, held):
-            self._node.submit(NewerMapSeen(held))
-
-    def _shared(self, names: tuple[str, ...]) -> tuple[str, ...]:
-        return self._names.get(names, names)
-
-    def _share(self, report: Report) -> None:
-        """Share the names of a valid report with later ones: thousands may wait for the node."""
-        if report.services in self._names and report.tags in self._names:
+        if not snapshot.older_than(cluster_id, held):
             return
-        if len(self._names) >= NAMES_SHARED_MAX:
-            self._names.clear()
-        for names in (report.services, report.tags):
-            self._names.setdefault(names, names)
-
-    def _submit(self, event: Event) -> None:
-        if not self._node.submit(event):
-            raise RpcError(StatusCode.RESOURCE_EXHAUSTED, "too many servers report at once")
+        if self._access.believes(caller, held, snapshot.stamp, self._clock()):
+            self._node.submit(NewerMapSeen(held))

@@ -77,6 +77,7 @@ class _Call:
         self, center: CenterHost, caller: str, reply: Reply, on_lost: Callable[[], object]
     ) -> None:
         self.peer = caller
+        self.identities = ()
         self.on_lost = on_lost
         self.on_close: Callable[[], object] = lambda: None
         self._center = center
@@ -286,7 +287,7 @@ class CenterHost:
             on_lost: called if this center ends before a server whose report it has accepted.
         """
         handler = getattr(self._service, method)
-        if method in ("report", "pull"):
+        if method in ("report", "goodbye", "pull"):
             response = handler(request, _Call(self, caller, reply, on_lost))
         else:
             response = handler(request)

@@ -125,6 +125,11 @@ class Tokens:
         self._names = dict(zip(self._digests, names, strict=False))
         self._firsts = set({self._names.get(each): each for each in self._digests[::-1]}.values())
 
+    @property
+    def names(self) -> set[str]:
+        """The names of those tokens that have one."""
+        return set(self._names.values()) - {""}
+
     def accept(self, shown: bytes) -> bool:
         """Return whether a peer's token is one of these, in a time that does not depend on it."""
         from hashlib import sha256

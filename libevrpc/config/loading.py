@@ -19,6 +19,7 @@ from typing import TypeVar, get_type_hints
 
 from libevrpc import compat
 from libevrpc.config.inifile import nearest, plain_value, read_ini, unquoted
+from libevrpc.config.patterns import ACCESS_SETTINGS
 from libevrpc.config.rules import KIB, MIB, MisfitError, require
 from libevrpc.config.settings import KINDS, Settings, rules_of
 from libevrpc.errors import ConfigError
@@ -29,7 +30,7 @@ PREFIX = "LIBEVRPC_"
 """Start of the names of all environment variables; section and setting follow."""
 TEST_PREFIX = f"{PREFIX}TEST_"
 """Start of the variables that only the project's tests read."""
-RULES_BY_METHOD = ("allow", "concurrency_max")
+RULES_BY_METHOD = (*ACCESS_SETTINGS, "concurrency_max")
 WARNINGS_MAX = 100
 """Most unknown variables that one process logs, and most files that it checks for a section."""
 
@@ -91,7 +92,7 @@ def parse_value(kind: type[Settings], name: str, text: str) -> object:
     plain = plain_value(text)
     if name.endswith("_file") and "-----BEGIN" in text:
         raise ConfigError(f"{name}: must be the path of a file, not its content")
-    if name == "allow" and re.match(r"\s*;\s*\S+\s*=", text.strip().removeprefix(plain)):
+    if name in ACCESS_SETTINGS and re.match(r"\s*;\s*\S+\s*=", text.strip().removeprefix(plain)):
         raise ConfigError(f"{name} = {text}: ; begins a comment; separate rules by commas")
     try:
         if wanted == tuple[str, ...]:

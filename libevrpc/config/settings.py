@@ -566,6 +566,12 @@ class CenterSettings(Settings):
     xds: bool = rules.setting(
         False, "serve xDS to gRPC clients, on the port for servers and clients"
     )
+    register: tuple[str, ...] = rules.setting(
+        (),
+        "rules that name the identities that may register and withdraw the servers of a service,"
+        " as in `Stock=stock, *=ops`. Once there is a rule, identities that no rule names are"
+        " read-only",
+    )
 
     def _check_together(self) -> None:
         require(

@@ -20,7 +20,6 @@ from center.core.events import ListAnswer, NodeStatus, PlannedMap, ServerReport
 from center.core.messages import Report, State
 from center.core.record import MapRecord, Record
 from center.runner import Item, Mailbox, ReadMap, Runner, ask_for_list, timing_of
-from center.serving import service as service_module
 from center.serving.service import status_message
 from center.startup import load_center
 from center.store import Store
@@ -248,7 +247,6 @@ def test_a_center_sends_its_list_to_owners_of_the_token(opening: Any, tmp_path: 
 def test_reports_that_wait_share_their_names(
     runner: Runner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(service_module, "NAMES_SHARED_MAX", 4)
     taken: list[Report] = []
     offered = Mailbox.offer
 

@@ -12,6 +12,7 @@ from time import monotonic
 from libevrpc import compat
 from libevrpc.call.interception import Chain, Interceptor
 from libevrpc.config.inifile import nearest
+from libevrpc.config.patterns import ANY, SIMILARITY_MIN, patterns_of, read_rules
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
 from libevrpc.net.serial_thread import SerialThread
@@ -25,14 +26,10 @@ from libevrpc.server.calls.stop_notice import StopNotice
 
 log = logging.getLogger(__name__)
 
-ANY = "*"
-_NO_WILDCARDS = "a rule names one service, one method or *; it cannot name a package or a pattern"
 _SHARED_NAME = (
     "%s: the rule that matches %s has the full name of another service, so it can only restrict"
     " this method; give the method a rule under its own full name"
 )
-_SIMILARITY_MIN = 0.75
-"""Of a misspelt name, by difflib: one wrong letter in four."""
 _CALLBACKS_WAITING_MAX = 65_536
 """Beyond these, the thread that ends a call runs its callbacks itself, which slows the server."""
 _KINDS: Mapping[Streams, str] = {
@@ -65,14 +62,8 @@ class CallPolicy:
         self.lock = threading.Lock()
         self.gate: Callable[[MethodEntry, Callable[[str], None]], RpcError | None] | None = None
         self.callbacks = SerialThread("libevrpc-callbacks", linger_s=0.2)
-        self._allow = _by_pattern("allow", settings.allow, "Stock.count=billing shop")
-        for pattern, callers in self._allow.items():
-            if pattern != ANY and re.search(r"[*?\[]", pattern):
-                raise ConfigError(f"allow: {pattern}: {_NO_WILDCARDS}")
-            # Comments are removed only from files and variables. Each word here admits a caller.
-            if re.search(r"(^|\s)[#;]|[#;](\s|$)", callers):
-                raise ConfigError(f"allow: {pattern}={callers}: an argument cannot have a comment")
-        self._limits = _by_pattern("concurrency_max", settings.concurrency_max, "Stock.count=8")
+        self._allow = read_rules("allow", settings.allow, "Stock.count=billing shop")
+        self._limits = read_rules("concurrency_max", settings.concurrency_max, "Stock.count=8")
         for value in self._limits.values():
             if value.lower() not in ("auto", "") and not (value.isdecimal() and len(value) < 10):
                 raise ConfigError(f"concurrency_max = {value}: must be auto or a whole number")
@@ -235,12 +226,6 @@ class CallPolicy:
                 log.warning("%s: %s is no service or method of this server", name, pattern)
 
 
-def patterns_of(service: str, method: str) -> tuple[str, ...]:
-    """Return what a rule may call a method, the most exact first."""
-    short = service.rpartition(".")[2]
-    return f"{service}.{method}", f"{short}.{method}", service, short, ANY
-
-
 def _known_patterns(entries: Iterable[MethodEntry]) -> set[str]:
     """Return the patterns that match one of these methods. No rule covers the internal ones."""
     served = (each for each in entries if not each.internal)
@@ -258,7 +243,7 @@ def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:
         ]
 
     def similar(one: str, other: str) -> bool:
-        return SequenceMatcher(None, one, other).ratio() >= _SIMILARITY_MIN
+        return SequenceMatcher(None, one, other).ratio() >= SIMILARITY_MIN
 
     given, (*package, service, method) = words(pattern), words(entry.label)
     whole = "".join(package) + service
@@ -283,22 +268,3 @@ def _is_of_other_package(pattern: str, entry: MethodEntry) -> bool:
 
 def _first_rule(rules: Mapping[str, str], patterns: Iterable[str]) -> str:
     return next((rules[each] for each in patterns if each in rules), "")
-
-
-def _by_pattern(name: str, items: Iterable[str], example: str) -> dict[str, str]:
-    """Read ``pattern=value`` items. In `allow` a comma between two callers must not mean ``*=``."""
-    rules = {}
-    for item in items:
-        pattern, mark, value = (item if "=" in item or name == "allow" else f"*={item}").partition(
-            "="
-        )
-        pattern = pattern.strip(" /").replace("/", ".").removesuffix(".*")
-        if pattern in rules:
-            raise ConfigError(f"{name}: {pattern} has two rules; write one, such as {example}")
-        if not (mark and pattern) or "=" in value:
-            raise ConfigError(
-                f"{name} = {item}: write one rule for each service or method, such as {example},"
-                " with commas only between rules"
-            )
-        rules[pattern] = value.strip()
-    return rules
