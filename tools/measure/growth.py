@@ -20,6 +20,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import wait
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -62,19 +63,21 @@ def server_of(number: int, *services: str) -> ReportRequest:
     return ReportRequest(address=address, services=sorted(services), weight=1, session="first")
 
 
-def is_served(stub: Any, server: ReportRequest, running: bool) -> bool:
-    """Return whether a center serves the start or stop of a server within about TRY_MS."""
-    request = PullRequest(service=server.services[-1], wait_ms=TRY_MS)
+def is_served(stub: Any, servers: Sequence[ReportRequest], running: bool) -> bool:
+    """Return whether a center serves the start or stop of servers within about TRY_MS."""
+    service = servers[0].services[-1] if len(servers) == 1 else ""
+    request = PullRequest(service=service, wait_ms=TRY_MS)
     while encoded := stub.Pull(request).map:
         part = part_of(encoded)
-        if (server.address in part.addresses) == running:
+        listed = set(part.addresses)
+        if all((each.address in listed) == running for each in servers):
             return True
         request.cluster_id, request.epoch, request.version = part.cluster_id, *part.stamp
     return False
 
 
 def change(stub: Any, servers: Sequence[ReportRequest], running: bool) -> None:
-    """Start or stop servers, and wait until the center serves that."""
+    """Start or stop servers until the center serves that. It may drop some of a burst."""
     for _ in range(TRIES_MAX):
         calls = [
             stub.Report.future(each)
@@ -82,15 +85,10 @@ def change(stub: Any, servers: Sequence[ReportRequest], running: bool) -> None:
             else stub.Goodbye.future(GoodbyeRequest(address=each.address, session=each.session))
             for each in servers
         ]
-        accepted = not any(each.exception() or each.result().not_ready for each in calls)
-        if is_served(stub, servers[-1], running) and accepted:
+        wait(calls)
+        if is_served(stub, servers, running):
             return
     sys.exit("the centers do not serve a change")
-
-
-def require_servers(cluster: CenterCluster, servers: Sequence[ReportRequest]) -> None:
-    """Fail unless all centers have exactly these servers, since `change` checks only the last."""
-    cluster.await_servers(*(each.address for each in servers))
 
 
 def used(cluster: CenterCluster) -> tuple[float, int]:
@@ -107,7 +105,6 @@ def cost_of_change(size: int, shared: Sequence[str], changes: int) -> tuple[floa
         stub = client.stub(CENTER)
         for first in range(0, size, BATCH):
             change(stub, servers[first : first + BATCH], True)
-        require_servers(cluster, servers)
         time.sleep(EXCHANGE_S)
         began_s, before = time.monotonic(), used(cluster)
         for number in range(changes):
@@ -158,7 +155,6 @@ def measure_churn(given: argparse.Namespace) -> Iterator[dict[str, Any]]:
                     for running in (True, False):
                         change(client.stub(CENTER), servers, running)
             done = goal
-            require_servers(cluster, ())
             time.sleep(given.seconds)  # the centers exchange the last departures
             before = {each: each.processor_s() for each in nodes}
             time.sleep(given.seconds)
