@@ -253,18 +253,32 @@ class FiguresRequest(_message.Message):
     def __init__(self, departed_within_s: _Optional[float] = ...) -> None: ...
 
 class FiguresResponse(_message.Message):
-    __slots__ = ("addresses", "ages_s", "reports", "departed", "reasons")
+    __slots__ = ("addresses", "ages_s", "reports", "departed", "reasons", "sums")
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     AGES_S_FIELD_NUMBER: _ClassVar[int]
     REPORTS_FIELD_NUMBER: _ClassVar[int]
     DEPARTED_FIELD_NUMBER: _ClassVar[int]
     REASONS_FIELD_NUMBER: _ClassVar[int]
+    SUMS_FIELD_NUMBER: _ClassVar[int]
     addresses: _containers.RepeatedScalarFieldContainer[str]
     ages_s: _containers.RepeatedScalarFieldContainer[float]
     reports: _containers.RepeatedScalarFieldContainer[bytes]
     departed: _containers.RepeatedCompositeFieldContainer[DepartedServer]
     reasons: WeightReasons
-    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ages_s: _Optional[_Iterable[float]] = ..., reports: _Optional[_Iterable[bytes]] = ..., departed: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ..., reasons: _Optional[_Union[WeightReasons, _Mapping]] = ...) -> None: ...
+    sums: ServiceSums
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ages_s: _Optional[_Iterable[float]] = ..., reports: _Optional[_Iterable[bytes]] = ..., departed: _Optional[_Iterable[_Union[DepartedServer, _Mapping]]] = ..., reasons: _Optional[_Union[WeightReasons, _Mapping]] = ..., sums: _Optional[_Union[ServiceSums, _Mapping]] = ...) -> None: ...
+
+class ServiceSums(_message.Message):
+    __slots__ = ("services", "servers", "calls_per_s", "errors_per_s")
+    SERVICES_FIELD_NUMBER: _ClassVar[int]
+    SERVERS_FIELD_NUMBER: _ClassVar[int]
+    CALLS_PER_S_FIELD_NUMBER: _ClassVar[int]
+    ERRORS_PER_S_FIELD_NUMBER: _ClassVar[int]
+    services: _containers.RepeatedScalarFieldContainer[str]
+    servers: _containers.RepeatedScalarFieldContainer[int]
+    calls_per_s: _containers.RepeatedScalarFieldContainer[float]
+    errors_per_s: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, services: _Optional[_Iterable[str]] = ..., servers: _Optional[_Iterable[int]] = ..., calls_per_s: _Optional[_Iterable[float]] = ..., errors_per_s: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class WeightReasons(_message.Message):
     __slots__ = ("addresses", "texts")
