@@ -154,6 +154,7 @@ REPLACEABLE = (
     "clocks",
     "planning_s",
     "leases_s",
+    "old",
     "cut_off",
     "join",
 )

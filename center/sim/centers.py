@@ -55,8 +55,10 @@ from center.serving.long_polls import WaitingClients
 from center.serving.served_snapshot import ServedSnapshot
 from center.serving.service import CenterService
 from center.sim.checker import PlannedMap, decoded_map
+from center.sim.disk import Disk
 from center.sim.scenario import Moment, StepCrash
-from center.sim.world import Disk, Network, World, brief, client_addresses_of, list_text
+from center.sim.versions import is_old_message, make_old
+from center.sim.world import Network, World, brief, client_addresses_of, list_text
 
 __all__ = ["CenterHost", "Reply"]
 
@@ -130,6 +132,7 @@ class CenterHost:
         list_in_use: the list of the present process, or of the last one.
         previous_list: the one before `right_list`; None: none.
         new_cluster: the next process is started with --new-cluster.
+        old: the process is of version 0.2.0.
     """
 
     def __init__(self, center: int, world: World, network: Network) -> None:
@@ -143,6 +146,7 @@ class CenterHost:
         self.right_list: Voters | None = world.voters if center in world.voters.ids else None
         self.previous_list: Voters | None = None
         self.new_cluster = False
+        self.old = center in scenario.old
         self.snapshot = ServedSnapshot(client_addresses_of(self.list_file))
         self.reporters: dict[str, _Call] = {}
         self.deferred_calls: dict[_Call, None] = {}
@@ -154,7 +158,8 @@ class CenterHost:
         self._rng = Random(f"{scenario.seed} center {center}")
         self._plan_rng = Random(f"{scenario.seed} planning {center}")
         self._rate, self._offset_s = scenario.clocks[center - 1]
-        self.disk = Disk(world.scheduler, scenario.disk, self._rng, self._on_written)
+        damage_rng = Random(f"{scenario.seed} damage {center}")
+        self.disk = Disk(world.scheduler, scenario.disk, self._rng, self._on_written, damage_rng)
         self._inbox: list[tuple[Callable[..., object], tuple[Any, ...]]] | None = None
         self._tick_s = NEVER_S
         self._start_service()
@@ -196,18 +201,24 @@ class CenterHost:
         if record is not None and not record.fits(self.list_file):
             world.log(self.name, f"refuses to start with the list {list_text(self.list_file)}")
             return False
+        if self.old and self.disk.has_journal:
+            world.log(self.name, "refuses format 3, so the rollback is given up")
+            self.old = False
+        loaded = self.disk.start_process(old=self.old)
         self.list_in_use = self.list_file
         node = self.node = Node(
             self.id,
             self.list_file,
-            self.disk.record,
+            loaded.record,
             self.local_s(),
             rng=Random(self._rng.getrandbits(64)),
             planner=world.new_planner,
             timing=world.timing_of(self.id),
             new_cluster=self.new_cluster,
-            damaged=self.disk.torn,
+            damaged=bool(loaded.damaged),
         )
+        if self.old:
+            make_old(node)
         self.state = State.LOOKING
         self.snapshot = ServedSnapshot(client_addresses_of(self.list_in_use))
         self._start_service()
@@ -222,8 +233,8 @@ class CenterHost:
         self.submit(Tick())
         return True
 
-    def end(self, *, lands: bool) -> None:
-        """End the process; its present write is durable only if `lands`."""
+    def end(self, *, lands: bool, stopping: bool = False) -> None:
+        """End the process; see `Disk.end_process`."""
         self.node = None
         self.ended_s = self._world.now_s
         self._inbox = None
@@ -235,7 +246,7 @@ class CenterHost:
             call.fail("connection closed")
         for call in reporters.values():
             call.on_lost()
-        self.disk.end_process(lands)
+        self.disk.end_process(lands, stopping=stopping)
 
     def pause(self) -> None:
         """Suspend the process; events wait."""
@@ -339,7 +350,8 @@ class CenterHost:
         """Pass a message of another center to the node."""
         if self._world.trace is not None and self.node is not None:
             self._world.log(self.name, f"< {sender} {brief(body)}")
-        self.submit(Message(sender, incarnation, body))
+        if not self.old or is_old_message(body):
+            self.submit(Message(sender, incarnation, body))
 
     def submit(self, event: Event) -> bool:
         """Pass an event to the node, now or when the process continues."""
@@ -387,7 +399,9 @@ class CenterHost:
         """Inform the checkers of what the center learns by an event."""
         checkers = self._world.checkers
         match event:
-            case Message(sender, _, body):
+            case Message(sender, incarnation, body):
+                for check in checkers.message_received:
+                    check(self.id, sender, incarnation)
                 if isinstance(body, Pong):
                     for check in checkers.pong_received:
                         check(self.id, sender, body.epoch, body.sequence)
@@ -468,6 +482,8 @@ class CenterHost:
         checkers = world.checkers
         for check in checkers.message_sent:
             check(self.id, self.list_in_use, message)
+        for check in checkers.message_addressed:
+            check(self.id, to, message)
         if isinstance(message, Ping):
             for check in checkers.ping_sent:
                 check(self.id, message.epoch, message.sequence, self.local_s())

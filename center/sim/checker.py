@@ -36,8 +36,9 @@ class Violation(Exception):  # noqa: N818  it is a finding, not an error of the 
     """An invariant does not hold.
 
     Attributes:
-        invariant: "I1" .. "I14", see `invariants`; "L1" .. "L3", see `play`; "L0" for a scenario
-            without an end; "I0" for an exception in production code.
+        invariant: "I1" .. "I14", see `invariants`; "I15", see `disk`; "I16", see `versions`;
+            "L1" .. "L3", see `play`; "L0" for a scenario without an end; "I0" for an exception in
+            production code.
         text: what was seen.
     """
 
@@ -106,6 +107,12 @@ class Checker:
 
     def message_sent(self, center: int, voters: Voters, body: Body) -> None:
         """A center with the list `voters` sends a message to another center."""
+
+    def message_addressed(self, center: int, to: int, body: Body) -> None:
+        """A center sends a message to the center `to`."""
+
+    def message_received(self, center: int, sender: int, incarnation: int) -> None:
+        """A center handles a message of `sender`."""
 
     # Leaders
 

@@ -32,6 +32,7 @@ from center.sim.invariants import (
 )
 from center.sim.scenario import LIST_LEARNT_S, ListChange
 from center.sim.servers_and_clients import AccessNetwork, ClientHost, ServerHost
+from center.sim.versions import ReadableMessages
 from center.sim.world import Network, World, client_address_of, list_text, new_planner, voters_of
 
 __all__ = ["Cluster", "is_allowed_change"]
@@ -196,6 +197,8 @@ class Cluster:
         ]
         if scenario.slots:
             checkers += [SlotMoves(history), SamePlans(new_planner)]
+        if scenario.has_old_centers:
+            checkers.append(ReadableMessages())
         return checkers
 
     def _deliver(self, to: int, sender: int, incarnation: int, body: Body) -> None:
@@ -213,12 +216,12 @@ class Cluster:
             self.connections.center_started(center)
             self.check_reach()
 
-    def end(self, center: int, *, lands: bool) -> None:
-        """End a center's process; its present write is durable only if `lands`."""
+    def end(self, center: int, *, lands: bool, stopping: bool = False) -> None:
+        """End a center's process; see `Disk.end_process`."""
         host = self.centers[center]
         if host.node is not None:
             self.world.log(host.name, "ends")
-            host.end(lands=lands)
+            host.end(lands=lands, stopping=stopping)
             self.connections.center_ended(center)
             self.check_reach()
 

@@ -39,6 +39,7 @@ from center.sim.scenario import (
     ServerLeave,
     StepCrash,
     Target,
+    VersionChange,
     WrongList,
 )
 
@@ -63,6 +64,10 @@ LEASES_SHARE = 0.02
 """Share of the seeds in which each center has a different lease."""
 RESTORE_SHARE = 0.02
 """Share of the seeds in which all centers are restored from old disks."""
+MIXED_SHARE = 0.1
+"""Share of the seeds with centers of version 0.2.0, upgrades and rollbacks."""
+WRITES_SHARE = 0.05
+"""Share of the seeds in which centers crash while they write one of many maps."""
 LEASES_S = (0.2, 0.3, 0.6)
 SILENT_SERVERS = 5
 READY_S = 0.9
@@ -154,6 +159,12 @@ def _draw(seed: int) -> Scenario:
         return _restored_disks(restore, scenario)
     if rng.random() < THEME_SHARE:
         return rng.choice(THEMES)(rng, scenario)
+    mixed = Random(f"{seed} versions")
+    if mixed.random() < MIXED_SHARE:
+        return _mixed_versions(mixed, scenario)
+    writes = Random(f"{seed} writes")
+    if writes.random() < WRITES_SHARE:
+        return _interrupted_writes(writes, scenario)
     return scenario
 
 
@@ -480,6 +491,35 @@ def _restored_disks(rng: Random, scenario: Scenario) -> Scenario:
         tail_s=0.0,
         faults=_by_time(faults),
     )
+
+
+def _mixed_versions(rng: Random, scenario: Scenario) -> Scenario:
+    """Some centers are old, and some are upgraded or rolled back, beside the drawn faults."""
+    faults: list[Fault] = []
+    for _ in range(rng.randint(0, 4)):
+        target = Target(rng.choice(scenario.ids), leader=rng.random() < 0.3)
+        at_s, down_s = rng.uniform(READY_S, scenario.safety_s), rng.choice((0.005, 0.4))
+        faults.append(VersionChange(at_s, target, down_s, clean=rng.random() < 0.7))
+    old = tuple(each for each in scenario.ids if rng.random() < 0.4)
+    return _with_many_maps(replace(scenario, old=old), faults)
+
+
+def _interrupted_writes(rng: Random, scenario: Scenario) -> Scenario:
+    """Centers crash within appends and compactions, beside the drawn faults."""
+    faults: list[Fault] = []
+    for _ in range(6):
+        at_s, target = rng.uniform(READY_S, scenario.safety_s), Target(rng.choice(scenario.ids))
+        nth, lands = rng.randint(1, 4), rng.random() < 0.3
+        faults.append(StepCrash(at_s, target, Moment.PERSIST, nth, 1.0, 0.02, lands=lands))
+    return _with_many_maps(scenario, faults)
+
+
+def _with_many_maps(scenario: Scenario, faults: list[Fault]) -> Scenario:
+    """Add `faults`, and a server that comes and goes."""
+    server = max(2, scenario.servers)
+    steps = range(int((scenario.safety_s - READY_S) / NEW_MAP_S))
+    leaves = [ServerLeave(READY_S + NEW_MAP_S * each, server, NEW_MAP_S / 3) for each in steps]
+    return replace(scenario, servers=server, faults=_by_time([*scenario.faults, *faults, *leaves]))
 
 
 THEMES = (_wiped_follower, _forgotten_leader, _late_promises, _frequent_elections)

@@ -37,6 +37,7 @@ __all__ = [
     "ServerLeave",
     "StepCrash",
     "Target",
+    "VersionChange",
     "WrongList",
 ]
 
@@ -138,7 +139,8 @@ class Crash:
         target: which center.
         down_s: for how long.
         wipe: its disk is emptied, unless too few centers would then have their state.
-        lands: the write under way at the crash is on the disk all the same.
+        lands: the process is killed, and the next one finds the write that was under way. Otherwise
+            the machine loses power at any step of that write.
         torn: the wiped disk has an unreadable record instead of none.
     """
 
@@ -172,6 +174,21 @@ class StepCrash:
     wipe: bool = False
     lands: bool = False
     torn: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class VersionChange:
+    """A center is stopped, and upgraded from version 0.2.0 or rolled back to it.
+
+    Attributes:
+        at_s, target, down_s: see `Crash`.
+        clean: the stop is completed. Otherwise the machine loses power at any step of it.
+    """
+
+    at_s: float
+    target: Target
+    down_s: float
+    clean: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,8 +240,7 @@ class DiskFault:
         target: which center.
         delay_s: added to the time of each write.
         fails: the writes fail.
-        lands: failed writes are on the disk all the same. This happens if the file was renamed but
-            the sync of its folder failed.
+        lands: they fail only at their last sync, so they may be on the disk all the same.
     """
 
     at_s: float
@@ -347,6 +363,7 @@ class ClientCrash:
 Fault = (
     Crash
     | StepCrash
+    | VersionChange
     | Pause
     | Cut
     | Isolation
@@ -388,6 +405,7 @@ class Scenario:
         join: at the end a follower restarts.
         planning_s: the longest time that a leader needs to plan a map.
         leases_s: lease of each center; empty: the usual one.
+        old: the centers that begin with version 0.2.0.
     """
 
     seed: int
@@ -407,6 +425,12 @@ class Scenario:
     join: bool = False
     planning_s: float = 0.0
     leases_s: tuple[float, ...] = ()
+    old: tuple[int, ...] = ()
+
+    @property
+    def has_old_centers(self) -> bool:
+        """Whether a center may run version 0.2.0 at some time."""
+        return bool(self.old) or any(isinstance(each, VersionChange) for each in self.faults)
 
     @property
     def ids(self) -> range:
@@ -420,7 +444,10 @@ class Scenario:
         return any(
             isinstance(each, Flap)
             or (
-                isinstance(each, Crash | StepCrash | WrongList | ListChange | OldList | Restore)
+                isinstance(
+                    each,
+                    Crash | StepCrash | VersionChange | WrongList | ListChange | OldList | Restore,
+                )
                 and each.down_s < RESTART_MIN_S
             )
             for each in self.faults

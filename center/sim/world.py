@@ -1,4 +1,4 @@
-"""The surroundings of simulated processes: time, disks, the network between centers, the trace."""
+"""The surroundings of simulated processes: time, the network between centers, the trace."""
 
 from __future__ import annotations
 
@@ -10,18 +10,17 @@ from random import Random
 from typing import Any
 
 from center.centers_list import CenterLine, CentersList
-from center.core.events import Persist, Persisted, PersistFailed, Planner, Timing
+from center.core.events import Planner, Timing
 from center.core.messages import Body
 from center.core.planning import SlotPlanner, WeightPolicy
-from center.core.record import Record, Voters
+from center.core.record import Voters
 from center.sim.checker import Checkers, MapHistory, Plan, PlanInput, Violation
-from center.sim.scenario import GOOD_LINKS, DiskSpeed, LinkQuality, Scenario
+from center.sim.scenario import GOOD_LINKS, LinkQuality, Scenario
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 
 __all__ = [
     "SECOND_SERVICE",
     "SERVICE",
-    "Disk",
     "Network",
     "Scheduler",
     "Trace",
@@ -128,97 +127,6 @@ class Trace:
         if len(self.lines) >= LINES_MAX:
             del self.lines[: LINES_MAX // 10]
         self.lines.append(f"{now_s:9.4f}  {source:<12} {text}")
-
-
-# Disks --------------------------------------------------------------------------------------------
-
-
-class Disk:
-    """The disk of a center: holds one record, and carries out one write at a time.
-
-    Attributes:
-        record: what is durable; None: nothing.
-        speed: how long a write takes.
-        delay_s: added to each write by a fault.
-        fails: writes fail.
-        lands: failed writes are durable all the same.
-        torn: there is an unreadable record.
-    """
-
-    def __init__(
-        self,
-        scheduler: Scheduler,
-        speed: DiskSpeed,
-        rng: Random,
-        on_written: Callable[[Record], object],
-    ) -> None:
-        """Begin empty; `on_written` is called with each record that a center can find here."""
-        self.record: Record | None = None
-        self.speed = speed
-        self.delay_s = 0.0
-        self.fails = self.lands = False
-        self.torn = False
-        self._scheduler = scheduler
-        self._rng = rng
-        self._on_written = on_written
-        self._writing: Persist | None = None
-        self._failed_but_there = False
-        self._wiped = False
-
-    def write(self, persist: Persist, done: Callable[[Persisted | PersistFailed], object]) -> None:
-        """Start a write; call `done` with the result unless the process ends before."""
-        speed = self.speed
-        span_s = speed.delay_s * (1.0 + self._rng.random()) + self.delay_s
-        if speed.tail and self._rng.random() < speed.tail:
-            span_s += speed.tail_s * self._rng.random()
-        self._writing = persist
-        self._scheduler.after(span_s, self._end, persist, done)
-
-    def _end(self, persist: Persist, done: Callable[[Persisted | PersistFailed], object]) -> None:
-        if self._writing is not persist:
-            return
-        self._writing = None
-        if self.fails:
-            if self.lands:
-                self.record, self._failed_but_there = persist.record, True
-                self.torn = False
-            done(PersistFailed(persist.token, "no space left"))
-            return
-        self._store(persist.record)
-        done(Persisted(persist.token))
-
-    def _store(self, record: Record) -> None:
-        self.record = record
-        self.torn = self._failed_but_there = False
-        self._on_written(record)
-
-    def end_process(self, lands: bool) -> None:
-        """End the process that writes; its present write is durable only if `lands`."""
-        writing, self._writing = self._writing, None
-        if writing is not None and lands and not self.fails:
-            self._store(writing.record)
-        elif self._failed_but_there and self.record is not None:
-            self._store(self.record)  # the next process finds it
-
-    def restore(self, record: Record | None) -> None:
-        """Replace the record by that of an earlier copy. Not while a process writes."""
-        self.record = record
-        self.torn = self._failed_but_there = False
-
-    @property
-    def lost_state(self) -> bool:
-        """Whether the center may have promised or stored something that is not here."""
-        record = self.record
-        if record is None or not record.has_state:
-            return True
-        return record.map is None and (self._wiped or record.lost_state)
-
-    def wipe(self, *, torn: bool = False) -> None:
-        """Remove the record; leave an unreadable one if `torn`."""
-        self.record = None
-        self.torn = torn
-        self._failed_but_there = False
-        self._wiped = True
 
 
 # The network between centers ----------------------------------------------------------------------

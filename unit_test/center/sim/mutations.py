@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from itertools import repeat
 from typing import Any
 
+from center import record_format
 from center.centers_list import CentersList
 from center.core import changes, election, members
 from center.core.assignment import _Stock, _Table
@@ -32,6 +33,7 @@ from center.core.served_map import NewerMaps
 from center.sim import cluster
 from center.sim.cluster import Operator
 from center.sim.play import play_seed
+from center.store import Journal
 from libevrpc.cluster.mapcache import MapAnswer, MapCache
 
 
@@ -220,6 +222,61 @@ def uncommitted_cluster_id_counts(before):
     return property(lambda self: self.durable.cluster_id)
 
 
+# The record's file, and earlier versions ----------------------------------------------------------
+
+
+@planted(0, "I15", "a frame is acknowledged before its sync", Journal, "_append")
+def frame_not_synced(before):
+    return lambda self, frame: self._files.append(frame)
+
+
+@planted(2, "I15", "a torn last frame counts as damage", record_format, "_is_last")
+def torn_frame_is_damage(before):
+    return lambda content, offset: offset == len(content)
+
+
+@planted(0, "I15", "a frame is appended behind a torn one", Journal, "write")
+def append_after_a_failure(before):
+    def write(self, record):
+        self._may_append = True
+        before(self, record)
+
+    return write
+
+
+@planted(158, "I15", "a compaction renames its file before the sync", Journal, "_replace")
+def renamed_before_the_sync(before):
+    def _replace(self, content):
+        self._files.create()
+        self._files.append(content)
+        self._files.rename()
+        self._files.sync()
+        self._files.sync_folder()
+
+    return _replace
+
+
+@planted(0, "I15", "a compaction does not sync the folder", Journal, "_replace")
+def folder_not_synced(before):
+    def _replace(self, content):
+        self._files.create()
+        self._files.append(content)
+        self._files.sync()
+        self._files.rename()
+
+    return _replace
+
+
+@planted(0, "I15", "a start does not sync what it finds", Journal, "_read_durably")
+def found_record_not_synced(before):
+    return lambda self: self._files.read()
+
+
+@planted(5, "I16", "a clean stop leaves format 3", Journal, "finish")
+def no_compaction_at_a_stop(before):
+    return lambda self: None
+
+
 # Epochs, commits and leases -----------------------------------------------------------------------
 
 
@@ -268,7 +325,7 @@ def older_epoch_acknowledged(before):
 
 
 @planted(
-    12, "I2", "followers obey a leader of a smaller epoch than promised", MessageHandler, "_on_ping"
+    25, "I2", "followers obey a leader of a smaller epoch than promised", MessageHandler, "_on_ping"
 )
 def older_epoch_obeyed(before):
     def _on_ping(self, sender, ping, now_s):
@@ -312,7 +369,7 @@ def leader_commits_alone(before):
     return add_copy
 
 
-@planted(2, "I2", "copies of any map count for the newest", Publication, "add_copy")
+@planted(4, "I2", "copies of any map count for the newest", Publication, "add_copy")
 def any_copy_counts(before):
     return lambda self, holder, stamp: before(self, holder, self.stamp)
 

@@ -6,9 +6,11 @@ import re
 from random import Random
 
 import pytest
+from fuzz.records import sample_records
 
 from center.core.events import Persist, Persisted, PersistFailed
 from center.core.record import Record
+from center.sim.disk import Disk
 from center.sim.generator import draw_scenario
 from center.sim.play import play
 from center.sim.scenario import (
@@ -22,8 +24,9 @@ from center.sim.scenario import (
     ServerLeave,
     StepCrash,
     Target,
+    VersionChange,
 )
-from center.sim.world import Disk, Scheduler, Trace
+from center.sim.world import Scheduler, Trace
 
 pytestmark = [pytest.mark.sim, pytest.mark.timeout(240)]
 
@@ -33,11 +36,11 @@ OLD, NEW = Record("c", 1), Record("c", 2)
 class Writer:
     """A process with a disk; keeps the results of its writes, and the records that checkers get."""
 
-    def __init__(self) -> None:
+    def __init__(self, seed: int = 0) -> None:
         self.scheduler = Scheduler()
         self.results: list[Persisted | PersistFailed] = []
         self.checked: list[Record] = []
-        self.disk = Disk(self.scheduler, DiskSpeed(), Random(1), self.checked.append)
+        self.disk = Disk(self.scheduler, DiskSpeed(), Random(1), self.checked.append, Random(seed))
 
     def write(self, record: Record) -> type[Persisted | PersistFailed]:
         self.disk.write(Persist(len(self.results), record), self.results.append)
@@ -63,7 +66,7 @@ def test_a_failed_write_may_be_durable_all_the_same(writer: Writer) -> None:
     writer.disk.fails = writer.disk.lands = True
     assert writer.write(NEW) is PersistFailed
     assert writer.checked == [OLD], "the process does not know yet"
-    writer.disk.end_process(lands=False)
+    writer.disk.end_process(lands=True)
     assert (writer.disk.record, writer.checked) == (NEW, [OLD, NEW])
 
 
@@ -79,8 +82,36 @@ def test_the_next_write_replaces_a_failed_one(writer: Writer) -> None:
 def test_a_torn_record_counts_as_none_until_the_next_write(writer: Writer) -> None:
     writer.disk.wipe(torn=True)
     assert (writer.disk.record, writer.disk.torn, writer.disk.lost_state) == (None, True, True)
+    assert writer.disk.start_process().damaged
     writer.write(NEW)
     assert (writer.disk.record, writer.disk.torn) == (NEW, False)
+
+
+@pytest.mark.parametrize("stopping", [False, True])
+@pytest.mark.parametrize("written", range(1, 8))
+def test_a_power_loss_leaves_the_acknowledged_or_the_pending_record(
+    written: int, stopping: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("center.sim.disk.REPLAYED_MAX", 1)
+    *acknowledged, pending = sample_records()[: written + 1]
+    found = set()
+    for seed in range(40):
+        writer = Writer(seed)
+        for record in acknowledged:
+            writer.write(record)
+        writer.disk.write(Persist(written, pending), writer.results.append)
+        writer.disk.end_process(lands=False, stopping=stopping)
+        found.add(writer.disk.start_process().record)
+    assert found == {acknowledged[-1], pending}
+
+
+@pytest.mark.parametrize("crashed", [False, True])
+def test_a_rollback_needs_a_clean_stop(crashed: bool) -> None:
+    crashes = (Crash(1.0, Target(2), 0.5),) if crashed else ()
+    faults = (*crashes, VersionChange(1.1, Target(2), 0.4))
+    trace = Trace()
+    assert play(Scenario(1, servers=1, faults=faults, old=(1,)), trace).violation is None
+    assert any("refuses format 3" in line for line in trace.lines) == crashed
 
 
 def test_a_center_with_a_torn_record_follows_again() -> None:
