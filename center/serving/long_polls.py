@@ -43,14 +43,22 @@ _IDLE_MAX_S = 3600.0
 
 
 def pull_response(
-    snapshot: ServedSnapshot, service: str, with_map: bool
+    snapshot: ServedSnapshot, service: str, with_map: bool, held: int = 0
 ) -> center_pb2.PullResponse:
     """Return the answer for a client of `service`, with or without its part of the map.
 
     `not_ready` sends the client to another center: this one has no leader and nothing newer.
+    A client that holds the revision `held` gets a patch, where there is one.
     """
     response = center_pb2.PullResponse(centers=snapshot.centers, stale=not snapshot.has_leader)
-    if with_map:
+    if with_map and service and snapshot.map is not None:
+        revision = snapshot.revision(service)
+        response.revision = revision.number
+        if patch := revision.patch(snapshot.map, held):
+            response.patch = patch
+        else:
+            response.map = revision.encode(snapshot.map)
+    elif with_map:
         response.map = snapshot.part(service)
     else:
         response.not_ready = not snapshot.has_leader or snapshot.map is None
@@ -59,7 +67,7 @@ def pull_response(
     return response
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(slots=True, eq=False)  # a frozen one takes five times as long to make
 class LongPoll:
     """A client that holds the map of `stamp`, and waits for a change until `until_s`."""
 
@@ -68,6 +76,7 @@ class LongPoll:
     stamp: Stamp
     until_s: float
     peer: str = ""
+    revision: int = 0
 
 
 _Polls = dict[LongPoll, None]
@@ -264,14 +273,16 @@ class WaitingClients:
         return taken
 
     def _answer(self, polls: list[LongPoll]) -> None:
-        snapshot = self._snapshot()
-        responses: dict[tuple[str, bool], center_pb2.PullResponse] = {}
+        snapshot, spread_ms = self._snapshot(), self.spread_ms(len(polls))
+        alike: dict[tuple[str, bool, int], list[LongPoll]] = {}
         for poll in polls:
-            kind = poll.service, snapshot.has_changed(poll.service, poll.stamp)
-            if kind not in responses:
-                responses[kind] = pull_response(snapshot, *kind)
-                responses[kind].spread_ms = self.spread_ms(len(polls))
-            poll.deferred.reply(responses[kind])
+            kind = poll.service, snapshot.has_changed(poll.service, poll.stamp), poll.revision
+            alike.setdefault(kind, []).append(poll)
+        for kind, group in alike.items():
+            response = pull_response(snapshot, *kind)
+            response.spread_ms = spread_ms
+            for poll in group:
+                poll.deferred.reply(response)
 
 
 def _step_of(poll: LongPoll) -> int:

@@ -14,13 +14,12 @@ from center.core.changes import Changes
 from center.core.map_state import MapState
 from center.core.messages import State
 from center.core.record import NO_STAMP, MapRecord, Stamp, exceeds
+from center.serving.parts import Parts, Revision
 
 __all__ = ["ServedSnapshot", "places_of"]
 
 SERVICES_LISTED_MAX = 64
 """Most names in the answer to a client whose service no server offers."""
-PARTS_MAX = 4096
-"""Most encoded parts kept per snapshot; those of further services are encoded for each request."""
 PLACES = 3
 """How many centers serve a server or a client."""
 PLACES_KEPT_MAX = 4096
@@ -74,6 +73,7 @@ class ServedSnapshot:
         map: the committed map; None before the first.
         record: the same, as stored.
         changes: of the services, up to that map.
+        parts: shared with the snapshots before and after it.
     """
 
     addresses: dict[int, str]
@@ -82,14 +82,20 @@ class ServedSnapshot:
     map: MapState | None = None
     record: MapRecord | None = None
     changes: Changes = field(default_factory=Changes)
-    _parts: dict[str, bytes] = field(default_factory=dict)
+    parts: Parts = field(default_factory=Parts)
     _listed: list[str] = field(default_factory=list)
 
     def with_map(self, record: MapRecord) -> ServedSnapshot:
         """Return the snapshot that serves the next committed map, which is decoded if need be."""
         served = record.state(self.map)
         changes = self.changes.after(served)
-        return ServedSnapshot(self.addresses, self.state, self.leader, served, record, changes)
+        parts = self.parts
+        if served.cluster_id != self.cluster_id or served.version <= self.stamp[1]:
+            parts = Parts(parts.whole_servers_max)
+        parts.forget_gone(served, changes.services_since(self.stamp))
+        return ServedSnapshot(
+            self.addresses, self.state, self.leader, served, record, changes, parts
+        )
 
     @property
     def has_leader(self) -> bool:
@@ -164,11 +170,9 @@ class ServedSnapshot:
             return b""
         if not service:
             return self.record.payload
-        part = self._parts.get(service)
-        if part is None:
-            cut = self.map.part(service)
-            part = cut.encode()
-            # Requests may have any name: only those of existing services are kept.
-            if cut.tables and len(self._parts) < PARTS_MAX:
-                self._parts[service] = part
-        return part
+        return self.revision(service).encode(self.map)
+
+    def revision(self, service: str) -> Revision:
+        """Return the content of a service's part. The snapshot must have a map."""
+        assert self.map is not None
+        return self.parts.revision(self.map, service, self.changes.same_since(service))

@@ -172,14 +172,18 @@ class CenterService:
         self._check_for_newer_map(snapshot, request.cluster_id, held, controller)
         can_wait = request.wait_ms and snapshot.map is not None
         if not can_wait or snapshot.has_changed(request.service, held):
-            response = pull_response(snapshot, request.service, snapshot.newer_than(held))
+            response = pull_response(
+                snapshot, request.service, snapshot.newer_than(held), request.revision
+            )
             response.spread_ms = self._polls.spread_ms()
             if snapshot.has_leader and request.client_id and not request.wait_ms:
                 # Not with a new map: all clients get it at once, and would all change their center.
                 response.places.extend(snapshot.places(request.client_id))
             return response
         until_s = self._clock() + min(WAIT_MAX_S, request.wait_ms / 1000.0)
-        poll = LongPoll(controller.defer(), request.service, held, until_s, controller.peer)
+        poll = LongPoll(
+            controller.defer(), request.service, held, until_s, controller.peer, request.revision
+        )
         controller.on_cancel(lambda: self._polls.remove(poll))
         self._polls.add(poll)
         return None

@@ -195,6 +195,20 @@ def slots_of_client(client_id: str, count: int, slots: int) -> tuple[int, ...]:
     return tuple(chosen)
 
 
+def are_owners_below(owners: bytes, members: int) -> bool:
+    """Return whether all owners, of two bytes each and little-endian, are below `members`.
+
+    It works on whole columns of bytes, which is far quicker than looking at each owner.
+    """
+    high, low = divmod(members, 256)
+    highs = owners[1::2]
+    if highs.translate(None, bytes(range(high + 1))):
+        return False
+    has_that_high = highs.translate(bytes(high).ljust(256, b"\1"))
+    reaches_low = owners[0::2].translate(bytes(low).ljust(256, b"\1"))
+    return not int.from_bytes(has_that_high, "big") & int.from_bytes(reaches_low, "big")
+
+
 class Member(Protocol):
     """A member of a slot table, such as an `Endpoint`."""
 
@@ -238,7 +252,7 @@ class SlotTable(Generic[_Member]):
         self._owners = array("H", owners)
         if sys.byteorder == "big":  # pragma: no cover
             self._owners.byteswap()
-        if max(self._owners) >= len(self.members):
+        if not are_owners_below(owners, len(self.members)):
             raise ValueError(f"owner {max(self._owners)} of {len(self.members)} members")
         self._mask = slots - 1
 

@@ -13,7 +13,8 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
-from operator import attrgetter
+from itertools import compress
+from operator import attrgetter, is_not
 from typing import Any
 
 import msgpack
@@ -25,7 +26,13 @@ from libevrpc.balancing.endpoints import (
     is_canonical_ipv4,
     parse_endpoint,
 )
-from libevrpc.balancing.slots import MEMBERS_MAX, SLOTS_MAX, SlotTable, slots_of_client
+from libevrpc.balancing.slots import (
+    MEMBERS_MAX,
+    SLOTS_MAX,
+    SlotTable,
+    are_owners_below,
+    slots_of_client,
+)
 from libevrpc.balancing.tags import LIMIT
 from libevrpc.errors import ConfigError, ProtocolError, UsageError
 
@@ -44,6 +51,8 @@ AGE_S_MAX = 6553.5
 STAMP_MAX = (1 << 63) - 1
 """Largest epoch or version."""
 _NARROW_MAX = 256
+_ARRAY_OF_15 = b"\x9f"
+"""The first byte of a map. In msgpack, an array of up to 15 elements has a header of one byte."""
 _FIELDS = attrgetter("address", "services", "weight", "state", "age_s", "load", "tags")
 _LIMIT_DIGITS = re.compile("[0-9]{1,7}")
 
@@ -151,9 +160,19 @@ class ClusterMap:
         Raises:
             UsageError: more than SERVERS_MAX servers or MAP_BYTES_MAX bytes.
         """
+        return self.encode_around(self.encode_body())
+
+    def encode_body(self) -> bytes:
+        """Return the bytes of the servers and tables alone. Raises as `encode` does."""
         if len(self.servers) > SERVERS_MAX:
             raise UsageError(f"map of {len(self.servers)} servers, at most {SERVERS_MAX} fit")
-        encoded: bytes = msgpack.packb(self._columns())
+        body: bytes = msgpack.packb(self._columns())[1:]
+        return body
+
+    def encode_around(self, body: bytes) -> bytes:
+        """Encode this map with the servers and tables of `body`. Raises as `encode` does."""
+        head = msgpack.packb([FORMAT, self.cluster_id, self.epoch, self.version])[1:]
+        encoded = b"".join((_ARRAY_OF_15, head, body, msgpack.packb(self.centers)))
         if len(encoded) > MAP_BYTES_MAX:
             raise UsageError(f"map of {len(encoded)} bytes, at most {MAP_BYTES_MAX} are allowed")
         return encoded
@@ -163,10 +182,6 @@ class ClusterMap:
         service_sets, service_column = _column_of([entry.services for entry in servers])
         tag_sets, tag_column = _column_of([entry.tags for entry in servers])
         return [
-            FORMAT,
-            self.cluster_id,
-            self.epoch,
-            self.version,
             "\n".join([entry.address for entry in servers]),
             _u16([int(entry.weight * 1000 + 0.5) for entry in servers]),
             bytes([entry.state for entry in servers]),
@@ -177,7 +192,6 @@ class ClusterMap:
             tag_sets,
             tag_column,
             [_pack_table(table, len(servers)) for table in self.tables],
-            list(self.centers),
         ]
 
     @classmethod
@@ -195,6 +209,17 @@ class ClusterMap:
             raise
         except (ValueError, TypeError, IndexError, struct.error, ConfigError) as exc:
             raise ProtocolError(f"no cluster map: {type(exc).__name__}: {exc}") from exc
+
+    @classmethod
+    def decode_head(cls, encoded: bytes) -> ClusterMap:
+        """Read only the cluster and the stamp. Raises as `decode` does."""
+        try:
+            map_format, cluster_id, epoch, version, *_ = msgpack.unpackb(encoded)
+        except (ValueError, TypeError) as exc:
+            raise ProtocolError(f"no cluster map: {type(exc).__name__}: {exc}") from exc
+        if map_format != FORMAT or not isinstance(cluster_id, str):
+            raise ProtocolError(f"no cluster map of format {FORMAT}")
+        return cls(cluster_id, _number(epoch), _number(version))
 
     def table_of(self, service: str) -> ServiceTable | None:
         """Return the table of `service`; None: no server offers it."""
@@ -214,7 +239,13 @@ class ClusterMap:
             tables=(ServiceTable((service,), tuple(range(len(table.members))), table.owners),),
         )
 
-    def endpoints_of(self, service: str, client_id: str = "", vnodes: int = 0) -> EndpointSet:
+    def endpoints_of(
+        self,
+        service: str,
+        client_id: str = "",
+        vnodes: int = 0,
+        known: KnownEndpoints | None = None,
+    ) -> EndpointSet:
         """Return the endpoints that a client of `service` balances over.
 
         Suspect and draining servers get weight 0: balancers call them only if no other is left.
@@ -223,17 +254,41 @@ class ClusterMap:
             service: full name; a service without servers gives an empty set.
             client_id: the client whose virtual nodes are added.
             vnodes: how many; sorted by the present load of their owners.
+            known: what the call for an earlier map has left there; it saves most of the time.
         """
         table = self.table_of(service)
         if table is None or not table.members:
             return EndpointSet((), None, self.stamp)
         entries = [self.servers[member] for member in table.members]
-        endpoints = tuple(_endpoint_of(entry) for entry in entries)
-        load_of = {entry.address: entry.load for entry in entries}
+        endpoints = (known or KnownEndpoints()).update(entries)
         slots = SlotTable(endpoints, table.owners)
         own = slots_of_client(client_id, vnodes, len(slots))
-        ranked = sorted(own, key=lambda slot: load_of[slots.owner(slot).address])
+        ranked = sorted(own, key=lambda slot: slots.owner(slot).load)
         return EndpointSet(endpoints, slots, self.stamp, tuple(ranked))
+
+
+class KnownEndpoints:
+    """Keeps the endpoints of a client's last map, to reuse them for the next one. One thread."""
+
+    def __init__(self) -> None:
+        self._entries: Sequence[ServerEntry] = ()
+        self._endpoints: tuple[Endpoint, ...] = ()
+
+    def update(self, entries: Sequence[ServerEntry]) -> tuple[Endpoint, ...]:
+        """Return an endpoint for each entry; the last one again where the entry is the same."""
+        old, known = self._entries, self._endpoints
+        unseated = {id(old[seat]): known[seat] for seat in changed_seats(entries, old)}
+        endpoints = list(known[: len(entries)])
+        for seat in changed_seats(old, entries):
+            entry = entries[seat]
+            endpoints[seat : seat + 1] = [unseated.get(id(entry)) or _endpoint_of(entry)]
+        self._entries, self._endpoints = entries, tuple(endpoints)
+        return self._endpoints
+
+
+def changed_seats(old: Sequence[object], new: Sequence[object]) -> list[int]:
+    """Return the positions of `new` that hold another object than in `old`, or that `old` lacks."""
+    return [*compress(range(len(new)), map(is_not, old, new)), *range(len(old), len(new))]
 
 
 def tags_with_limit(tags: tuple[str, ...], limit: int) -> tuple[str, ...]:
@@ -257,6 +312,9 @@ def tags_and_limit(tags: tuple[str, ...]) -> tuple[tuple[str, ...], int]:
 def _endpoint_of(entry: ServerEntry) -> Endpoint:
     tags, limit = tags_and_limit(entry.tags)
     weight = entry.weight if entry.state is ServerState.UP else 0.0
+    if is_canonical_ipv4(entry.address):  # a third of the time that the lines below take
+        host, _, port = entry.address.partition(":")
+        return Endpoint(host, int(port), weight=weight, tags=tags, limit=limit, load=entry.load)
     endpoint = parse_endpoint(entry.address)
     return replace(endpoint, weight=weight, tags=tags, limit=limit, load=entry.load)
 
@@ -345,7 +403,7 @@ def unpack_owners(column: Any, members: int) -> bytes:
     if members <= _NARROW_MAX:  # a hundred times as fast as looking at each owner
         unknown = bool(column.translate(None, bytes(range(members))))
     else:
-        unknown = max(_from_u16(owners, slots)) >= members
+        unknown = not are_owners_below(owners, members)
     if unknown:
         raise ProtocolError("no cluster map: the owner of a slot is unknown")
     return owners

@@ -25,8 +25,8 @@ delays nothing.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from typing import assert_never
 
 import msgpack
@@ -42,6 +42,7 @@ from libevrpc.cluster.centers import (
     shuffled,
 )
 from libevrpc.cluster.clustermap import ClusterMap
+from libevrpc.cluster.part_patch import apply_patch
 from libevrpc.errors import ProtocolError
 from libevrpc.gen import center_pb2
 
@@ -105,6 +106,7 @@ class MapAnswer:
         places: the centers that serve this client, owner first; empty: not given.
         retry_after_s: not 0: the center has no place for a long-poll, and asks for this pause.
         spread_s: when this center fails, its clients move to others over this time.
+        revision: the center's number for the content of the map; 0: it offers no patches.
     """
 
     map: ClusterMap | None
@@ -113,22 +115,27 @@ class MapAnswer:
     places: tuple[str, ...] = ()
     retry_after_s: float = 0.0
     spread_s: float = 0.0
+    revision: int = 0
 
 
 Answer = MapAnswer | NotReady | Failed
 
 
-def pull_answer(response: center_pb2.PullResponse) -> Answer:
-    """Return a center's response to a pull as `MapCache.answered` takes it."""
+def pull_answer(response: center_pb2.PullResponse, held: ClusterMap | None = None) -> Answer:
+    """Return a center's response to a pull as `MapCache.answered` takes it; see `Pull.held`."""
     centers = tuple(response.centers)
     if response.not_ready:
         return NotReady(centers) if response.stale else NotReady(centers, "it has no map yet")
     try:
-        found = ClusterMap.decode(response.map) if response.map else None
+        found = ClusterMap.decode(response.map, held) if response.map else None
+        if response.patch:
+            found = apply_patch(held, response.patch)
     except ProtocolError as exc:
         return Failed(str(exc))
     pauses_s = response.retry_after_ms / 1000.0, response.spread_ms / 1000.0
-    return MapAnswer(found, centers, response.stale, tuple(response.places), *pauses_s)
+    return MapAnswer(
+        found, centers, response.stale, tuple(response.places), *pauses_s, response.revision
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +145,8 @@ class Pull:
     `stamp` is the client's map of cluster `cluster_id` (empty: it has none). A center of that
     cluster answers with a newer map, or with none after `wait_s` (0: at once); a center of another
     cluster answers with its own map.
+
+    `held` is that map itself, to which a patch applies, and `revision` came with it.
     """
 
     number: int
@@ -145,6 +154,20 @@ class Pull:
     cluster_id: str
     stamp: tuple[int, int]
     wait_s: float
+    revision: int = 0
+    held: ClusterMap | None = field(default=None, compare=False, repr=False)
+
+    def request(self, client_id: str, service: str) -> center_pb2.PullRequest:
+        """Return the message to send."""
+        return center_pb2.PullRequest(
+            client_id=client_id,
+            service=service,
+            cluster_id=self.cluster_id,
+            epoch=self.stamp[0],
+            version=self.stamp[1],
+            wait_ms=int(self.wait_s * 1000.0),
+            revision=self.revision,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,18 +194,22 @@ def may_replace(stored: bytes, record: bytes) -> bool:
     or the next process would start with a map that goes back.
     """
     old, new = _newest_of(stored), _newest_of(record)
-    if old is None or new is None:
-        return old is None
-    return old.cluster_id != new.cluster_id or old.stamp <= new.stamp
+    if old is None:
+        return True
+    if new is not None and (old.cluster_id != new.cluster_id or old.stamp <= new.stamp):
+        return True
+    return _newest_of(stored, ClusterMap.decode) is None  # a damaged map must not stay for ever
 
 
-def _newest_of(record: bytes) -> ClusterMap | None:
+def _newest_of(
+    record: bytes, decode: Callable[[bytes], ClusterMap] = ClusterMap.decode_head
+) -> ClusterMap | None:
     """Return the newest map of a PersistRecord; None if it has none or cannot be read."""
     try:
         record_format, newest, _, _ = msgpack.unpackb(record)
         if record_format != RECORD_FORMAT or newest is None:
             return None
-        return ClusterMap.decode(newest)
+        return decode(newest)
     except (ValueError, TypeError, ProtocolError):
         return None
 
@@ -242,6 +269,7 @@ class MapCache:
         self._notes: list[CacheAction] = []
         named = self._restore(record)
         self.centers = CenterList(shuffled(centers, rng), shuffled(named, rng))
+        self._revision = 0  # of `map`
         self._numbers = 0
         self._pull: _Request | None = None
         self._pull_due_s = NEVER_S
@@ -328,7 +356,9 @@ class MapCache:
         cluster_id, stamp = "", (0, 0)
         if self.map is not None:
             cluster_id, stamp = self.map.cluster_id, self.map.stamp
-        actions.append(Pull(self._numbers, center, cluster_id, stamp, wait_s))
+        actions.append(
+            Pull(self._numbers, center, cluster_id, stamp, wait_s, self._revision, self.map)
+        )
         deadline_s = now_s + wait_s + self._policy.pull_timeout_s
         return _Request(self._numbers, center, now_s, deadline_s, stamp)
 
@@ -426,7 +456,7 @@ class MapCache:
                 newer = found is not None and (self.map is None or found.stamp > self.map.stamp)
                 changed, self._spread_s = self._name_centers(centers, places), spread_s
                 if found is not None and newer:
-                    self._adopt(found, actions)
+                    self._adopt(found, actions, answer.revision)
                 elif changed:
                     actions.append(self._record())
                 if not stale:
@@ -437,6 +467,7 @@ class MapCache:
                     actions.append(self._record())
                 return None
             case Failed():
+                self._revision = 0  # if a patch did not fit, the whole part is needed
                 return None
             case _:
                 assert_never(answer)
@@ -505,8 +536,8 @@ class MapCache:
         self.centers.set_named((*places, *known, *shuffled(centers, self._rng)))
         return before != set(self.centers.named)
 
-    def _adopt(self, found: ClusterMap, actions: list[CacheAction]) -> None:
-        self.map = found
+    def _adopt(self, found: ClusterMap, actions: list[CacheAction], revision: int = 0) -> None:
+        self.map, self._revision = found, revision
         if found.servers:
             self.usable = found
             actions += [self._record(), MapAdopted(found)]

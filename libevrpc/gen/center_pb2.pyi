@@ -123,23 +123,25 @@ class GoodbyeResponse(_message.Message):
     def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PullRequest(_message.Message):
-    __slots__ = ("client_id", "service", "cluster_id", "epoch", "version", "wait_ms")
+    __slots__ = ("client_id", "service", "cluster_id", "epoch", "version", "wait_ms", "revision")
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     SERVICE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
     client_id: str
     service: str
     cluster_id: str
     epoch: int
     version: int
     wait_ms: int
-    def __init__(self, client_id: _Optional[str] = ..., service: _Optional[str] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., wait_ms: _Optional[int] = ...) -> None: ...
+    revision: int
+    def __init__(self, client_id: _Optional[str] = ..., service: _Optional[str] = ..., cluster_id: _Optional[str] = ..., epoch: _Optional[int] = ..., version: _Optional[int] = ..., wait_ms: _Optional[int] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class PullResponse(_message.Message):
-    __slots__ = ("not_ready", "centers", "map", "stale", "services", "places", "retry_after_ms", "spread_ms")
+    __slots__ = ("not_ready", "centers", "map", "stale", "services", "places", "retry_after_ms", "spread_ms", "revision", "patch")
     NOT_READY_FIELD_NUMBER: _ClassVar[int]
     CENTERS_FIELD_NUMBER: _ClassVar[int]
     MAP_FIELD_NUMBER: _ClassVar[int]
@@ -148,6 +150,8 @@ class PullResponse(_message.Message):
     PLACES_FIELD_NUMBER: _ClassVar[int]
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     SPREAD_MS_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    PATCH_FIELD_NUMBER: _ClassVar[int]
     not_ready: bool
     centers: _containers.RepeatedScalarFieldContainer[str]
     map: bytes
@@ -156,7 +160,9 @@ class PullResponse(_message.Message):
     places: _containers.RepeatedScalarFieldContainer[str]
     retry_after_ms: int
     spread_ms: int
-    def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., map: _Optional[bytes] = ..., stale: _Optional[bool] = ..., services: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ..., retry_after_ms: _Optional[int] = ..., spread_ms: _Optional[int] = ...) -> None: ...
+    revision: int
+    patch: bytes
+    def __init__(self, not_ready: _Optional[bool] = ..., centers: _Optional[_Iterable[str]] = ..., map: _Optional[bytes] = ..., stale: _Optional[bool] = ..., services: _Optional[_Iterable[str]] = ..., places: _Optional[_Iterable[str]] = ..., retry_after_ms: _Optional[int] = ..., spread_ms: _Optional[int] = ..., revision: _Optional[int] = ..., patch: _Optional[bytes] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
     __slots__ = ()

@@ -24,7 +24,13 @@ from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.tags import NOT_READY
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.centers import CenterList, Failed, Note, PersistRecord
-from libevrpc.cluster.clustermap import NAMES_BYTES_MAX, ClusterMap, ServerState, tags_with_limit
+from libevrpc.cluster.clustermap import (
+    NAMES_BYTES_MAX,
+    ClusterMap,
+    KnownEndpoints,
+    ServerState,
+    tags_with_limit,
+)
 from libevrpc.cluster.mapcache import (
     Answer,
     CacheAction,
@@ -432,6 +438,7 @@ class CenterResolver(_CenterThread):
             self._file.read(),
         )
         self._on_update: Callable[[EndpointSet], object] | None = None
+        self._known = KnownEndpoints()
         self._others: tuple[str, ...] = ()
         self._passed_on: tuple[ClusterMap | None, bool] = (None, False)
         """The map that the client has, and whether it was confirmed then."""
@@ -500,7 +507,7 @@ class CenterResolver(_CenterThread):
             return
         self._passed_on = usable, confirmed
         log.debug("map epoch=%d version=%d servers=%d", *usable.stamp, len(usable.servers))
-        endpoints = usable.endpoints_of(self._service, self._client_id, CLIENT_VNODES)
+        endpoints = usable.endpoints_of(self._service, self._client_id, CLIENT_VNODES, self._known)
         self._on_update(replace(endpoints, remembered=not confirmed))
 
     def _dial(self, servers: Sequence[str]) -> None:
@@ -513,17 +520,10 @@ class CenterResolver(_CenterThread):
 
     def _pull(self, pull: Pull) -> None:
         assert self._link is not None
-        request = center_pb2.PullRequest(
-            client_id=self._client_id,
-            service=self._service,
-            cluster_id=pull.cluster_id,
-            epoch=pull.stamp[0],
-            version=pull.stamp[1],
-            wait_ms=int(pull.wait_s * 1000.0),
-        )
+        request = pull.request(self._client_id, self._service)
 
         def take(response: center_pb2.PullResponse | None, error: str) -> None:
-            answer = _pull_answer(response, error)
+            answer = _pull_answer(pull, response, error)
             if isinstance(answer, MapAnswer) and response is not None:
                 self._others = tuple(response.services)
             self._do(self._cache.answered(pull.number, answer, monotonic_s()))
@@ -533,11 +533,11 @@ class CenterResolver(_CenterThread):
         self._link.ask(pull.center, "Pull", request, center_pb2.PullResponse, timeout_s, take)
 
 
-def _pull_answer(response: center_pb2.PullResponse | None, error: str) -> Answer:
+def _pull_answer(pull: Pull, response: center_pb2.PullResponse | None, error: str) -> Answer:
     """Return the result of a pull as the map cache takes it."""
     if response is None:
         return Failed(error, isinstance(error, AuthErrorText))
-    return pull_answer(response)
+    return pull_answer(response, pull.held)
 
 
 def _withheld(services: Sequence[str], room: int) -> tuple[str, ...]:

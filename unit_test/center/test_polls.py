@@ -218,24 +218,6 @@ def test_only_immediate_responses_with_a_leader_name_the_clients_centers() -> No
     assert places(wait_ms=1000) == [], "news reach all at once, and so would they a center"
 
 
-def test_a_part_is_encoded_once_per_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
-    snapshot = snapshot_of(1)
-    assert snapshot.part("x.Y") is snapshot.part("x.Y")
-    assert ClusterMap.decode(snapshot.part("no.Such")).servers == ()
-    monkeypatch.setattr("center.serving.served_snapshot.PARTS_MAX", 0)
-    full = replace(snapshot, _parts={})
-    assert full.part("x.Y") == snapshot.part("x.Y")
-    assert full.part("x.Y") is not full.part("x.Y")
-
-
-def test_parts_of_unknown_services_are_not_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client may ask for any name, of any length."""
-    monkeypatch.setattr("center.serving.served_snapshot.PARTS_MAX", 1)
-    snapshot = snapshot_of(1)
-    snapshot.part("no.Such")
-    assert snapshot.part("x.Y") is snapshot.part("x.Y")
-
-
 def test_a_response_for_an_unknown_service_lists_the_known_ones() -> None:
     snapshot = snapshot_of(2)
     for with_map in (True, False):
