@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import logging
 import os
 import resource
@@ -105,11 +106,19 @@ def run(given: argparse.Namespace) -> int:
         ConfigError: an argument, a file or an address is wrong.
     """
     parent = os.getppid()
+    # Made at its first use, so that a refused start leaves the signal handlers as they are.
+    wakeup = functools.cache(lambda: Wakeup(handle_interrupt=not given.parent_fd))
+
+    def pause(span_s: float) -> None:
+        if wakeup().wait(given.parent_fd, round(span_s * 1000)):
+            sys.exit(0)
+
     config = load_center(
         given.id,
         given.centers_list,
         config=given.config,
         new_cluster=given.new_cluster,
+        pause=pause,
         settings={
             "data_dir": given.data_dir,
             "log_level": given.log_level,
@@ -122,12 +131,11 @@ def run(given: argparse.Namespace) -> int:
     logging.basicConfig(level=config.settings.log_level.upper(), handlers=[LogQueue()])
     for warning in config.warnings:
         log.warning("%s", warning)
-    wakeup = Wakeup(handle_interrupt=not given.parent_fd)
-    runner = config.runner(wakeup.wake)
+    runner = config.runner(wakeup().wake, pause)
     runner.start()
     print(f"center {config.id} listening on {runner.address}", flush=True)
     collections = RareCollections(runner.connections)
-    while not wakeup.wait(given.parent_fd, MEMORY_CHECK_MS):
+    while not wakeup().wait(given.parent_fd, MEMORY_CHECK_MS):
         # Without `os.pidfd_open`, the parent's forks keep all its descriptors from being closed.
         if given.parent_fd and os.getppid() != parent:
             break

@@ -11,16 +11,37 @@ import errno
 import ipaddress
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from libevrpc.clock import monotonic_s
+from libevrpc.observe.failures import get_logger
 
-__all__ = ["ADDRESSES_MAX", "OWN_NAME_S", "Lookup", "Names", "is_numeric", "own_addresses"]
+__all__ = [
+    "ADDRESSES_MAX",
+    "OWN_NAME_S",
+    "Lookup",
+    "Names",
+    "Pause",
+    "await_own_name",
+    "is_numeric",
+    "own_addresses",
+]
+
+log = get_logger(__name__)
 
 ADDRESSES_MAX = 16
 """Most addresses used of one name."""
 OWN_NAME_S = 10.0
 """How long a center waits for the addresses of names when it starts, above all for its own."""
+APPEAR_S = 60.0
+"""How long it waits for its own name to appear in DNS. The name of a new pod may be missing, or
+have the address of the pod before it, for as long as a resolver caches its answers."""
+ASK_AGAIN_S = 0.5
+POLL_S = 0.05
+_INVALID_NAME = "not a valid host name"
+
+Pause = Callable[[float], object]
+"""Waits for so many seconds; it raises an exception to end the start of the center."""
 
 
 def is_numeric(host: str) -> bool:
@@ -40,7 +61,7 @@ def own_addresses(host: str) -> tuple[str, ...]:
     Raises:
         OSError: the name has no address, or none in time.
     """
-    if is_numeric(host) or host == "*" or host in (name for _, name in socket.if_nameindex()):
+    if _needs_no_lookup(host):
         return (host,)
     lookup = Lookup(host)
     lookup.start()
@@ -49,6 +70,59 @@ def own_addresses(host: str) -> tuple[str, ...]:
         reason = lookup.error or f"no answer within {OWN_NAME_S:g} s"
         raise OSError(errno.EADDRNOTAVAIL, f"cannot resolve {host}: {reason}")
     return found
+
+
+def _needs_no_lookup(host: str) -> bool:
+    return is_numeric(host) or host == "*" or host in (name for _, name in socket.if_nameindex())
+
+
+def await_own_name(hosts: Sequence[str], pause: Pause | None = None) -> None:
+    """Wait until one of the names among `hosts` has an address of this machine, or for APPEAR_S.
+
+    The caller then fails as it would have without waiting.
+    """
+    pause = pause or threading.Event().wait
+    names = [host for host in hosts if not _needs_no_lookup(host)]
+    until_s = monotonic_s() + APPEAR_S
+    logged = False
+    while monotonic_s() < until_s:
+        lookups = [each for each in _look_up(names, pause) if each.error != _INVALID_NAME]
+        if not lookups or any(_can_bind(address) for each in lookups for address in each.addresses):
+            return
+        pause(ASK_AGAIN_S)
+        if not logged:
+            logged = True
+            log.warning(
+                "waiting up to %g s for this center's name to appear in DNS: %s",
+                APPEAR_S,
+                "; ".join(map(_why_not_own, lookups)),
+            )
+
+
+def _look_up(names: Sequence[str], pause: Pause) -> list[Lookup]:
+    """Resolve all names at the same time, for up to OWN_NAME_S."""
+    lookups = [Lookup(name) for name in names]
+    for lookup in lookups:
+        lookup.start()
+    for lookup in lookups:
+        while not lookup.done.wait(POLL_S) and monotonic_s() < lookup.began_s + OWN_NAME_S:
+            pause(0.0)
+    return lookups
+
+
+def _can_bind(address: str) -> bool:
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET) as sock:
+            sock.bind((address, 0))
+    except OSError:
+        return False
+    return True
+
+
+def _why_not_own(lookup: Lookup) -> str:
+    if lookup.addresses:
+        return f"{lookup.host} is {' and '.join(lookup.addresses)}, not this machine"
+    return f"cannot resolve {lookup.host}: {lookup.error or 'no answer'}"
 
 
 class Lookup:
@@ -98,7 +172,7 @@ class Lookup:
         except OSError as exc:
             self.error = exc.strerror or str(exc)
         except UnicodeError:  # by the IDNA codec, if a part of the name is empty or too long
-            self.error = "not a valid host name"
+            self.error = _INVALID_NAME
         else:
             self.addresses = tuple(dict.fromkeys(str(each[4][0]) for each in found))[:ADDRESSES_MAX]
         self.done.set()

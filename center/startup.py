@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from center.centers_list import CentersList, default_path, is_loopback, read_centers_list
-from center.lookup import OWN_NAME_S, Lookup, is_numeric
+from center.lookup import OWN_NAME_S, Lookup, Pause, await_own_name, is_numeric
 from center.runner import Runner
 from center.serving.access import asks_for_certificates, check_rules
 from libevrpc.config.loading import load_settings
@@ -41,12 +41,17 @@ class CenterConfig:
         """What works but may surprise, for the log."""
         return (*self.centers.warnings(), *xds_warnings(self.settings), *check_rules(self.settings))
 
-    def runner(self, on_end: Callable[[], object] | None = None) -> Runner:
-        """Create the center; see `Runner`.
+    def runner(
+        self, on_end: Callable[[], object] | None = None, pause: Pause | None = None
+    ) -> Runner:
+        """Create the center, once its name is in DNS; see `Runner`.
 
         Raises:
             ConfigError: its folder is in use, belongs to another center or cannot be written.
         """
+        listed = self.centers.center(self.id).host
+        for host in {self.settings.peer_bind or listed, self.settings.client_bind or listed}:
+            await_own_name([host], pause)
         with self.settings.located():
             return Runner(
                 self.id,
@@ -65,6 +70,7 @@ def load_center(
     config: str | Path | None = None,
     new_cluster: bool = False,
     settings: Mapping[str, object] | None = None,
+    pause: Pause | None = None,
 ) -> CenterConfig:
     """Load and check the configuration of a center; no port or folder is opened yet.
 
@@ -74,6 +80,7 @@ def load_center(
         config: an ini file.
         new_cluster: vote although the disk is empty.
         settings: keys of `CenterSettings`; they override environment and file.
+        pause: used while no line has an address of this machine yet.
 
     Raises:
         ConfigError: an argument or a file is wrong.
@@ -85,7 +92,10 @@ def load_center(
     centers = read_centers_list(default_path() if centers_list is None else centers_list)
     own_id = center_id
     if own_id is None:
-        local = local_hosts([each.host for each in centers.centers])
+        hosts = [each.host for each in centers.centers]
+        if not local_hosts(list(filter(is_numeric, hosts))):
+            await_own_name(hosts, pause)
+        local = local_hosts(hosts)
         own_id = centers.local_id(local.__contains__)
     centers.center(own_id)
     with loaded.located():
