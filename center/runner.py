@@ -548,7 +548,8 @@ class Runner:
     def _health(self, request: HttpRequest) -> HttpReply:
         """Answer a health check: 200 while this center leads or follows, else 503."""
         snapshot = self._snapshot
-        return HttpReply.text(200 if snapshot.has_leader else 503, snapshot.state.name.lower())
+        text = ": ".join(filter(None, (snapshot.state.name.lower(), self._node.trouble)))
+        return HttpReply.text(200 if snapshot.has_leader else 503, text)
 
     # Any thread -----------------------------------------------------------------------------
 
@@ -690,7 +691,7 @@ class Runner:
             {each.id: each.peer_address for each in self._list.centers if each.id != self._id},
             self._mailbox.fileno(),
             heartbeat_s=settings.heartbeat_s,
-            patience_s=settings.lease_s,
+            patience_s=settings.patience_s,
             key_ring=self._key_ring,
             wake=self._mailbox.wake,
         )

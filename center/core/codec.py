@@ -25,6 +25,7 @@ __all__ = [
     "WIRE_VERSION",
     "decode",
     "encode",
+    "is_bulk",
 ]
 
 WIRE_VERSION = 1
@@ -169,6 +170,8 @@ RECENT_KINDS = _KINDS[15:]
 """Centers of version 6495a93 cannot read these, and drop the messages after them in a batch."""
 _BODIES = tuple(_value(kind) for kind in _KINDS)
 _NUMBER_OF = {kind: number for number, kind in enumerate(_KINDS)}
+_BULK_NUMBERS = {_NUMBER_OF[messages.Forward]}
+"""These kinds keep their order among each other; all others may overtake them."""
 _NESTED = (Ballot, MapRecord, messages.SilentServer, messages.Report, messages.Departure)
 _FIELDS_OF = {kind: tuple(_fields_of(kind)) for kind in (*_KINDS, *_NESTED)}
 
@@ -188,6 +191,14 @@ def encode(sender: int, incarnation: int, body: Body) -> bytes:
     head = [WIRE_VERSION, _NUMBER_OF[type(body)], sender, incarnation]
     encoded: bytes = msgpack.packb(head + _plain(body))
     return encoded
+
+
+def is_bulk(encoded: bytes) -> bool:
+    """Return whether a message carries reports of servers, without decoding it.
+
+    The length of the array, the wire version and the kind take one byte each.
+    """
+    return len(encoded) > 2 and encoded[2] in _BULK_NUMBERS
 
 
 def _unpacked(encoded: bytes) -> Any:

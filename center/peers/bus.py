@@ -9,9 +9,9 @@ Nothing is queued for a center that is not connected: its messages would be outd
 repeats them.
 
 The end of a center's process closes its connections, which the others notice within milliseconds.
-TCP notices a connection that is cut, and the node a process that is frozen. ZeroMQ's heartbeats are
-off: if a connection is reset while its queue is full, libzmq 4.3.5 aborts the whole process at the
-next heartbeat.
+The node notices a frozen process or a cut connection, which TCP closes later. ZeroMQ's heartbeats
+are off: if a connection is reset while its queue is full, libzmq 4.3.5 aborts the whole process at
+the next heartbeat.
 
 ZeroMQ gets numeric addresses only. It would resolve a name at each attempt to connect, on the
 thread that serves all its connections. So names are resolved by `center.lookup`, and `DialSchedule`
@@ -39,8 +39,9 @@ from zmq.utils import z85
 
 from center.centers_list import is_loopback
 from center.core import codec
-from center.core.events import LinkDown, LinkUp, LogLimiter, Message
+from center.core.events import LinkDown, LinkUp, LogLimiter, Message, Timing
 from center.core.messages import Body
+from center.core.patience import PATIENCE_MAX_S
 from center.lookup import Lookup, is_numeric, own_addresses
 from center.peers.keys import ZAP_DOMAIN, KeyRing, ZapHandler
 from libevrpc.balancing.endpoints import format_address, parse_endpoint
@@ -74,6 +75,9 @@ BATCHES_PER_TURN_MAX = 64
 """Most batches that are started in one turn."""
 TURN_S = 0.02
 """How long messages are received in one turn; the rest waits until the node has handled them."""
+DEFERRED_BYTES_MAX = 8 << 20
+DEFERRED_MAX = 10_000
+"""Most bytes and messages with reports that other messages overtake; beyond that, all wait."""
 QUEUE_MAX = 2
 """Most batches that wait to be sent on a connection."""
 RECEIVED_MAX = 10_000
@@ -344,8 +348,7 @@ class Bus:
         peers: id -> host:port of the other centers.
         wakeup_fd: a descriptor that ends a `wait` too.
         heartbeat_s: how often a leader and its followers exchange messages.
-        patience_s: a connection is closed if it acknowledges nothing for this long and a heartbeat.
-            A leader's lease must have ended by then.
+        patience_s: the node's. If it is longer than usual, so are the time-outs for connecting.
         key_ring: the keys; None: connections without encryption.
         wake: makes `wakeup_fd` readable; called by the threads that resolve names.
 
@@ -366,7 +369,13 @@ class Bus:
         wake: Callable[[], object] = lambda: None,
     ) -> None:
         self.counts = BusCounts()
-        self._patience_ms = max(1, round((patience_s + heartbeat_s) * 1000.0))
+        # A paused virtual machine acknowledges nothing, and a closed connection starts an election
+        # at once. So TCP must not give up before the node does.
+        self._patience_ms = round((max(patience_s, PATIENCE_MAX_S) + heartbeat_s) * 1000.0)
+        self._slowness = max(1.0, patience_s / Timing().patience_s)
+        self._handshake_ms = round(HANDSHAKE_TIMEOUT_MS * self._slowness)
+        self._deferred: deque[tuple[Route, bytes]] = deque()
+        self._deferred_bytes = 0
         self._me = me
         self._wakeup_fd, self._wake = wakeup_fd, wake
         self._key_ring = key_ring
@@ -424,7 +433,7 @@ class Bus:
         """Wait for messages, link events or the wake-up; return whether the latter is due."""
         next_s = min((link.schedule.next_s for link in self._links.values()), default=math.inf)
         timeout_s = min(timeout_s, next_s - monotonic_s())
-        if self._reader.pending:
+        if self._reader.pending or self._deferred:
             timeout_s = 0.0
         ready = dict(self._poller.poll(max(0, int(timeout_s * 1000.0 + 0.999))))
         self._ready = ready
@@ -470,7 +479,7 @@ class Bus:
         router, key_ring = self._router, self._key_ring
         router.setsockopt(zmq.RCVHWM, RECEIVED_MAX)
         router.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)
-        router.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_TIMEOUT_MS)
+        router.setsockopt(zmq.HANDSHAKE_IVL, self._handshake_ms)
         # A domain makes ZeroMQ refuse its protocols 1.0 and 2.0, also without keys and a handler.
         # It takes any foreign bytes for those, and libzmq 4.3.5 aborts the process if they arrive
         # while the socket closes (`process_routing_id_msg` in zmtp_engine.cpp).
@@ -548,7 +557,9 @@ class Bus:
             dealer = self._open_dealer(link)
         elif link.endpoint:
             dealer.disconnect(link.endpoint)
-        dealer.setsockopt(zmq.CONNECT_TIMEOUT, round(link.schedule.connect_s * 1000.0))
+        dealer.setsockopt(
+            zmq.CONNECT_TIMEOUT, round(link.schedule.connect_s * self._slowness * 1000.0)
+        )
         port = parse_endpoint(link.address).port
         link.endpoint = f"tcp://{format_address(link.schedule.dial(monotonic_s()), port)}"
         dealer.connect(link.endpoint)
@@ -558,7 +569,7 @@ class Bus:
         dealer.setsockopt(zmq.IMMEDIATE, 1)
         dealer.setsockopt(zmq.SNDHWM, QUEUE_MAX)
         dealer.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
-        dealer.setsockopt(zmq.HANDSHAKE_IVL, HANDSHAKE_TIMEOUT_MS)
+        dealer.setsockopt(zmq.HANDSHAKE_IVL, self._handshake_ms)
         dealer.setsockopt(zmq.TCP_MAXRT, self._patience_ms)
         if self._key_ring is not None:
             dealer.setsockopt(zmq.CURVE_SERVERKEY, link.keys[0])
@@ -679,23 +690,53 @@ class Bus:
                     self._poller.unregister(dealer)
 
     def messages(self) -> Iterator[Message]:
-        """Yield received messages for up to TURN_S; invalid ones are counted and dropped."""
-        for (host, owner), data in self._reader.messages(TURN_S):
-            try:
-                sender, incarnation, body = codec.decode(data)
-            except ProtocolError as exc:
-                self._note_junk(str(exc))
+        """Yield received messages for up to TURN_S; invalid ones are counted and dropped.
+
+        Reports of servers come last, or a busy leader would lose its lease while pongs wait.
+        """
+        until_s = monotonic_s() + TURN_S
+        if self._may_defer():
+            yield from self._urgent_messages()
+        while self._deferred:
+            route, data = self._deferred.popleft()
+            self._deferred_bytes -= len(data)
+            if (message := self._decode(route, data)) is not None:
+                yield message
+            if monotonic_s() >= until_s:
+                return
+
+    def _may_defer(self) -> bool:
+        return len(self._deferred) < DEFERRED_MAX and self._deferred_bytes < DEFERRED_BYTES_MAX
+
+    def _urgent_messages(self) -> Iterator[Message]:
+        """Read for up to TURN_S, and defer the messages with reports."""
+        for route, data in self._reader.messages(TURN_S):
+            if codec.is_bulk(data):
+                self._deferred.append((route, data))
+                self._deferred_bytes += len(data)
+                if not self._may_defer():
+                    return
+            elif (message := self._decode(route, data)) is not None:
+                yield message
+            else:
                 self._reader.drop()
-                continue
-            if self._key_ring is not None and owner != str(sender):
-                self.counts.junk += 1
-                self._log_refusal(host, f"center {owner}'s key was used for center {sender}")
-                self._reader.drop()
-                continue
-            self.counts.received += 1
-            if sender in self._links:
-                self._links[sender].schedule.received()
-            yield Message(sender, incarnation, body, host)
+
+    def _decode(self, route: Route, data: bytes) -> Message | None:
+        """Return the message; None if it is invalid."""
+        host, owner = route
+        try:
+            sender, incarnation, body = codec.decode(data)
+        except ProtocolError as exc:
+            self._note_junk(str(exc))
+            return None
+        if self._key_ring is not None and owner != str(sender):
+            self.counts.junk += 1
+            self._log_refusal(host, f"center {owner}'s key was used for center {sender}")
+            return None
+        self.counts.received += 1
+        if sender in self._links:
+            self._links[sender].schedule.received()
+        return Message(sender, incarnation, body, host)
 
     def _next_route(self) -> Route | None:
         try:

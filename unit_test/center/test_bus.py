@@ -26,6 +26,7 @@ from center.core.messages import (
     Forward,
     Inquiry,
     NewerMap,
+    Pong,
     Report,
     State,
 )
@@ -116,6 +117,29 @@ def received(bus: Bus, count: int) -> list[Message]:
 
     until(enough, bus)
     return messages
+
+
+@pytest.mark.parametrize(("room", "position"), [(10, 0), (1, 3)])
+def test_a_pong_overtakes_reports(pair, monkeypatch, room: int, position: int) -> None:
+    monkeypatch.setattr(bus_module, "TURN_S", WAIT_S)
+    monkeypatch.setattr(bus_module, "DEFERRED_MAX", room)
+    first, second = pair
+    bodies: list[Body] = [Forward((Report(f"a:{port}", ()),)) for port in (1, 2, 3)]
+    pong = Pong(1, 1, (1, 1))
+    for body in (*bodies, pong):
+        first.send(2, 42, body)
+    first.flush()
+    bodies.insert(position, pong)
+    assert [each.body for each in received(second, 4)] == bodies
+
+
+@pytest.mark.parametrize(
+    ("patience_s", "wanted_ms"), [(0.5, [2600, 1000, 1000]), (4.0, [4100, 8000, 8000])]
+)
+def test_connections_are_as_patient_as_the_node(ports, wakeup, patience_s, wanted_ms) -> None:
+    with contextlib.closing(bus_of(1, ports, wakeup, patience_s)) as bus:
+        options = (zmq.TCP_MAXRT, zmq.CONNECT_TIMEOUT, zmq.HANDSHAKE_IVL)
+        assert list(map(vars(bus)["_links"][2].dealer.getsockopt, options)) == wanted_ms
 
 
 def test_messages_of_one_step_arrive_in_order(pair: tuple[Bus, Bus]) -> None:
