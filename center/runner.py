@@ -820,7 +820,7 @@ class Runner:
         if read.map is not None and read.record.stamp > self._snapshot.stamp:
             self._snapshot = self._snapshot.with_map(read.record)
             self._snapshot_changed()
-            self._polls.post(partial(self._history.add_map, read.map))  # after the clients
+            self._polls.post(partial(self._history.add_map, read.record.state()))  # after clients
 
     def _snapshot_changed(self) -> None:
         self._polls.snapshot_changed()

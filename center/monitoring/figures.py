@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable
+from functools import cached_property
 
 from google.protobuf.message import DecodeError
 
+from center.core.map_state import MapState
 from center.core.members import SERVERS_MAX
+from center.monitoring.pacing import paced
+from center.monitoring.recent import Recent
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.reporting import ReportPolicy
 from libevrpc.cluster.usage import RecentCalls, Usage
-from libevrpc.gen.center_pb2 import FiguresResponse, ReportRequest, StatusResponse
+from libevrpc.gen.center_pb2 import FiguresResponse, ReportRequest, ServiceSums, StatusResponse
 
 EXCHANGE_S = 2.0
 """How often a center asks the others for their figures. The leader asks twice as often."""
@@ -22,7 +27,23 @@ RECENT_NUMBERS = len(RecentCalls._fields)
 _RATE_MAX = 1e9
 """No server has more calls a second. Sums and squares of such rates stay finite."""
 _USUAL_SPAN_S = ReportPolicy().period_s
+_NO_REPORT = -math.inf, b"", 0
 _NO_FIGURES = "address", "services", "tags", "session", "cluster_id", "epoch", "version"
+
+
+class _Fetched:
+    """The answer of another center, which stays in its columns until a report is needed."""
+
+    def __init__(self, answer: FiguresResponse, at_s: float) -> None:
+        self.answer = answer
+        self.at_s = at_s
+
+    @cached_property
+    def reports(self) -> dict[str, tuple[float, bytes]]:
+        """The age at `at_s` and the report of each address."""
+        answer = self.answer
+        aged = zip(answer.ages_s, answer.reports, strict=False)
+        return dict(zip(answer.addresses, aged, strict=False))
 
 
 class Figures:
@@ -41,8 +62,9 @@ class Figures:
         self._expiry_s = expiry_s
         self._others_expiry_s = expiry_s + 2 * EXCHANGE_S
         self._own: dict[str, tuple[float, bytes, int]] = {}  # time, report, see `keep`
-        self._of_others: dict[str, tuple[float, bytes]] = {}
-        self._goodbyes: dict[str, float] = {}
+        self._of_others: dict[int, _Fetched] = {}  # by center; it is replaced, never changed
+        self._own_sums: ServiceSums | None = None
+        self._goodbyes: Recent[str] = Recent()
 
     def keep(self, address: str, report: ReportRequest, registration: int = 0) -> None:
         """Keep a valid report, and clear its names; `registration` is a hash of those.
@@ -89,17 +111,14 @@ class Figures:
         return Usage(span_s, load, found.successes, errors, faults)
 
     def _newest(self, address: str) -> ReportRequest | None:
-        now_s = monotonic_s()
-        own_s, encoded, _ = self._own.get(address, (-math.inf, b"", 0))
-        fetched_s, fetched = self._of_others.get(address, (-math.inf, b""))
-        if fetched_s > own_s:
-            encoded, expired = fetched, now_s - fetched_s >= self._others_expiry_s
-        else:
-            expired = now_s - own_s >= self._expiry_s
-        try:
-            return None if expired else ReportRequest.FromString(encoded)
-        except DecodeError:
-            return None
+        at_s, encoded, _ = self._own.get(address, _NO_REPORT)
+        expiry_s = self._expiry_s
+        for fetched in self._of_others.values():
+            if aged := fetched.reports.get(address):
+                age_s, report = aged
+                if age_s >= 0.0 and fetched.at_s - age_s > at_s:
+                    at_s, encoded, expiry_s = fetched.at_s - age_s, report, self._others_expiry_s
+        return _decoded(encoded) if monotonic_s() - at_s < expiry_s else None
 
     def add_to(self, status: StatusResponse) -> None:
         """Give the servers of `status` their newest loads, and their other figures."""
@@ -123,36 +142,75 @@ class Figures:
             addresses=held,
             ages_s=[now_s - each[0] for each in held.values()],
             reports=[each[1] for each in held.values()],
+            sums=self._own_sums,
         )
 
-    def take(self, answers: Iterable[FiguresResponse]) -> None:
-        """Keep the newer figures of servers that report to other centers. One thread."""
-        taken, now_s = self._of_others, monotonic_s()
-        for each in answers:
-            for address, age_s, report in zip(
-                each.addresses, each.ages_s, each.reports, strict=False
-            ):
-                if age_s >= 0.0 and (address not in taken or taken[address][0] < now_s - age_s):
-                    taken[address] = now_s - age_s, report
+    def take(self, center: int, answer: FiguresResponse) -> None:
+        """Replace the figures of the servers that report to another center. One thread."""
+        self._of_others = {**self._of_others, center: _Fetched(answer, monotonic_s())}
 
     def expire(self) -> None:
-        """Forget the old figures of other centers. For the thread that calls `take`."""
-        oldest_s = monotonic_s() - self._others_expiry_s
-        for address in [key for key, (at_s, _) in self._of_others.items() if at_s < oldest_s]:
-            del self._of_others[address]
+        """Forget old answers and deregistrations. For the thread that calls `take`."""
+        now_s = monotonic_s()
+        self._goodbyes.expire(now_s)
+        self._of_others = {
+            center: fetched
+            for center, fetched in self._of_others.items()
+            if now_s - fetched.at_s < self._others_expiry_s
+        }
+
+    def sum_up(self, served: MapState) -> list[ServiceSums]:
+        """Renew the sums that `own` returns, and return those of all centers. One thread."""
+        held, oldest_s = self._own.copy(), monotonic_s() - self._expiry_s
+        own = ((address, each[1]) for address, each in held.items() if each[0] > oldest_s)
+        self._own_sums = _sums_of(own, served)
+        return [self._own_sums, *(self._sums_in(e, served) for e in self._of_others.values())]
+
+    def _sums_in(self, fetched: _Fetched, served: MapState) -> ServiceSums:
+        if fetched.answer.HasField("sums"):
+            return fetched.answer.sums
+        reports = fetched.reports.items()
+        fresh = ((address, each) for address, (age_s, each) in reports if age_s < self._expiry_s)
+        return _sums_of(fresh, served)
 
     def note_goodbye(self, address: str) -> None:
         """Note that a server has stopped on purpose."""
-        if address in self._goodbyes or len(self._goodbyes) < SERVERS_MAX:
-            self._goodbyes[address] = monotonic_s()
+        self._goodbyes.note(address, monotonic_s())
 
-    def goodbyes(self, within_s: float) -> dict[str, float]:
-        """Return when each server deregistered, and forget the older deregistrations."""
-        oldest_s, found = monotonic_s() - within_s, self._goodbyes.copy()
-        for address in [each for each, at_s in found.items() if at_s < oldest_s]:
-            self._goodbyes.pop(address, None)
-            del found[address]
-        return found
+    def goodbyes(self, since_s: float) -> dict[str, float]:
+        """Return when each server deregistered that has done so since that time."""
+        return self._goodbyes.since(since_s)
+
+
+def rates_in(report: ReportRequest | None, services: int) -> list[float]:
+    """Return the calls and then the errors a second of each service; none if they are invalid."""
+    if report is None:
+        return []
+    rates = report.service_rates[:] or [report.qps, 0.0]  # an earlier version has only that
+    return rates if len(rates) == 2 * services and math.isfinite(sum(rates)) else []
+
+
+def _decoded(encoded: bytes) -> ReportRequest | None:
+    try:
+        return ReportRequest.FromString(encoded)
+    except DecodeError:
+        return None
+
+
+def _sums_of(reports: Iterable[tuple[str, bytes]], served: MapState) -> ServiceSums:
+    """Sum the rates in encoded reports, whose services the map names."""
+    by_service: defaultdict[str, list[float]] = defaultdict(list)  # calls and errors in turn
+    for address, encoded in paced(reports):
+        entry = served.rows.get(address)
+        if entry is not None and (rates := rates_in(_decoded(encoded), len(entry.services))):
+            for at, service in enumerate(entry.services):
+                by_service[service] += rates[2 * at : 2 * at + 2]
+    return ServiceSums(
+        services=by_service,
+        servers=[len(each) // 2 for each in by_service.values()],
+        calls_per_s=[sum(each[0::2]) for each in by_service.values()],
+        errors_per_s=[sum(each[1::2]) for each in by_service.values()],
+    )
 
 
 def _usage_from_rates(report: ReportRequest, load: float) -> Usage | None:

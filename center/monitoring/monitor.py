@@ -10,20 +10,18 @@ from urllib.parse import parse_qsl, urlencode
 
 from center.core.events import NodeStatus
 from center.core.messages import State
+from center.monitoring.charts import POINTS
 from center.monitoring.figures import RECENT_NUMBERS
 from center.monitoring.history import History
-from center.monitoring.overview import (
+from center.monitoring.overview import Overview, Reasons, ServiceSummary
+from center.monitoring.rows import (
     DRAINING,
     LOST,
     NOT_READY,
-    POINTS,
     STATES,
     STOPPED,
     SUSPECT,
     UP,
-    Overview,
-    Reasons,
-    ServiceSummary,
     services_of,
     state_of,
 )
@@ -73,10 +71,9 @@ class ClusterView:
         xds_streams: int | None = None,
     ) -> None:
         self._xds_streams = xds_streams
-        served = None if snapshot.map is None else snapshot.map.whole()
-        self._status, self._map, self._overview = status, served, overview
+        self._status, self._map, self._overview = status, snapshot.map, overview
         self._clients, self._refused = clients.polls(), clients.refused
-        self._services = overview.services(served)
+        self._services = overview.services(snapshot.map)
         # Followers hear little of each other, so the leader's list counts.
         self._live = snapshot.map.centers if snapshot.map and status.leader else ()
 
@@ -130,7 +127,7 @@ class ClusterView:
             return HttpReply.text(503, "this center has no map yet\n")
         centers = [each.address for each in self._status.centers]
         groups = [{"targets": centers, "labels": {"role": "center"}}]
-        for entry in self._map.servers:
+        for entry in self._map.servers():
             labels = {
                 "role": "server",
                 "__meta_libevrpc_services": f",{','.join(services_of(entry))},",
@@ -201,7 +198,7 @@ class ClusterView:
         return Table(title, _SERVICE_COLUMNS, rows, note, links, alarms=down)
 
     def _service_row(self, name: str, summary: ServiceSummary) -> tuple[Any, ...]:
-        up, calls, errors = self._overview.charts.get(name, ((),) * 3)
+        up, calls, errors = self._overview.charts.of(name)
         servers = summary.servers
         return (
             name,
@@ -263,9 +260,10 @@ class ClusterView:
         if not key or self._map is None:
             return []
         rows: list[tuple[Any, ...]] = []
-        states = {each.address: each.state.name for each in self._map.servers}
-        for table in self._map.tables:
-            if slots := self._map.endpoints_of(table.services[0]).slots:
+        states = {each.address: each.state.name for each in self._map.servers()}
+        for table in self._map.tables_of(self._map.tables):
+            name = table.services[0]
+            if slots := self._map.part(name).endpoints_of(name).slots:
                 slot = slots.slot_of(key)
                 owner = slots.owner(slot).address
                 rows += [(service, slot, owner, states.get(owner)) for service in table.services]
@@ -274,8 +272,8 @@ class ClusterView:
     # -- the page of a service ------------------------------------------------------------
 
     def _service_report(self, name: str) -> Report:
-        servers = [e for e in (self._map.servers if self._map else ()) if name in services_of(e)]
-        slots = self._map.endpoints_of(name).slots if self._map else None
+        servers = [e for e in (self._map.servers() if self._map else ()) if name in services_of(e)]
+        slots = self._map.part(name).endpoints_of(name).slots if self._map else None
         owned = Counter(slots.owner(each).address for each in range(len(slots))) if slots else {}
         percent = {address: 100.0 * count / len(slots or ()) for address, count in owned.items()}
         largest, rows = max(percent.values(), default=0.0), []

@@ -5,7 +5,9 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 
+from center.monitoring.pacing import paced
 from libevrpc.observe.failures import get_logger
 
 log = get_logger(__name__)
@@ -15,6 +17,13 @@ LINES_MAX, PERIOD_S = 100, 60.0
 
 _SLOW_START = re.compile(r"(; )?slow start, \d+ s left")
 _NUMBER = re.compile(r"\d[\d.e+-]*")
+
+
+@lru_cache(maxsize=1024)
+def _reason_and_kind(text: str) -> tuple[str, str]:
+    """Return a text without its slow start, and also without its numbers. Many texts are equal."""
+    reason = _SLOW_START.sub("", text)
+    return reason, _NUMBER.sub("", reason)
 
 
 class WeightLog:
@@ -36,11 +45,12 @@ class WeightLog:
         if now_s >= self._period_end_s:
             self._lines, self._period_end_s = 0, now_s + PERIOD_S
         earlier, self._kinds = self._kinds, {}
-        for address, text in reasons.items():
-            if not (reason := _SLOW_START.sub("", text)):
+        for address, text in paced(dict(reasons).items()):
+            reason, kind = _reason_and_kind(text)
+            if not reason:
                 continue
             kinds = self._kinds[address] = earlier.pop(address, set())
-            if (kind := _NUMBER.sub("", reason)) not in kinds:
+            if kind not in kinds:
                 kinds.add(kind)
                 self._log("weight of %s is adjusted: %s", address, reason)
         for address in filter(has_server, earlier):

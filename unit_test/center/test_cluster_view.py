@@ -32,7 +32,7 @@ def changes(monkeypatch):
     def after(*maps):
         kept = history.History(print)
         for each in maps:
-            kept.add_map(each)
+            kept.add_map(MapState.of(each))
         return [each[-2:] for each in kept.maps]
 
     monkeypatch.setattr(history.SerialThread, "run", lambda _, job: job())

@@ -106,12 +106,13 @@ def test_other_centers_get_the_figures_without_names(monkeypatch: pytest.MonkeyP
     keep(new, report("b:1", services=["x"], service_rates=[1] * 1000, recent_calls=[1] * 1000))
     assert new.own().ByteSize() < 100
     for answers in ([old.own(), new.own()], [new.own(), old.own()]):
-        reader.take(answers)
+        for center, answer in enumerate(answers):
+            reader.take(center, answer)
         assert (reader.of("a:1").qps, reader.of("a:1").service_rates) == (2.0, [2, 1])
     assert not reader.own().addresses, "it passes on only what was reported to it"
     now_s += EXPIRY_S + 2 * module.EXCHANGE_S
     assert reader.of("a:1") is None
-    reader.take([center_pb2.FiguresResponse(addresses=["a:1"], ages_s=[0], reports=[b"\xff"])])
+    reader.take(2, center_pb2.FiguresResponse(addresses=["a:1"], ages_s=[0], reports=[b"\xff"]))
     assert reader.of("a:1") is None
 
 
@@ -138,7 +139,7 @@ RATES = {"memory_bytes": 1, "qps": 10.0, "services": ["a", "b"]}
 def test_the_usage_is_valid_and_the_same_at_every_center(sent, usage):
     own, other = Figures(EXPIRY_S), Figures(EXPIRY_S)
     own.keep("a:1", center_pb2.ReportRequest(**{"load": 0.5, **sent}))
-    other.take([own.own()])
+    other.take(2, own.own())
     assert own.usage_of("a:1") == other.usage_of("a:1") == usage
     assert own.usage_of("b:1") is None
 
@@ -150,8 +151,8 @@ def test_the_newest_usage_counts_until_it_expires(monkeypatch):
     keep(leader, report(span_s=1.0, successes=1))
     now_s += 1.0
     keep(follower, report(span_s=1.0, successes=2))
-    leader.take([follower.own()])
-    leader.take([center_pb2.FiguresResponse()])  # of a third center
+    leader.take(2, follower.own())
+    leader.take(3, center_pb2.FiguresResponse())  # of a third center
     leader.expire()
     assert leader.usage_of("a:1").successes == 2
     now_s += 60.0
