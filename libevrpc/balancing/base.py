@@ -142,9 +142,10 @@ class Balancer:
             UsageError: the slot table has an endpoint that the set lacks.
         """
         slots = endpoints.slots
-        addresses = {endpoint.address for endpoint in endpoints.endpoints}
-        if slots is not None and not addresses.issuperset(m.address for m in slots.members):
-            raise UsageError("the slot table of an EndpointSet names endpoints that it lacks")
+        if slots is not None and slots.members is not endpoints.endpoints:
+            addresses = {endpoint.address for endpoint in endpoints.endpoints}
+            if not addresses.issuperset(member.address for member in slots.members):
+                raise UsageError("the slot table of an EndpointSet names endpoints that it lacks")
         known = self._states
         self._states = {}
         self.__listed_limits = sorted({endpoint.limit for endpoint in endpoints.endpoints} - {0})

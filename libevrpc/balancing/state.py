@@ -90,7 +90,7 @@ class EndpointState:
         self.endpoint = endpoint
         self.weight = weight
         self.limit = endpoint.limit
-        self.share = share_of(endpoint.tags)
+        self.share = share_of(endpoint.tags) if endpoint.tags else 0.0
 
     @property
     def full(self) -> bool:

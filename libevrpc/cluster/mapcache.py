@@ -9,7 +9,7 @@ production, the simulator in tests. It guarantees:
   is taken, but calls go on with the last servers: if these are gone the calls fail either way.
 * The map of another cluster is taken only if no listed center has the old cluster: after ROUNDS_MAX
   rounds that asked all of them, or at once if no known server accepts a connection either. This is
-  how a cluster looks after its centers lost their disks.
+  how a cluster looks after its centers lost their disks. The rounds of earlier processes count.
 * While no center answers the map stays as it is, without a time limit.
 
 The client pulls the map, with the servers' loads, every 30 to 60 s. In between it keeps a long-poll
@@ -26,7 +26,7 @@ delays nothing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import assert_never
 
 import msgpack
@@ -43,6 +43,7 @@ from libevrpc.cluster.centers import (
 )
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.cluster.part_patch import apply_patch
+from libevrpc.cluster.rounds import Rounds
 from libevrpc.errors import ProtocolError
 from libevrpc.gen import center_pb2
 
@@ -239,6 +240,9 @@ class MapCache:
             made. Until then a stored map may be out of date.
         errors: the listed centers whose last answer was of no use, with that answer. The mapping is
             replaced, never changed, so any thread may read it.
+        rounds: those that found only another cluster. The driver sets the stored ones before
+            `start`, and stores each change.
+        checked: a pull has found the client's cluster, or has asked every center in vain.
     """
 
     def __init__(
@@ -282,12 +286,10 @@ class MapCache:
         self._spread_s = 0.0
         self._round: dict[str, Answer] = {}
         """Answers to the present pull, by center, while none was from our cluster."""
-        self._other_id = ""
-        """The other cluster that the last rounds found."""
-        self._rounds = 0
-        """How many rounds in a row found it."""
-        self._round_counts_s = -NEVER_S
-        """A round that ends sooner is not counted: rounds after failures follow each other fast."""
+        self._hurried: dict[int, _Request] = {}
+        """Further requests of the first round, by number; see `hurry`."""
+        self.rounds = Rounds()
+        self.checked = False
         self._dialling = False
         self._servers_gone = False
         self._owner_asked = False
@@ -305,20 +307,22 @@ class MapCache:
     def next_deadline_s(self) -> float:
         """When to call `tick` next; infinity before `start`."""
         pull_s = self._pull.deadline_s if self._pull else self._pull_due_s
+        if self._hurried:
+            pull_s = min(each.deadline_s for each in self._hurried.values())
         poll_s = self._poll.deadline_s if self._poll else self._poll_due_s
         return min(pull_s, poll_s)
 
     def tick(self, now_s: float) -> list[CacheAction]:
         """Give up overdue requests, send those that are due."""
         actions: list[CacheAction] = []
-        for request in (self._pull, self._poll):
+        for request in (self._pull, self._poll, *self._hurried.values()):
             if request is not None and now_s >= request.deadline_s:
                 actions += self.answered(request.number, Failed("no answer in time"), now_s)
-        if self._pull is None and now_s >= self._pull_due_s:
-            self._pull = self._ask(now_s, 0.0, actions)
+        if self._pull is None and not self._hurried and now_s >= self._pull_due_s:
+            self._pull = self._ask(self._center_to_pull(), now_s, 0.0, actions)
             self._pulled_s = now_s
         if self._poll is None and now_s >= self._poll_due_s:
-            self._poll = self._ask(now_s, self._policy.long_poll_s, actions)
+            self._poll = self._ask(self.centers.current, now_s, self._policy.long_poll_s, actions)
         return actions
 
     def answered(self, number: int, answer: Answer, now_s: float) -> list[CacheAction]:
@@ -330,6 +334,8 @@ class MapCache:
         elif self._poll is not None and self._poll.number == number:
             request, self._poll = self._poll, None
             self._polled(request, answer, now_s, actions)
+        elif number in self._hurried:
+            self._pulled(self._hurried.pop(number), answer, now_s, actions)
         else:
             return []
         return actions + self.tick(now_s)
@@ -348,11 +354,35 @@ class MapCache:
             self._pull_due_s = now_s
         return self.tick(now_s)
 
+    def hurry(self, now_s: float) -> list[CacheAction]:
+        """Ask all remaining centers of the first round at once, since the process is ending."""
+        if self.checked or self._hurried:
+            return []
+        actions: list[CacheAction] = []
+        if self._pull is not None:
+            self._hurried[self._pull.number], self._pull = self._pull, None
+        asked = {*self._round, *(each.center for each in self._hurried.values())}
+        for center in self.centers.addresses:
+            if center not in asked:
+                request = self._ask(center, now_s, 0.0, actions)
+                self._hurried[request.number] = request
+        return actions
+
+    def round_may_count(self, now_s: float) -> bool:
+        """Return whether the present round has found another cluster, and is due. Any thread."""
+        found = any(isinstance(each, MapAnswer) for each in self._round.copy().values())
+        return found and self._is_count_due(now_s)
+
+    def _is_count_due(self, now_s: float) -> bool:
+        """Return whether a round counts now: rounds after failures follow each other fast."""
+        return now_s >= self.rounds.counted_s + self._policy.pull_min_s
+
     # -- requests ---------------------------------------------------------------------
 
-    def _ask(self, now_s: float, wait_s: float, actions: list[CacheAction]) -> _Request:
+    def _ask(
+        self, center: str, now_s: float, wait_s: float, actions: list[CacheAction]
+    ) -> _Request:
         self._numbers += 1
-        center = self.centers.current if wait_s else self._center_to_pull()
         cluster_id, stamp = "", (0, 0)
         if self.map is not None:
             cluster_id, stamp = self.map.cluster_id, self.map.stamp
@@ -385,7 +415,9 @@ class MapCache:
         self._note_error(request.center, answer, newer is not None)
         if newer is not None:
             self._round.clear()
-            self._rounds = 0
+            self._hurried.clear()
+            self.rounds = replace(self.rounds, count=0)
+            self.checked = True
             self._servers_gone = False
             self._pull_backoff.succeeded()
             self.centers.prefer(request.center)
@@ -478,6 +510,7 @@ class MapCache:
         A round without any map shows nothing: it neither counts nor interrupts the count.
         """
         answers, self._round = list(self._round.values()), {}
+        self.checked = True
         gone, self._servers_gone = self._servers_gone, False
         maps = [
             each.map for each in answers if isinstance(each, MapAnswer) and each.map is not None
@@ -487,20 +520,18 @@ class MapCache:
         self._pull_due_s = now_s + self._interval_s()
         other = maps[-1]
         agreed = all(each.cluster_id == other.cluster_id for each in maps)
-        if now_s >= self._round_counts_s:
-            self._round_counts_s = now_s + self._policy.pull_min_s
-            again = agreed and other.cluster_id == self._other_id
-            self._rounds = self._rounds + 1 if again else int(agreed)
-            self._other_id = other.cluster_id
+        if self._is_count_due(now_s):
+            again = agreed and other.cluster_id == self.rounds.other_id
+            count = self.rounds.count + 1 if again else int(agreed)
+            self.rounds = Rounds(other.cluster_id, count, now_s)
             text = f"centers have the map of another cluster id={other.cluster_id}"
-            actions.append(Note(f"{text} pulls={self._rounds}"))
+            actions.append(Note(f"{text} pulls={count}"))
         # One wrong center must not win while the others restart: a cluster that has replaced ours
         # answers from at least half of the configured addresses.
         not_ready = any(isinstance(each, NotReady) for each in answers)
         replaced = agreed and not not_ready and 2 * len(maps) >= len(self.centers.configured)
-        if self._rounds >= ROUNDS_MAX or (gone and replaced):
-            self._rounds = 0
-            self._round_counts_s = -NEVER_S
+        if self.rounds.count >= ROUNDS_MAX or (gone and replaced):
+            self.rounds = Rounds()
             actions.append(Note(f"taking the map of another cluster id={other.cluster_id}"))
             self._adopt(other, actions)
             self._confirm()

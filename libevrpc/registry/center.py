@@ -22,7 +22,7 @@ from typing import Any, assert_never
 from libevrpc.balancing.backoff import Backoff, BackoffPolicy
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.tags import NOT_READY
-from libevrpc.clock import monotonic_s
+from libevrpc.clock import monotonic_s, unix_s
 from libevrpc.cluster.centers import CenterList, Failed, Note, PersistRecord
 from libevrpc.cluster.clustermap import (
     NAMES_BYTES_MAX,
@@ -56,13 +56,16 @@ from libevrpc.cluster.reporting import (
     Unregistered,
     report_answer,
 )
+from libevrpc.cluster.rounds import Rounds
 from libevrpc.cluster.usage import RecentCalls
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.settings import ClientSettings, ServerSettings, registry_tls_mode
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.gen import center_pb2
+from libevrpc.net.eventloop import on_any_loop
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
+from libevrpc.registry import at_exit
 from libevrpc.registry.base import Announcement, LoadSample, list_services
 from libevrpc.registry.center_link import AuthErrorText, CenterLink
 from libevrpc.registry.state_file import StateFile, fixed_address, state_folder
@@ -75,6 +78,9 @@ CLIENT_VNODES = 8
 _JOIN_S = 5.0
 _FLUSH_S = 1.0
 """How long `close` waits for the state file to be written."""
+_HURRY_S, _CHECK_S = 0.1, 0.4
+"""A client that ends before its stored map is checked waits so long for the first center, and then
+so long for all of them."""
 _ASK_TIMEOUT_S = 1.0
 _GOODBYE_TIMEOUT_S = 0.5
 _PULL_TIMEOUT_S = 2.0
@@ -423,9 +429,9 @@ class CenterResolver(_CenterThread):
         self._service = service
         self._client_id = secrets.token_hex(8)
         centers = _addresses(target)
-        self._file = StateFile(
-            state_folder(settings.state_dir), "map", f"{service} {' '.join(centers)}", may_replace
-        )
+        folder, identity = state_folder(settings.state_dir), f"{service} {' '.join(centers)}"
+        self._file = StateFile(folder, "map", identity, may_replace)
+        self._rounds_file = None if folder is None else StateFile(folder, "rounds", identity)
         self._cache = MapCache(
             centers,
             random.Random(),
@@ -438,6 +444,14 @@ class CenterResolver(_CenterThread):
             self._file.read(),
         )
         self._on_update: Callable[[EndpointSet], object] | None = None
+        stored = self._cache.map
+        if stored is not None and self._rounds_file and (record := self._rounds_file.read()):
+            self._cache.rounds = Rounds.decode(record, stored, monotonic_s(), unix_s())
+        self._stored_rounds = self._cache.rounds
+        self._checked = threading.Event()
+        """Set once the centers were asked about the stored map; at once without such a map."""
+        if stored is None:
+            self._checked.set()
         self._known = KnownEndpoints()
         self._others: tuple[str, ...] = ()
         self._passed_on: tuple[ClusterMap | None, bool] = (None, False)
@@ -448,6 +462,7 @@ class CenterResolver(_CenterThread):
         self._on_update = on_update
         self._pass_on()
         self.begin()
+        at_exit.jobs.add(self._finish_unclosed)
 
     @property
     def newest_map(self) -> ClusterMap | None:
@@ -464,8 +479,31 @@ class CenterResolver(_CenterThread):
 
     def close(self) -> None:
         """See `Resolver.close`."""
-        self.end()
+        at_exit.jobs.discard(self._finish_unclosed)
+        try:
+            self._wait_for_check()
+        finally:
+            self.end()
+        self._flush()
+
+    def _finish_unclosed(self) -> None:
+        self._wait_for_check()
+        self._flush()
+
+    def _wait_for_check(self) -> None:
+        """Let the first round end, or a program that is quicker would keep a lost cluster's map."""
+        if self._open_link is None or on_any_loop() or threading.current_thread() is self._thread:
+            return  # no answer could arrive
+        if self._checked.wait(_HURRY_S):
+            return
+        self.post(lambda: self._do(self._cache.hurry(monotonic_s())))
+        if not self._checked.wait(_CHECK_S) and self._cache.round_may_count(monotonic_s()):
+            self._checked.wait(_PULL_TIMEOUT_S)
+
+    def _flush(self) -> None:
         self._file.flush(_FLUSH_S)
+        if self._rounds_file is not None:
+            self._rounds_file.flush(_FLUSH_S)
 
     # -- on the thread ------------------------------------------------------------------
 
@@ -498,6 +536,12 @@ class CenterResolver(_CenterThread):
                     log.warning("%s", one_line(text))
                 case _:
                     assert_never(action)
+        cache = self._cache
+        if cache.rounds != self._stored_rounds and cache.map and self._rounds_file:
+            self._stored_rounds = cache.rounds
+            self._rounds_file.write_soon(cache.rounds.encode(cache.map, unix_s()))
+        if cache.checked:
+            self._checked.set()
 
     def _pass_on(self) -> None:
         """Give the client the servers of the usable map, unless it has them already."""

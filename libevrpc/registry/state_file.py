@@ -106,9 +106,9 @@ class StateFile:
         if not self._claim_writing():
             return
         writer = threading.Thread(target=self._work, name="libevrpc-state", daemon=True)
-        self._writer = writer
         try:
             writer.start()
+            self._writer = writer  # not sooner: `flush` cannot join a thread before its start
         except RuntimeError as exc:
             self._newest.clear()
             self._idle.append(None)

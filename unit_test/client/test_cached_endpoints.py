@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import queue
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -159,3 +162,43 @@ def test_a_call_that_waits_can_be_given_up_and_ends_with_its_client(
     error = futures[1].exception(WAIT_S)
     assert isinstance(error, RpcError)
     assert error.code is StatusCode.UNAVAILABLE
+
+
+JOB = """
+import sys
+from libevrpc import RpcClient
+from libevrpc.registry import center
+
+center.unix_s = lambda: 1000
+center._CHECK_S = 10.0
+client = RpcClient(sys.argv[1], state_dir=sys.argv[2])
+print(client.call("Foo.Sum", 1, 2), flush=True)
+"""
+
+
+def test_clients_that_end_after_one_call_leave_a_lost_cluster(
+    tmp_path, center, dead, serving, monkeypatch
+) -> None:
+    fake, address = center
+    cache(tmp_path, center, foo_map(7, serving.address))
+    fake.map, fake.holds = foo_map(1, serving.address, *dead, cluster="made anew"), True
+    monkeypatch.setattr("libevrpc.registry.center._CHECK_S", WAIT_S)
+
+    def servers_at(unix_s: int) -> int:
+        monkeypatch.setattr("libevrpc.registry.center.unix_s", lambda: unix_s)
+        updates: list[Any] = []
+        settings = ClientSettings(state_dir=str(tmp_path))
+        resolver = open_resolver(parse_target(f"center://{address}"), "Foo", settings)
+        resolver.start(updates.append)
+        resolver.close()
+        return len(updates[0].endpoints)
+
+    # The first run never closes its client, and the center answers only after its last line.
+    command = [sys.executable, "-c", JOB, f"center://{address}", str(tmp_path)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as job:
+        assert job.stdout.readline() == b"3\n"
+        while job.poll() is None:
+            with contextlib.suppress(queue.Empty):
+                fake.polls.get(timeout=0.05).reply(fake.answer())
+    fake.holds = False
+    assert [servers_at(each) for each in (1010, 1031, 1040, 1062, 1063)] == [1, 1, 1, 1, 3]
