@@ -47,7 +47,26 @@ def part_of(encoded: bytes) -> Part:
     """Read a map without checking it, and without an object for each server."""
     _, cluster_id, epoch, version, joined, weights, states, *_ = msgpack.unpackb(encoded)
     thousandths = struct.unpack(f"<{len(states)}H", weights)
-    return Part(cluster_id, (epoch, version), joined.split(), thousandths, states)
+    return Part(cluster_id, (epoch, version), tuple(joined.split()), thousandths, states)
+
+
+@lru_cache(maxsize=64)
+def patched(base: Part, patch: bytes) -> Part:
+    """Apply the rows of a patch; see `libevrpc.cluster.part_patch`."""
+    encoded, size, seats, _ = msgpack.unpackb(patch)
+    head = part_of(encoded)
+
+    def column(old: Sequence[Any], changed: Sequence[Any]) -> tuple[Any, ...]:
+        values = [*old[:size], *[None] * (size - len(old))]
+        for seat, value in zip(seats, changed, strict=True):
+            values[seat] = value
+        return tuple(values)
+
+    return head._replace(
+        addresses=column(base.addresses, head.addresses),
+        weights=column(base.weights, head.weights),
+        states=bytes(column(base.states, head.states)),
+    )
 
 
 class _Peer(Peer):
@@ -160,6 +179,7 @@ class _Client(_Peer):
         super().__init__(loop, number)
         self.request = center_pb2.PullRequest(client_id=f"client {number}", service=service)
         self.part = Part()
+        self._asked_with: dict[int, Part] = {}  # by call: the part to which its patch applies
         self._on_map = on_map
         self._wait_s = random.uniform(1.0, POLICY.long_poll_s)  # as if started at any time
         loop.after(random.uniform(0.0, POLICY.pull_max_s), self._pull)
@@ -167,20 +187,24 @@ class _Client(_Peer):
     def _pull(self) -> None:
         self.loop.after(random.uniform(POLICY.pull_min_s, POLICY.pull_max_s), self._pull)
         self.request.wait_ms = 0
+        self._asked_with[self._PULL] = self.part
         self.send("Pull", self._PULL, self.request)
 
     def resume(self) -> None:
         self.request.wait_ms = int(self._wait_s * 1000)
+        self._asked_with[self._POLL] = self.part
         self.send("Pull", self._POLL, self.request, self._wait_s + POLICY.pull_timeout_s)
 
     def answered(self, call_id: int, payload: bytes) -> None:
         response, request = center_pb2.PullResponse.FromString(payload), self.request
         self.spread_s = response.spread_ms / 1000 or self.spread_s
-        if encoded := response.map:
-            before, part = self.part, part_of(encoded)
+        encoded, patch = response.map, response.patch
+        if encoded or patch:
+            before = self.part
+            part = part_of(encoded) if encoded else patched(self._asked_with[call_id], patch)
             if part.stamp > before.stamp:
                 request.cluster_id, request.epoch, request.version = part.cluster_id, *part.stamp
-                self.part = part
+                self.part, request.revision = part, response.revision
                 self._on_map(self, before)
         elif call_id == self._POLL:
             self._wait_s = POLICY.long_poll_s
