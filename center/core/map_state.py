@@ -111,6 +111,7 @@ class MapState:
             required += [name for name in entry.services if name in self.tables]
         _require(tables.keys() >= set(required), "it leaves an outdated table")
         _require(len(tables) == sum(len(each.services) for each in made), "it repeats a service")
+        _require(all(each.services for each in made), "a table has no service")
         digest = self.digest
         digest ^= _digest_of(filter(None, map(self.rows.get, changes)), replaced)
         digest ^= _digest_of(head.servers, (table for table in made if table.members))
