@@ -145,6 +145,7 @@ nav:
           - reference/limits.md
           - reference/metrics.md
           - reference/registries.md
+          - reference/center-data.md
           - reference/glossary.md
       - Protocols:
           - reference/prpc.md

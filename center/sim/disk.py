@@ -59,6 +59,12 @@ class SimulatedFiles:
         named = self._named[-1]
         return None if named is None else named.content
 
+    @property
+    def is_durable(self) -> bool:
+        """Whether a power loss would leave the record as it is."""
+        named, *renamed = self._named
+        return not renamed and (named is None or named.synced == len(named.content))
+
     def read(self) -> bytes | None:
         """See `Files`."""
         self._open = self._named[-1] or _File()
@@ -158,7 +164,10 @@ class Disk:
     def start_process(self, *, old: bool = False) -> Loaded:
         """Load the record for a new process; an `old` one writes only format 2."""
         self._journal = (_OldJournal if old else Journal)(self._files, Path(), OWNER, REPLAYED_MAX)
-        return self._journal.load()
+        loaded = self._journal.load()
+        if not self._files.is_durable:
+            raise Violation("I15", "a center starts from a record that a power loss would undo")
+        return loaded
 
     def write(self, persist: Persist, done: Callable[[Persisted | PersistFailed], object]) -> None:
         """Start a write; call `done` with the result unless the process ends before."""
@@ -180,7 +189,10 @@ class Disk:
         except OSError:
             done(PersistFailed(persist.token, "no space left"))
             return
+        follows_failure = len(self._unacknowledged) > 1
         self._store(persist.record)
+        if follows_failure:  # a snapshot would soon hide what the failed write has left
+            self._check_found()
         done(Persisted(persist.token))
 
     def _fails_at(self, step: str) -> bool:
@@ -228,7 +240,7 @@ class Disk:
             found = None if content is None else record_format.decode(content)[1]
         except ProtocolError as exc:
             if not self.torn:
-                raise Violation("I15", f"a crash has damaged the record: {exc}") from exc
+                raise Violation("I15", f"the record is damaged: {exc}") from exc
             found = None
         if found != self.record:
             if found is None or found not in self._unacknowledged:

@@ -235,7 +235,7 @@ def torn_frame_is_damage(before):
     return lambda content, offset: offset == len(content)
 
 
-@planted(0, "I15", "a frame is appended behind a torn one", Journal, "write")
+@planted(47, "I15", "a frame is appended behind a torn one", Journal, "write")
 def append_after_a_failure(before):
     def write(self, record):
         self._may_append = True
@@ -267,7 +267,7 @@ def folder_not_synced(before):
     return _replace
 
 
-@planted(0, "I15", "a start does not sync what it finds", Journal, "_read_durably")
+@planted(1, "I15", "a start does not sync what it finds", Journal, "_read_durably")
 def found_record_not_synced(before):
     return lambda self: self._files.read()
 

@@ -1,6 +1,8 @@
-"""Centers, servers and clients of commit e0184ad, replaced one by one while clients call."""
+"""Centers, servers and clients of earlier commits, replaced one by one while clients call."""
 
 import json
+import re
+import subprocess
 
 import pytest
 from launch.centers import CenterCluster
@@ -35,10 +37,10 @@ for _ in sys.stdin:
 class MixedCluster(CenterCluster):
     """Runs the centers in `old` from the earlier commit's packages."""
 
-    def __init__(self, folder):
-        super().__init__(folder)
+    def __init__(self, folder, commit="e0184ad", size=3):
+        super().__init__(folder, size)
         self.old = set(self.ids)
-        self.packages = unpacked("e0184ad", folder)
+        self.packages = unpacked(commit, folder)
 
     def python(self, old, *words):
         python, variables = python_with(self.packages if old else ROOT)
@@ -58,16 +60,18 @@ class MixedCluster(CenterCluster):
         return self.run(old, PROGRAM, "Stock", json.dumps({"registry": self.target(), **settings}))
 
 
+def callees_of(client):
+    """Return who answers the next calls of a CLIENT."""
+    client.stdin.write(b"\n")
+    client.stdin.flush()
+    return set(client.first_line().split())
+
+
 @pytest.mark.parametrize("leader_first", [False, True])
 def test_no_call_fails(tmp_path, capsys, leader_first):
-    def old_callees():
-        old_client.stdin.write(b"\n")
-        old_client.stdin.flush()
-        return set(old_client.first_line().split())
-
     def all_are_called():
         wanted = {each.said for each in servers}
-        wait_until(lambda: callees(answers) == wanted and old_callees() == wanted, 40.0)
+        wait_until(lambda: callees(answers) == wanted and callees_of(old_client) == wanted, 40.0)
 
     with MixedCluster(tmp_path) as cluster:
         servers = [cluster.serve(True), cluster.serve(True), cluster.serve(False, share_percent=30)]
@@ -88,4 +92,60 @@ def test_no_call_fails(tmp_path, capsys, leader_first):
                 servers.pop(0).end()
                 all_are_called()
                 wait_until(lambda at=center: services(cluster.address(at))["Stock"]["up"] == 3)
-        assert old_callees()
+        assert callees_of(old_client)
+
+
+def test_an_upgrade_and_a_rollback_fail_no_call(tmp_path):
+    def replace_a_server():
+        servers.append(cluster.serve(old=len(cluster.servers) % 2))
+        cluster.await_servers(*(each.said for each in servers))
+        wait_until(lambda: servers[-1].said in callees(answers), 40.0)
+        servers.pop(0).end()
+        cluster.await_servers(*(each.said for each in servers))
+
+    def change_version(center):
+        cluster.stop(center)
+        cluster.old ^= {center}
+        cluster.restart(center)
+        replace_a_server()
+        mixes.add((cluster.leader() in cluster.old, len(cluster.old)))
+
+    mixes = set()
+    with MixedCluster(tmp_path, "34c4a97c") as cluster:
+        servers = [cluster.serve(True), cluster.serve(False)]
+        cluster.await_servers(*(each.said for each in servers))
+        cluster_id = cluster.map(1).cluster_id
+        old_client = cluster.run(True, "-c", CLIENT, cluster.target())
+        with load(cluster.target()) as answers:
+            for _ in ("upgrade", "rollback"):
+                leader = cluster.leader()  # goes last, so it leads centers of the other version
+                for center in sorted(cluster.ids, key=leader.__eq__):
+                    change_version(center)
+        assert callees_of(old_client)
+        assert cluster.map(1).cluster_id == cluster_id
+        assert {old_leads for old_leads, old in mixes if old in (1, 2)} == {False, True}
+        assert not re.findall(".*(?:junk|damaged|Traceback).*", cluster.logs())
+
+
+def test_an_old_center_refuses_the_record_of_a_killed_one_until_a_clean_stop(tmp_path):
+    cluster = MixedCluster(tmp_path, "34c4a97c", size=1)
+    cluster.old.clear()
+    with cluster:
+        cluster.leader()
+        server = cluster.serve(False)
+        cluster.await_servers(server.said)
+        before = cluster.map(1)
+        cluster.kill(1)
+        left = (tmp_path / "data-1" / "record").read_bytes()
+        words, environment = cluster.python(True, *cluster.words(1))
+        done = subprocess.run(words, env=environment, capture_output=True, timeout=60, check=False)
+        assert done.returncode
+        assert b"written by a newer libevrpc (format 3" in done.stderr
+        assert (tmp_path / "data-1" / "record").read_bytes() == left
+        cluster.restart(1)
+        cluster.stop(1)
+        cluster.old.add(1)
+        cluster.restart(1)
+        cluster.await_servers(server.said)
+        assert cluster.map(1).cluster_id == before.cluster_id
+        assert cluster.map(1).stamp >= before.stamp

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from center.embed import CenterNode
+from center.store import Store
 from libevrpc import HttpRegistry, RpcClient, RpcServer
 from libevrpc.cli.main import main
 from libevrpc.gen import internal_pb2
@@ -85,6 +86,18 @@ def test_centers_go_on_with_the_map_that_they_recorded(stored: Path, server: Rpc
         with RpcClient(CENTERS_TARGET, state_dir=str(stored / "new")) as client:
             assert client.call("Foo.add", 1, 2, timeout_s=WAIT_S) == 3
             assert_found(client)
+
+
+def test_a_record_with_patches_opens(tmp_path: Path) -> None:
+    """The sample is the file of an open `Store` that wrote `fuzz.records.sample_records()`."""
+    shutil.copy(HERE / "stored_format_3" / "record", tmp_path)
+    with Store(tmp_path, 1) as store:
+        record = store.load().record
+    assert (record.accepted_epoch, record.stamp, record.committed) == (2, (1, 4), True)
+    part = record.map.state().part("Foo")
+    servers = [(each.address, each.weight, each.tags) for each in part.servers]
+    assert servers == [("127.64.95.3:1", 2.0, ("blue",)), ("127.64.95.2:1", 1.0, ())]
+    assert list(part.tables[0].owners[::2]) == [0, 1, 0, 0]
 
 
 @pytest.mark.parametrize("target", [CENTERS_TARGET, REGISTRY_TARGET], ids=["map", "list"])
