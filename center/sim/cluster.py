@@ -30,8 +30,9 @@ from center.sim.invariants import (
     SlotOwners,
     routes_of,
 )
-from center.sim.scenario import LIST_LEARNT_S, ListChange
+from center.sim.scenario import LIST_LEARNT_S, ListChange, ServerLeave
 from center.sim.servers_and_clients import AccessNetwork, ClientHost, ServerHost
+from center.sim.stalls import Stalls
 from center.sim.versions import ReadableMessages
 from center.sim.world import Network, World, client_address_of, list_text, new_planner, voters_of
 
@@ -199,6 +200,10 @@ class Cluster:
             checkers += [SlotMoves(history), SamePlans(new_planner)]
         if scenario.has_old_centers:
             checkers.append(ReadableMessages())
+        if scenario.leaders_max:
+            leaving = {each.server for each in scenario.faults if isinstance(each, ServerLeave)}
+            live = {host.name for each, host in self.servers.items() if each not in leaving}
+            checkers.append(Stalls(scenario, live))
         return checkers
 
     def _deliver(self, to: int, sender: int, incarnation: int, body: Body) -> None:

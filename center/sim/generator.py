@@ -42,6 +42,7 @@ from center.sim.scenario import (
     VersionChange,
     WrongList,
 )
+from center.sim.stalls import draw_stalls
 
 __all__ = ["draw_scenario"]
 
@@ -68,6 +69,10 @@ MIXED_SHARE = 0.1
 """Share of the seeds with centers of version 0.2.0, upgrades and rollbacks."""
 WRITES_SHARE = 0.05
 """Share of the seeds in which centers crash while they write one of many maps."""
+STALLS_SHARE = 0.08
+"""Share of the seeds in which centers only pause, are away or wait for their disks."""
+LONG_STALLS_SHARE = 0.03
+"""Share of the seeds in which disks hang and all centers pause, beside the drawn faults."""
 LEASES_S = (0.2, 0.3, 0.6)
 SILENT_SERVERS = 5
 READY_S = 0.9
@@ -159,6 +164,11 @@ def _draw(seed: int) -> Scenario:
         return _restored_disks(restore, scenario)
     if rng.random() < THEME_SHARE:
         return rng.choice(THEMES)(rng, scenario)
+    stalls = Random(f"{seed} stalls")
+    if stalls.random() < STALLS_SHARE:
+        return draw_stalls(stalls, scenario)
+    if stalls.random() < LONG_STALLS_SHARE:
+        return _after_stalls(stalls, scenario)
     mixed = Random(f"{seed} versions")
     if mixed.random() < MIXED_SHARE:
         return _mixed_versions(mixed, scenario)
@@ -512,6 +522,19 @@ def _interrupted_writes(rng: Random, scenario: Scenario) -> Scenario:
         nth, lands = rng.randint(1, 4), rng.random() < 0.3
         faults.append(StepCrash(at_s, target, Moment.PERSIST, nth, 1.0, 0.02, lands=lands))
     return _with_many_maps(scenario, faults)
+
+
+def _after_stalls(rng: Random, scenario: Scenario) -> Scenario:
+    """The drawn faults meet centers whose patience has grown, and disks that hang."""
+    later_s = 5.0
+    faults = [replace(each, at_s=each.at_s + later_s) for each in scenario.faults]
+    faults += [Pause(READY_S, Target(each), rng.uniform(0.3, 1.2)) for each in scenario.ids]
+    for leader in (True, False):
+        target = Target(rng.choice(scenario.ids), leader)
+        faults.append(
+            DiskFault(rng.uniform(READY_S, 2.0), 1.0, target, 2 + scenario.safety_s, False)
+        )
+    return _with_many_maps(replace(scenario, safety_s=scenario.safety_s + later_s), faults)
 
 
 def _with_many_maps(scenario: Scenario, faults: list[Fault]) -> Scenario:

@@ -406,6 +406,8 @@ class Scenario:
         planning_s: the longest time that a leader needs to plan a map.
         leases_s: lease of each center; empty: the usual one.
         old: the centers that begin with version 0.2.0.
+        leaders_max: most leaderships; 0: any number, and the checker `Stalls` is not used.
+        commit_s: for that checker, the longest time from a goodbye to the next commit.
     """
 
     seed: int
@@ -426,6 +428,8 @@ class Scenario:
     planning_s: float = 0.0
     leases_s: tuple[float, ...] = ()
     old: tuple[int, ...] = ()
+    leaders_max: int = 0
+    commit_s: float = 0.0
 
     @property
     def has_old_centers(self) -> bool:
