@@ -1,8 +1,9 @@
 """One running center: its threads, and how they pass work to the node.
 
 The thread `center-main` owns the node and every ZeroMQ socket. Slow work is done elsewhere, so that
-no heartbeat is late: `center-disk` writes the record, `center-plan` makes maps, `center-read`
-decodes large ones, `center-ask` asks silent centers for their list, `center-dial-N` connects to
+no heartbeat is late: `center-disk` decodes whole maps and writes the record, `center-plan` makes
+maps, `center-encode` encodes whole ones for other centers,
+ `center-ask` asks silent centers for their list, `center-dial-N` connects to
 servers, `center-lookup-HOST` resolves a name, `center-polls` answers waiting clients,
 `center-overview` collects figures from the other centers, `libevrpc-asyncio` serves xDS clients.
 The loops of an `RpcServer` answer all other requests from a snapshot. These threads reach the node
@@ -11,6 +12,7 @@ by its `Mailbox`.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import random
@@ -18,7 +20,7 @@ import threading
 import weakref
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -44,17 +46,17 @@ from center.core.events import (
     PlannedMap,
     RoleChanged,
     Send,
-    ServerGoodbye,
-    ServerReport,
     Tick,
     Timing,
 )
 from center.core.map_state import MapState
-from center.core.members import SERVERS_MAX, is_other_session
+from center.core.members import SERVERS_MAX
 from center.core.messages import State
 from center.core.node import Node
-from center.core.planning import SlotPlanner, WeightPolicy
+from center.core.planning import SlotPlanner
 from center.core.record import MapRecord, Record, Voters
+from center.core.weights import WeightPolicy
+from center.mailbox import Item, Mailbox, StatusRequest
 from center.monitoring.exchange import OVERVIEW
 from center.monitoring.figures import Figures
 from center.monitoring.history import History
@@ -70,9 +72,8 @@ from center.store import Store
 from libevrpc import Deferred, RpcServer
 from libevrpc.balancing.endpoints import format_address
 from libevrpc.clock import boottime_s
-from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.settings import CenterSettings, tls_mode
-from libevrpc.errors import ConfigError, Errno, EvrpcError
+from libevrpc.errors import ConfigError, Errno, EvrpcError, ProtocolError
 from libevrpc.gen import center_pb2
 from libevrpc.net.inbox import Inbox
 from libevrpc.observe.failures import get_logger
@@ -83,7 +84,7 @@ if TYPE_CHECKING:
     from center.monitoring.monitor import ClusterView
     from center.xds.service import Discovery
 
-__all__ = ["JobThread", "Mailbox", "ReadMap", "Runner", "StatusRequest", "timing_of"]
+__all__ = ["JobThread", "Runner", "timing_of"]
 
 log = get_logger(__name__)
 
@@ -94,12 +95,6 @@ JOB_JOIN_S = 5.0
 ASK_TIMEOUT_S = 1.0
 """How long another center may take to answer at its port for clients."""
 
-REPORTS_MAX = 10_000
-"""Most servers whose report waits for the node; those of further ones are refused."""
-WAITING_MAX = 20_000
-"""Most other items of servers and operators that wait; further ones are refused."""
-ITEMS_PER_TURN_MAX = 500
-"""Most items that are taken out of the mailbox at once."""
 TURN_S = 0.02
 """How long items of the mailbox are handled before messages of other centers have their turn."""
 
@@ -107,8 +102,6 @@ STATUS_S = 0.1
 """Requests for the status within this span get the same one."""
 STATUS_SHARE = 0.1
 """The span is longer if making a status would take more than this share of the node's time."""
-READ_AT_ONCE_BYTES_MAX = 32 << 10
-"""Larger maps are decoded by another thread: one of ten thousand servers takes 0.1 s."""
 BODY_BYTES_MAX = 8 << 20
 """Longest message on the client port; a map is at most half of it."""
 REQUEST_BYTES_MAX = 1 << 20
@@ -146,110 +139,6 @@ def timing_of(settings: CenterSettings) -> Timing:
         suspect_s=settings.suspect_max_s,
         suspect_ratio=settings.suspect_percent / 100.0,
     )
-
-
-# Items for the node's thread ----------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class StatusRequest:
-    """Call `answer(status, leads)` on the node's thread."""
-
-    answer: Callable[[NodeStatus, bool], object]
-
-
-@dataclass(frozen=True, slots=True)
-class ReadMap:
-    """A committed map that another thread has decoded; None: it is unreadable."""
-
-    record: MapRecord
-    map: ClusterMap | None
-
-
-Item = Event | StatusRequest | ReadMap
-
-
-class Mailbox:
-    """Items for the node's thread. `clear_wakeup`, `take` and `close`: that thread; others: any.
-
-    It needs no lock: each step is one atomic operation of a deque or dict, and the steps are
-    ordered so that no item is overlooked.
-    """
-
-    def __init__(self) -> None:
-        self._items: deque[Item] = deque()
-        self._reports: dict[str, ServerReport] = {}
-        self._woken = False
-        self._read_fd = -1
-        self._read_fd, self._write_fd = os.pipe()
-        os.set_blocking(self._read_fd, False)
-        os.set_blocking(self._write_fd, False)
-
-    def fileno(self) -> int:
-        """Return the descriptor that is readable while there are items."""
-        return self._read_fd
-
-    def put(self, item: Item) -> None:
-        """Add the result of an action; the node limits how many there are."""
-        self._items.append(item)
-        self.wake()
-
-    def offer(self, item: Item) -> bool:
-        """Add a request of a server, client or operator; return False if too many wait.
-
-        Only the newest report of a server is kept. A goodbye removes a waiting report of its
-        session.
-        """
-        if isinstance(item, ServerReport):
-            address = item.report.address
-            if address not in self._reports and len(self._reports) >= REPORTS_MAX:
-                return False
-            self._reports[address] = item
-            if not item.repeated:  # else the node's next heartbeat is soon enough
-                self.wake()
-            return True
-        if len(self._items) >= WAITING_MAX:
-            return False
-        if isinstance(item, ServerGoodbye):
-            waiting = self._reports.get(item.address)
-            if waiting is None or not is_other_session(item.session, waiting.report.session):
-                self._reports.pop(item.address, None)
-        self.put(item)
-        return True
-
-    def wake(self) -> None:
-        """Wake the node's thread. Call it after an item was added."""
-        if not self._woken:
-            self._woken = True
-            os.write(self._write_fd, b"!")  # the pipe never holds more than a few bytes
-
-    def clear_wakeup(self) -> None:
-        """Make the descriptor unreadable. Call it before `take`."""
-        os.read(self._read_fd, 64)
-
-    def take(self) -> list[Item]:
-        """Return the oldest items, up to ITEMS_PER_TURN_MAX of each sort."""
-        self._woken = False  # first: an item that is added from now on wakes the thread again
-        count = min(len(self._items), ITEMS_PER_TURN_MAX)
-        items: list[Item] = [self._items.popleft() for _ in range(count)]
-        for address in list(self._reports)[:ITEMS_PER_TURN_MAX]:
-            report = self._reports.pop(address, None)
-            if report is not None:  # None: a goodbye has removed it
-                items.append(report)
-        if self._items or self._reports:
-            self.wake()
-        return items
-
-    def close(self) -> None:
-        """Close the pipe, once no thread calls `wake` any more. Any number of times."""
-        if self._read_fd >= 0:
-            os.close(self._read_fd)
-            os.close(self._write_fd)
-            self._read_fd = self._write_fd = -1
-
-    def __del__(self) -> None:
-        """Close the pipe after the last thread that may call `wake`."""
-        self.close()
 
 
 # Work for other threads ---------------------------------------------------------------------------
@@ -297,9 +186,12 @@ class JobThread:
             self._at_end()
 
 
-def write_record(store: Store, persist: Persist) -> Persisted | PersistFailed:
-    """Write a record durably."""
+def write_record(
+    store: Store, persist: Persist, like: MapState | None = None
+) -> Persisted | PersistFailed:
+    """Decode the map of a record if it has arrived whole, and write the record durably."""
     try:
+        decode_map(persist.record.map, like)
         store.write(persist.record)
     except OSError as exc:
         return PersistFailed(persist.token, exc.strerror or str(exc))
@@ -319,13 +211,20 @@ def plan_map(plan: Plan) -> Planned:
     return Planned(plan.token, made)
 
 
-def read_map(record: MapRecord, like: MapState | None = None) -> ReadMap:
-    """Decode a committed map; `like` is the one before it."""
+def decode_map(record: MapRecord | None, like: MapState | None = None) -> None:
+    """Decode a map before the node needs it; an unreadable one is logged when it is used."""
+    if record is not None:
+        with contextlib.suppress(ProtocolError):
+            record.state(like)
+
+
+def encode_map(send: Send, record: MapRecord) -> Send:
+    """Encode the map in a message, and return the message."""
     try:
-        return ReadMap(record, record.state(like).whole())
+        record.encode()
     except Exception:  # as MemoryError: the node's thread waits for a result
-        log.exception("committed map cannot be read stamp=%s", record.stamp)
-        return ReadMap(record, None)
+        log.exception("encoding the map failed")
+    return send
 
 
 def credentials_of(settings: CenterSettings) -> dict[str, Any]:
@@ -423,11 +322,10 @@ class Runner:
         # The writing thread unlocks the folder: a write may take longer than `stop` waits.
         self._disk = JobThread("center-disk", self._mailbox.put, self._store.close)
         self._plans = JobThread("center-plan", self._mailbox.put)
-        self._reads = JobThread("center-read", self._mailbox.put)
+        self._encodings = JobThread("center-encode", self._mailbox.put)
         self._asks = JobThread("center-ask", self._mailbox.put)
-        self._reading = self._reads_committed = self._resolving = False
-        self._unread: MapRecord | None = None  # the newest committed map, until it is decoded
-        self._decoded: tuple[bytes, ClusterMap | None] = (b"", None)  # planned here, or read early
+        self._resolving = False
+        self._encoding_for: set[int] = set()  # the centers whose message waits for its map
         self._dials = Dials(self._mailbox.put)
         self._main = threading.Thread(target=self._run, name="center-main", daemon=True)
 
@@ -454,6 +352,7 @@ class Runner:
         )
         if loaded.record is not None:
             _require_same_list(loaded.record, voters, data_dir)
+            decode_map(loaded.record.map)
         return Node(
             self._id,
             voters,
@@ -470,7 +369,6 @@ class Runner:
         planner = SlotPlanner(
             AssignmentKind(self._settings.assignment),
             weights=WeightPolicy(slow_start_s=self._settings.slow_start_s),
-            give_way=self.give_way,
             usage_of=self._figures.usage_of,
         )
         self._planner = weakref.ref(planner)  # its memory is freed when the leadership ends
@@ -625,7 +523,7 @@ class Runner:
         self._polls.start()
         self._disk.start()
         self._plans.start()
-        self._reads.start()
+        self._encodings.start()
         self._asks.start()
         self._overview.start()
         self._started.set()
@@ -648,7 +546,7 @@ class Runner:
         ended = not self._main.is_alive() and not self._resolving
         if started:
             ended &= self._plans.stop()
-            ended &= self._reads.stop()
+            ended &= self._encodings.stop()
             ended &= self._asks.stop()
             if not self._disk.stop():
                 log.warning("a write hangs; the data folder is in use until it ends")
@@ -738,11 +636,11 @@ class Runner:
             item = items.popleft()
             if isinstance(item, StatusRequest):
                 item.answer(self._node_status(now_s), node.may_claim(now_s))
-            elif isinstance(item, ReadMap):
-                self._on_read(item)
+            elif isinstance(item, Send):
+                self._encoding_for.discard(item.to)
+                if _map_to_encode(item) is None:
+                    self._send(bus, item)
             else:
-                if isinstance(item, Planned) and item.made.map is not None:
-                    self._decoded = item.made.payload, item.made.map
                 self._carry_out(bus, node.step(item, now_s))
             now_s = boottime_s()
             if now_s >= until_s:
@@ -751,8 +649,7 @@ class Runner:
     def _node_status(self, now_s: float) -> NodeStatus:
         """Return the node's status, kept for a while: for ten thousand servers it takes 0.1 s."""
         if self._status is None or now_s >= self._status_until_s:
-            served = self._snapshot.map
-            self._status = self._node.snapshot(now_s, served.whole() if served else None)
+            self._status = self._node.snapshot(now_s)
             cost_s = boottime_s() - now_s
             self._status_until_s = now_s + max(STATUS_S, cost_s / STATUS_SHARE)
         return self._status
@@ -760,11 +657,10 @@ class Runner:
     def _carry_out(self, bus: Bus, actions: list[Action]) -> None:
         for action in actions:
             match action:
-                case Send(to, message):
-                    bus.send(to, self._node.incarnation, message)
+                case Send():
+                    self._send(bus, action)
                 case Persist():
-                    self._disk.put(partial(write_record, self._store, action))
-                    self._read_early(action.record.map)
+                    self._disk.put(partial(write_record, self._store, action, self._snapshot.map))
                 case Plan():
                     self._plans.put(partial(plan_map, action))
                 case Dial(address, session):
@@ -785,47 +681,35 @@ class Runner:
                 case _:
                     assert_never(action)
 
+    def _send(self, bus: Bus, send: Send) -> None:
+        """Send a message, once its whole map is encoded. The node repeats one that is dropped."""
+        record = _map_to_encode(send)
+        if record is None:
+            bus.send(send.to, self._node.incarnation, send.message)
+        elif send.to not in self._encoding_for:
+            self._encoding_for.add(send.to)
+            self._encodings.put(partial(encode_map, send, record))
+
     def _publish(self, record: MapRecord) -> None:
-        """Serve a committed map, once it is decoded; another thread decodes a large one."""
-        self._unread = None
-        if record.payload is self._decoded[0]:
-            self._serve_map(ReadMap(record, self._decoded[1]))
-        elif len(record.payload) <= READ_AT_ONCE_BYTES_MAX:
-            self._serve_map(read_map(record, self._snapshot.map))
-        else:
-            self._unread = record
-            self._read_early(record, committed=True)
-
-    def _read_early(self, record: MapRecord | None, *, committed: bool = False) -> None:
-        """Have a large map decoded, at the earliest while it is being written."""
-        if record is None or self._reading or record.payload is self._decoded[0]:
+        """Serve a committed map."""
+        try:
+            state = record.state()
+        except ProtocolError:
+            log.exception("committed map cannot be read stamp=%s", record.stamp)
             return
-        if len(record.payload) > READ_AT_ONCE_BYTES_MAX and record.stamp > self._snapshot.stamp:
-            self._reading, self._reads_committed = True, committed
-            self._reads.put(partial(read_map, record, self._snapshot.map))
-
-    def _on_read(self, read: ReadMap) -> None:
-        self._reading, self._decoded = False, (read.record.payload, read.map)
-        unread = self._unread
-        if (
-            unread is not None
-            and unread.payload is not read.record.payload
-            and self._reads_committed
-        ):
-            self._serve_map(read)  # or a center that reads slower than maps come would serve none
-        if unread is not None:
-            self._publish(unread)
-
-    def _serve_map(self, read: ReadMap) -> None:
-        if read.map is not None and read.record.stamp > self._snapshot.stamp:
-            self._snapshot = self._snapshot.with_map(read.record)
-            self._snapshot_changed()
-            self._polls.post(partial(self._history.add_map, read.record.state()))  # after clients
+        self._snapshot = self._snapshot.with_map(record)
+        self._snapshot_changed()
+        self._polls.post(partial(self._history.add_map, state))  # after the clients
 
     def _snapshot_changed(self) -> None:
         self._polls.snapshot_changed()
         if self._xds is not None:
             self._xds.snapshot_changed()
+
+
+def _map_to_encode(send: Send) -> MapRecord | None:
+    record: MapRecord | None = getattr(send.message, "map", None)
+    return None if record is None or record.is_encoded else record
 
 
 def _require_same_list(record: Record, voters: Voters, folder: Path) -> None:

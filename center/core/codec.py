@@ -15,7 +15,7 @@ import msgpack
 
 from center.core import messages
 from center.core.messages import Ballot, Body, State
-from center.core.record import MapRecord
+from center.core.record import MapRecord, Patch
 from libevrpc.errors import ProtocolError
 
 __all__ = [
@@ -69,7 +69,7 @@ def _str(value: Any) -> str:
 
 def _bytes(value: Any) -> bytes:
     if type(value) is not bytes:
-        raise ProtocolError("a map is not bytes")
+        raise ProtocolError("a field is not bytes")
     return value
 
 
@@ -138,6 +138,7 @@ _READERS: dict[str, Reader] = {
 for _name, _kind in (
     ("Ballot", Ballot),
     ("MapRecord", MapRecord),
+    ("Patch", Patch),
     ("SilentServer", messages.SilentServer),
     ("Report", messages.Report),
     ("Departure", messages.Departure),
@@ -164,15 +165,20 @@ _KINDS: tuple[type[Any], ...] = (
     messages.Forward,
     messages.NewerMap,
     messages.CannotWrite,
+    messages.PutPatches,
+    messages.PatchesRefused,
+    messages.Alive,
+    messages.Unregistered,
 )
 """The number of a kind is its position here, so new kinds are added at the end."""
-RECENT_KINDS = _KINDS[15:]
-"""Centers of version 6495a93 cannot read these, and drop the messages after them in a batch."""
+RECENT_KINDS = _KINDS[15:17]
+"""Centers of version 6495a93 cannot read these, and drop the messages after them in a batch.
+The later kinds go only to centers that read them."""
 _BODIES = tuple(_value(kind) for kind in _KINDS)
 _NUMBER_OF = {kind: number for number, kind in enumerate(_KINDS)}
-_BULK_NUMBERS = {_NUMBER_OF[messages.Forward]}
+_BULK_NUMBERS = {_NUMBER_OF[messages.Forward], _NUMBER_OF[messages.Alive]}
 """These kinds keep their order among each other; all others may overtake them."""
-_NESTED = (Ballot, MapRecord, messages.SilentServer, messages.Report, messages.Departure)
+_NESTED = (Ballot, MapRecord, Patch, messages.SilentServer, messages.Report, messages.Departure)
 _FIELDS_OF = {kind: tuple(_fields_of(kind)) for kind in (*_KINDS, *_NESTED)}
 
 

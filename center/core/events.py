@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass, fields
 from enum import Enum
 from typing import Protocol
 
+from center.core.map_patch import MapPatch
+from center.core.map_state import MapState
 from center.core.messages import Body, Report, State
 from center.core.record import MapRecord, Record, Stamp
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
+from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.errors import ConfigError
 
 __all__ = [
-    "FULL_PLAN",
     "Action",
     "AskForList",
     "CenterStatus",
@@ -32,22 +33,22 @@ __all__ = [
     "Message",
     "NewerMapSeen",
     "NodeStatus",
-    "Occasion",
     "Persist",
     "PersistFailed",
     "Persisted",
     "Plan",
     "PlanJob",
+    "PlanRequest",
     "Planned",
     "PlannedMap",
     "Planner",
     "RandomSource",
+    "RepeatedReports",
     "RoleChanged",
     "Send",
     "ServerConnectionClosed",
     "ServerGoodbye",
     "ServerReport",
-    "SupersededError",
     "Tick",
     "Timing",
 ]
@@ -134,27 +135,21 @@ class RandomSource(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Occasion:
-    """What a leader knows about a plan besides the servers.
+class PlanRequest:
+    """What a leader passes to its planner.
 
     Attributes:
-        renews_loads: the plan renews the load and age of every server; if False, only of the
-            servers that change otherwise.
-        unreported: servers that only the adopted map has told of; their `weight` is from it.
-        superseded: returns True once a change of the servers waits for this plan, which may then
-            end with a SupersededError.
+        changes: the servers that have changed since the last request, None for removed ones; at
+            first all servers. `weight` is the configured one, `load` the last reported one.
+        now_s: the node's clock.
+        weigh: do the next step of a round, which adjusts weights to the reports.
+        unreported: those of the changed servers whose `weight` is that of the adopted map.
     """
 
-    renews_loads: bool = True
+    changes: Mapping[str, ServerEntry | None]
+    now_s: float
+    weigh: bool = False
     unreported: Collection[str] = ()
-    superseded: Callable[[], bool] = bool
-
-
-FULL_PLAN = Occasion()
-
-
-class SupersededError(Exception):
-    """A plan that only adjusts weights has given way to a more urgent one."""
 
 
 class Planner(Protocol):
@@ -163,27 +158,15 @@ class Planner(Protocol):
     Each leader makes a new one; it may remember earlier plans, and depends on nothing else.
     """
 
-    def plan(
-        self,
-        previous: ClusterMap,
-        servers: tuple[ServerEntry, ...],
-        now_s: float,
-        *,
-        weigh: bool,
-        occasion: Occasion = FULL_PLAN,
-    ) -> tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]:
-        """Return the servers with their weights, and the tables over them.
+    @property
+    def in_round(self) -> bool:
+        """Whether the present round has more steps."""
+        ...
 
-        Args:
-            previous: the newest map of this leader, or the one it has adopted.
-            servers: sorted by address; `weight` is the configured one, `load` the last reported.
-                Servers in state SUSPECT or DRAINING get no new slots.
-            now_s: the node's clock.
-            weigh: adjust weights to the loads; else they stay as in `previous`.
-            occasion: what else the leader knows.
+    def plan(self, previous: MapState, request: PlanRequest) -> MapPatch:
+        """Return the changes to the leader's newest map. The patch's head has that map's stamp.
 
-        The same calls give the same results. `members` of a table are positions in the returned
-        servers, which are in the order of `servers`.
+        If the last patch was not published, `previous` is the same object as in the last call.
         """
         ...
 
@@ -205,15 +188,13 @@ class PlannedMap:
 
     Attributes:
         map: the next map; None if nothing has changed, or no map could be made.
-        payload: `map`, encoded.
         error: what could not be done; empty if all could.
-        superseded: see `Occasion`.
+        in_round: see `Planner`.
     """
 
-    map: ClusterMap | None
-    payload: bytes = b""
+    map: MapRecord | None
     error: str = ""
-    superseded: bool = False
+    in_round: bool = False
 
 
 # Events -------------------------------------------------------------------------------------------
@@ -290,6 +271,13 @@ class ServerReport:
 
 
 @dataclass(frozen=True, slots=True)
+class RepeatedReports:
+    """Many valid reports that are `repeated` (see `ServerReport`), for one step of the node."""
+
+    reports: tuple[Report, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class ServerGoodbye:
     """A server said goodbye to this center."""
 
@@ -346,6 +334,7 @@ Event = (
     | PersistFailed
     | Planned
     | ServerReport
+    | RepeatedReports
     | ServerGoodbye
     | ServerConnectionClosed
     | DialResult

@@ -7,37 +7,38 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, replace
 
 from center.core.election import Candidacy
 from center.core.events import (
-    FULL_PLAN,
     Action,
     Log,
     LogLevel,
     LogLimiter,
-    Occasion,
     Plan,
     PlannedMap,
     Planner,
     Send,
-    SupersededError,
     Timing,
 )
+from center.core.forwarding import servers_in
 from center.core.lease import Lease
+from center.core.map_maker import MapJob, MapMaker
+from center.core.map_state import MapState
 from center.core.members import Members, error_in
-from center.core.messages import Departure, Forward, Ping, Pong, Report
+from center.core.messages import Alive, Departure, Forward, Ping, Pong, Report, Unregistered
 from center.core.patience import Grace, Patience
+from center.core.peers import Peers
 from center.core.persistent_state import PersistentState
+from center.core.planning import STEP_WORK
 from center.core.publication import Publication
 from center.core.record import NO_STAMP, MapRecord, Stamp
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
-from libevrpc.errors import UsageError
+from libevrpc.cluster.clustermap import ClusterMap
 
-__all__ = ["LeaderState", "MapJob"]
+__all__ = ["LeaderState"]
 
-LOAD_BAND = 0.1
-"""A new map is made for a load only if it differs this much from the published one."""
+STEP_PAUSE_MAX_S, ROUND_SHARE = 0.02, 0.25
+"""The steps of a round are this far apart, or closer where reading all reports would otherwise take
+more than this share of `round_s`."""
 DROPPED_LOG_S = 1.0
 """Invalid reports are logged this often, with their number."""
 LIVE_PATIENCES = 2
@@ -58,9 +59,9 @@ class LeaderState:
     def __init__(
         self,
         me: int,
-        others: tuple[int, ...],
+        peers: Peers,
         candidacy: Candidacy,
-        adopted: ClusterMap,
+        adopted: MapState,
         ages_s: dict[str, float],
         *,
         cluster_id: str,
@@ -77,7 +78,9 @@ class LeaderState:
 
         `ages_s` and `version_min`: see `Members.take_over` and `Publication`.
         """
+        others = tuple(peers)
         voters = len(others) + 1
+        self._peers = peers
         self._me = me
         self._others = others
         self._timing = timing
@@ -86,16 +89,19 @@ class LeaderState:
         self._answering: set[int] = set()
         self._stored: dict[int, Stamp] = {}
         self._persistent = persistent
-        self._planner = planner
+        self._refused: dict[int, Stamp] = {}
+        self._maker = MapMaker(planner)
         self._on_commit = on_commit
         self._map = adopted
-        self._change_due_s: float | None = None
-        self._planned_s = self._loads_s = -math.inf
+        self._change_due_s = math.inf
+        self._planned_s = -math.inf  # when changes of the servers were last planned
+        self._loads_s = now_s
         self._plans = 0
         self._planning: tuple[int, int] | None = None
         self._plan_error = ""
         self._round_s = self._sweep_s = -math.inf
-        self._weigh = self._renews_loads = self._superseded = False
+        self._step_s = -math.inf
+        self._in_round = False
         self._dropped = LogLimiter(DROPPED_LOG_S)
         self.epoch = candidacy.epoch
         self.publication = Publication(
@@ -116,9 +122,9 @@ class LeaderState:
 
     # Servers --------------------------------------------------------------------------------
 
-    def report(self, report: Report, now_s: float) -> list[Action]:
-        """Take a server's report; drop and log an invalid one."""
-        error = error_in(report)
+    def report(self, report: Report, now_s: float, *, valid: bool = False) -> list[Action]:
+        """Take a server's report; drop and log an invalid one. A `valid` one is not checked."""
+        error = "" if valid else error_in(report)
         if not error:
             self._note_change(self.members.report(report, now_s), now_s)
             return []
@@ -140,9 +146,18 @@ class LeaderState:
             actions += self.report(report, now_s)
         return actions
 
+    def take_alive(self, peer: int, alive: Alive, now_s: float) -> list[Action]:
+        """Take the short reports that a follower received; ask for missing registrations."""
+        unknown = [
+            address
+            for address, digest, load in servers_in(alive)
+            if not self.members.note_alive(address, digest, load, now_s)
+        ]
+        return [Send(peer, Unregistered("\n".join(unknown).encode()))] if unknown else []
+
     def _note_change(self, changed: bool, now_s: float) -> None:
-        """Make a map soon: at once, but no earlier than `batch_s` after the last plan."""
-        if changed and self._change_due_s is None:
+        """Make a map soon: at once, but no earlier than `batch_s` after the last change."""
+        if changed and self._change_due_s == math.inf:
             self._change_due_s = max(now_s, self._planned_s + self._timing.batch_s)
 
     # Followers ------------------------------------------------------------------------------
@@ -164,8 +179,13 @@ class LeaderState:
         return actions + self.add_copy(peer, pong.stamp, now_s)
 
     def _send_map(self, peer: int, held: Stamp, now_s: float) -> list[Action]:
-        put = self.publication.put_for(peer, held, now_s, self._timing.heartbeat_s)
+        patches = self._peers.is_extended(peer) and held > self._refused.get(peer, NO_STAMP)
+        put = self.publication.put_for(peer, held, now_s, self._timing.heartbeat_s, patches=patches)
         return [] if put is None else [Send(peer, put)]
+
+    def note_refusal(self, peer: int, held: Stamp) -> None:
+        """Send whole maps to a follower as long as it has the map of `held`, or an older one."""
+        self._refused[peer] = held
 
     def add_copy(self, holder: int, stamp: Stamp, now_s: float) -> list[Action]:
         """Count a durable copy of a map; once it is committed, announce that by a ping."""
@@ -188,15 +208,12 @@ class LeaderState:
         if now_s >= self.lease.ping_due_s:
             actions += self._ping(now_s)
             actions += self._store_own()
-        if now_s >= self._round_s:
-            self._round_s = now_s + self._timing.round_s
-            self._weigh = True
         if now_s >= self._sweep_s and now_s < self.lease.until_s(now_s):
             self._sweep_s = now_s + self._timing.heartbeat_s
             changed, dials = self.members.sweep(now_s - self._grace_s(now_s))
             self._note_change(changed, now_s)
             actions += dials
-        if self._is_plan_due(now_s):
+        if now_s >= self._plan_due_s():
             actions.append(self._plan(now_s))
         actions += self.members.log
         self.members.log.clear()
@@ -222,11 +239,7 @@ class LeaderState:
 
     def deadline_s(self) -> float:
         """Return when the next step is due."""
-        due_s = min(self.lease.ping_due_s, self._round_s)
-        idle = self._planning is None and not self.publication.is_pending
-        if self._change_due_s is not None and idle:
-            due_s = min(due_s, self._change_due_s)
-        return due_s
+        return min(self.lease.ping_due_s, self._plan_due_s())
 
     def _ping(self, now_s: float) -> list[Action]:
         sequence = self.lease.next_ping(now_s)
@@ -236,37 +249,44 @@ class LeaderState:
 
     # Maps -----------------------------------------------------------------------------------
 
-    def _is_plan_due(self, now_s: float) -> bool:
+    def _plan_due_s(self) -> float:
         if self._planning is not None or self.publication.is_pending:
-            return False
-        changed = self._change_due_s is not None and now_s >= self._change_due_s
-        return changed or self._weigh or (not self.publication.is_own and not self._plans)
+            return math.inf
+        return min(self._weighing_due_s(), self._change_due_s)
+
+    def _weighing_due_s(self) -> float:
+        return self._step_s if self._in_round else self._round_s
 
     def _plan(self, now_s: float) -> Plan:
         """Request the next map; later changes go into the one after it."""
         self._plans += 1
-        self._planned_s = now_s
         self._planning = (self.epoch, self._plans)
-        changed, self._change_due_s = self._change_due_s is not None, None
-        weigh, self._weigh = self._weigh, False
+        if self._change_due_s < math.inf:
+            self._planned_s = now_s
+            self._change_due_s = math.inf
+        weigh = now_s >= self._weighing_due_s()
+        if weigh:
+            self._begin_step(now_s)
         live = self.lease.live_centers(now_s, LIVE_PATIENCES * self._timing.patience_s)
         publication = self.publication
         head = ClusterMap(
             publication.cluster_id, self.epoch, publication.next_version, centers=live
         )
-        self._renews_loads = weigh and now_s - self._loads_s >= self._timing.loads_s
-        # Not twice in a row, or weights would never move while servers come and go.
-        may_end = weigh and publication.is_own and not (changed or self._superseded)
-        self._superseded &= not weigh
-        occasion = Occasion(
-            self._renews_loads,
-            self.members.unreported(),
-            (lambda: self._change_due_s is not None) if may_end else bool,
-        )
-        servers = self.members.entries(now_s, self._renews_loads)
-        first = not publication.is_own
-        job = MapJob(self._planner, self._map, head, servers, now_s, weigh, first, occasion)
+        changes = self.members.take_changes(now_s, loads=weigh)
+        whole = not all(map(self._peers.is_extended, self._followers))
+        job = MapJob(self._maker, publication.newest, head, changes, now_s, weigh, whole)
         return Plan(self._planning, job)
+
+    def _begin_step(self, now_s: float) -> None:
+        """Schedule the next step and the next round; look at the loads if that is due."""
+        timing = self._timing
+        steps = 1 + len(self.members) / STEP_WORK
+        self._step_s = now_s + min(STEP_PAUSE_MAX_S, ROUND_SHARE * timing.round_s / steps)
+        if self._in_round:
+            return
+        self._round_s = now_s + timing.round_s
+        if now_s - self._loads_s >= timing.loads_s and self.members.find_drifted(self._map):
+            self._loads_s = now_s
 
     def planned(self, token: tuple[int, int], made: PlannedMap, now_s: float) -> list[Action]:
         """Publish the planned map, unless an earlier leader had requested it."""
@@ -277,17 +297,15 @@ class LeaderState:
         if made.error not in ("", self._plan_error):
             actions.append(Log(LogLevel.ERROR, made.error))
         self._plan_error = made.error
-        self._superseded |= made.superseded
+        self._in_round = made.in_round
         if made.map is None:
             return actions
-        self._map = made.map
-        if self._renews_loads:
-            self._loads_s = now_s
-        self.publication.publish(made.payload)
+        self._map = made.map.state()
+        self.publication.publish(made.map)
         actions += self._store_own()
         for peer in self._others:
             if peer in self._followers:
-                actions += self._send_map(peer, NO_STAMP, now_s)
+                actions += self._send_map(peer, made.map.parent, now_s)
         return actions
 
     def _store_own(self) -> list[Action]:
@@ -302,75 +320,3 @@ class LeaderState:
             False,
             lambda done_s: self.add_copy(self._me, stamp, done_s),
         )
-
-
-@dataclass(frozen=True, slots=True)
-class MapJob:
-    """Plan and encode the next map (see `PlanJob`).
-
-    Attributes:
-        planner: of this leader.
-        previous: the newest map.
-        head: the next one, without servers and tables.
-        servers: lists the registered servers.
-        now_s: when the map was requested.
-        weigh: whether weights may change.
-        first: make a map even if nothing has changed.
-        occasion: for the planner.
-    """
-
-    planner: Planner
-    previous: ClusterMap
-    head: ClusterMap
-    servers: Callable[[], tuple[ServerEntry, ...]]
-    now_s: float
-    weigh: bool
-    first: bool
-    occasion: Occasion = FULL_PLAN
-
-    def run(self) -> PlannedMap:
-        """Return the map; if it would be too long, the one without the new servers.
-
-        So servers that have ended leave even a full map.
-        """
-        servers = self.servers()
-        try:
-            return self._make(servers)
-        except SupersededError:
-            return PlannedMap(None, superseded=True)
-        except UsageError as exc:
-            known = {entry.address for entry in self.previous.servers}
-            kept = tuple(entry for entry in servers if entry.address in known)
-            error = f"map without {len(servers) - len(kept)} new servers: {exc}"
-        try:
-            job = replace(self, occasion=replace(self.occasion, superseded=bool))
-            return replace(job._make(kept), error=error)
-        except UsageError as exc:
-            return PlannedMap(None, error=f"map not published: {exc}")
-
-    def _make(self, servers: tuple[ServerEntry, ...]) -> PlannedMap:
-        entries, tables = self.planner.plan(
-            self.previous, servers, self.now_s, weigh=self.weigh, occasion=self.occasion
-        )
-        planned = replace(self.head, servers=entries, tables=tables)
-        if not self.first and not _differ(self.previous, planned, self.occasion.renews_loads):
-            return PlannedMap(None)
-        return PlannedMap(planned, planned.encode())
-
-
-def _registration(entry: ServerEntry) -> tuple[object, ...]:
-    return (entry.address, entry.services, entry.weight, entry.state, entry.tags)
-
-
-def _differ(published: ClusterMap, planned: ClusterMap, loads: bool) -> bool:
-    """Return whether `planned` is worth publishing: ages and small changes of load are not."""
-    if (published.tables, published.centers) != (planned.tables, planned.centers):
-        return True
-    if len(published.servers) != len(planned.servers):
-        return True
-    return any(
-        _registration(old) != _registration(new)
-        or (loads and abs(old.load - new.load) >= LOAD_BAND)
-        for old, new in zip(published.servers, planned.servers, strict=True)
-        if old is not new
-    )

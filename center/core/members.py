@@ -2,29 +2,34 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable
+from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import islice
+from zlib import crc32
 
 from center.core.codec import TEXT_CHARS_MAX
 from center.core.events import Action, Dial, Log, LogLevel, LogLimiter, Timing
+from center.core.map_state import MapState
 from center.core.messages import Departure, Report, SilentServer
 from libevrpc.balancing.endpoints import is_canonical_ipv4, parse_endpoint
 from libevrpc.cluster.clustermap import (
     NAMES_BYTES_MAX,
     WEIGHT_MAX,
-    ClusterMap,
     ServerEntry,
     ServerState,
 )
 from libevrpc.errors import ConfigError
 
 __all__ = [
+    "LOAD_BAND",
     "SERVERS_MAX",
     "SILENT_AFTER_S",
     "Member",
+    "MemberChanges",
     "Members",
+    "digest_of",
     "error_in",
     "is_other_session",
 ]
@@ -48,6 +53,10 @@ WEIGHT_MIN = 0.001
 """Smallest weight of a server; the map keeps weights to a thousandth."""
 LOAD_MAX = 1000.0
 """Largest load that a report may have; loads over 1 are published as 1."""
+LOAD_BAND = 0.1
+"""A row is renewed for its load only if that differs this much from the published one."""
+LOADS_PER_MAP = 200
+"""Most rows of one map that are renewed for their loads, so that its patch stays small."""
 
 
 def error_in(report: Report) -> str:
@@ -73,6 +82,12 @@ def error_in(report: Report) -> str:
     return ""
 
 
+def digest_of(report: Report) -> int:
+    """Return a checksum of all that a report registers, which is everything but its load."""
+    names = "\0".join((report.session, *report.services, "", *report.tags))
+    return crc32(names.encode(), round(report.weight * 1000) << 1 | report.draining)
+
+
 def is_other_session(ended: str, session: str) -> bool:
     """Return whether the session `ended` is known to be another one than `session`."""
     return bool(ended and session) and ended != session
@@ -92,7 +107,7 @@ def _in_order(services: tuple[str, ...]) -> tuple[str, ...]:
 
 @dataclass(slots=True)
 class Member:
-    """One registered server. Never changed, only replaced: the planner's thread reads it.
+    """One registered server.
 
     Attributes:
         report: the first report of this registration.
@@ -100,6 +115,7 @@ class Member:
         reported_s: when it last reported, on the clock of `Members`.
         suspect_s: when it became a suspect; None: it is not one.
         from_map: known only from the map of the previous leader.
+        digest: see `digest_of`; None while it is `from_map`.
     """
 
     report: Report
@@ -107,18 +123,39 @@ class Member:
     reported_s: float
     suspect_s: float | None = None
     from_map: bool = False
+    digest: int | None = None
 
-    def entry(self, clock_s: float) -> ServerEntry:
-        """Return the server's entry for the map."""
-        report = self.report
+
+@dataclass(frozen=True, slots=True)
+class MemberChanges:
+    """The servers that have changed, as of one moment. Any thread.
+
+    Attributes:
+        copies: by address, None for removed servers.
+        clock_s: that moment, on the clock of `Members`.
+    """
+
+    copies: dict[str, Member | None]
+    clock_s: float
+
+    def entries(self) -> dict[str, ServerEntry | None]:
+        """Return the entries for the planner. For ten thousand servers that takes 40 ms."""
+        return {key: self._entry_of(each) if each else None for key, each in self.copies.items()}
+
+    def unreported(self) -> list[str]:
+        """Return the servers that are known only from the map of the previous leader."""
+        return [address for address, each in self.copies.items() if each and each.from_map]
+
+    def _entry_of(self, member: Member) -> ServerEntry:
+        report = member.report
         state = ServerState.DRAINING if report.draining else ServerState.UP
         return ServerEntry(
             report.address,
             _in_order(report.services),
             report.weight,
-            state if self.suspect_s is None else ServerState.SUSPECT,
-            max(0.0, clock_s - self.reported_s),
-            min(1.0, self.load),
+            state if member.suspect_s is None else ServerState.SUSPECT,
+            max(0.0, self.clock_s - member.reported_s),
+            min(1.0, member.load),
             report.tags,
         )
 
@@ -134,9 +171,9 @@ class Members:
 
     def __init__(self, timing: Timing) -> None:
         self._timing = timing
-        self._members: dict[str, Member] = {}
-        self._listed: dict[str, ServerEntry] = {}  # only the planner's thread uses it
-        self._changed: set[str] = set()  # in more than load and age, since the last list
+        self._members: OrderedDict[str, Member] = OrderedDict()  # the longest silent first
+        self._changed: dict[str, None] = {}  # since the last plan
+        self._drifted: list[str] = []  # their loads wait to be renewed
         self._lag_s = 0.0
         self._ended: dict[str, tuple[str, float]] = {}
         self._last_departure: Departure | None = None  # of the only server: the map keeps it
@@ -146,7 +183,7 @@ class Members:
     def __len__(self) -> int:
         return len(self._members)
 
-    def take_over(self, adopted: ClusterMap, ages_s: dict[str, float], now_s: float) -> None:
+    def take_over(self, adopted: MapState, ages_s: dict[str, float], now_s: float) -> None:
         """Continue from the map of the previous leader.
 
         Args:
@@ -155,8 +192,9 @@ class Members:
                 not count.
             now_s: the time from which ages increase.
         """
-        self._members.clear()
-        for entry in adopted.servers:
+        rows = adopted.rows.copy()
+        self._changed = dict.fromkeys(rows)
+        for entry in sorted(rows.values(), key=lambda row: -ages_s.get(row.address, row.age_s)):
             report = Report(
                 entry.address,
                 entry.services,
@@ -185,12 +223,36 @@ class Members:
             # The map has the planner's weight, the report the configured one: no change.
             registered = replace(registered, weight=report.weight)
         changed = known.suspect_s is not None or not _same_registration(registered, report)
-        if changed or registered.session != report.session:
-            registered = _sharing_names(report)
-        if registered is not known.report:
-            self._changed.add(address)
-        self._members[address] = Member(registered, report.load, now_s - self._lag_s)
+        if changed or known.from_map or registered.session != report.session:
+            self._enter(report, now_s)
+        else:
+            self._note_life(known, report.load, now_s)
         return changed
+
+    def note_alive(self, address: str, digest: int, load: float, now_s: float) -> bool:
+        """Take the short form of a report; return False if the whole report is needed."""
+        known = self._members.get(address)
+        if known is None or known.suspect_s is not None:
+            return False
+        self._note_life(known, load, now_s)
+        return known.digest == digest
+
+    def _note_life(self, known: Member, load: float, now_s: float) -> None:
+        known.load = load
+        known.reported_s = now_s - self._lag_s
+        self._members.move_to_end(known.report.address)
+
+    def _enter(self, report: Report, now_s: float) -> None:
+        """Add a server, or replace its registration."""
+        member = Member(_sharing_names(report), report.load, now_s - self._lag_s)
+        member.digest = digest_of(report)
+        self._members.pop(report.address, None)
+        self._members[report.address] = member
+        self._changed[report.address] = None
+
+    def _remove(self, address: str) -> None:
+        del self._members[address]
+        self._changed[address] = None
 
     def _register(self, report: Report, now_s: float) -> bool:
         if len(self._members) >= SERVERS_MAX:
@@ -198,9 +260,7 @@ class Members:
                 text = f"server refused address={report.address} limit={SERVERS_MAX}"
                 self.log.append(Log(LogLevel.WARNING, text))
             return False
-        member = Member(_sharing_names(report), report.load, now_s - self._lag_s)
-        self._members[report.address] = member
-        self._changed.add(report.address)
+        self._enter(report, now_s)
         departure, self._last_departure = self._last_departure, None
         if departure is not None:
             self.depart(departure, now_s)
@@ -221,7 +281,7 @@ class Members:
         elif len(self._members) == 1:
             self._last_departure = departure
             return self._suspect(address, now_s)
-        del self._members[address]
+        self._remove(address)
         return True
 
     def _remember_end(self, address: str, session: str, now_s: float) -> None:
@@ -236,8 +296,8 @@ class Members:
         member = self._members[address]
         if member.suspect_s is not None:
             return False
-        self._members[address] = replace(member, suspect_s=now_s - self._lag_s)
-        self._changed.add(address)
+        member.suspect_s = now_s - self._lag_s
+        self._changed[address] = None
         return True
 
     def sweep(self, now_s: float) -> tuple[bool, list[Action]]:
@@ -248,16 +308,14 @@ class Members:
         centers answers.
         """
         timing = self._timing
-        if now_s - self._lag_s - self._oldest_report_s() < timing.expire_s:
-            return False, []
-        ages_s = self.ages_s(now_s)
+        near_s, far_s = timing.expire_s - timing.round_s, timing.expire_s + timing.round_s
+        ages_s = dict(self._silent_for(near_s, now_s))
         expired = [address for address, age_s in ages_s.items() if age_s >= timing.expire_s]
         # Count the servers that fell silent within a round of each other, present suspects
         # included: else the last ones of such a group would be judged alone, and removed.
-        near_s, far_s = timing.expire_s - timing.round_s, timing.expire_s + timing.round_s
         falling = sum(
-            ages_s[address] >= near_s and (each.suspect_s is None or ages_s[address] < far_s)
-            for address, each in self._members.items()
+            self._members[address].suspect_s is None or age_s < far_s
+            for address, age_s in ages_s.items()
         )
         mass = falling >= MASS_MIN and falling > timing.suspect_ratio * len(self._members)
         all_expired = len(expired) == len(self._members)
@@ -270,41 +328,47 @@ class Members:
             elif member.suspect_s is None or (
                 not all_expired and now_s - self._lag_s - member.suspect_s >= timing.suspect_s
             ):
-                del self._members[address]
+                self._remove(address)
                 changed = True
         return changed, actions
 
-    def _oldest_report_s(self) -> float:
-        return min([each.reported_s for each in self._members.values()], default=math.inf)
+    def _silent_for(self, span_s: float, now_s: float) -> Iterator[tuple[str, float]]:
+        """Yield the address and age of each server that has been silent for so long."""
+        clock_s = now_s - self._lag_s
+        for address, member in self._members.items():
+            age_s = clock_s - member.reported_s
+            if age_s < span_s:
+                return
+            yield address, age_s
 
     def postpone(self, lag_s: float) -> None:
         """Exclude the time that this process ran late from the silence of servers."""
         self._lag_s += lag_s
 
-    def entries(self, now_s: float, loads: bool = True) -> Callable[[], tuple[ServerEntry, ...]]:
-        """Return a function that lists the servers as of now, sorted by address.
+    def find_drifted(self, published: MapState) -> bool:
+        """Look for loads that differ from the published ones; return whether there are any."""
+        rows = published.rows.copy()
+        self._drifted = [
+            address
+            for address, each in self._members.items()
+            if address in rows and abs(min(1.0, each.load) - rows[address].load) >= LOAD_BAND
+        ]
+        return bool(self._drifted)
 
-        The planner's thread calls it: for ten thousand servers it takes 40 ms, a large part of the
-        leader's lease. Without `loads`, an unchanged server has its entry of the last list.
-        """
-        members, clock_s, changed = self._members.copy(), now_s - self._lag_s, self._changed
-        self._changed = set()
-
-        def listed() -> tuple[ServerEntry, ...]:
-            last, self._listed = {} if loads else self._listed, {}
-            for address in changed:
-                last.pop(address, None)
-            self._listed = {
-                address: last.get(address) or members[address].entry(clock_s)
-                for address in sorted(members)
-            }
-            return tuple(self._listed.values())
-
-        return listed
-
-    def unreported(self) -> set[str]:
-        """Return the servers that are known only from the map of the previous leader."""
-        return {address for address, each in self._members.items() if each.from_map}
+    def take_changes(self, now_s: float, *, loads: bool = False) -> MemberChanges:
+        """Return the changes since the last call; with `loads`, also some drifted servers."""
+        addresses = list(self._changed)
+        self._changed = {}
+        if loads:
+            addresses += self._drifted[-LOADS_PER_MAP:]
+            del self._drifted[-LOADS_PER_MAP:]
+        copies: dict[str, Member | None] = dict.fromkeys(addresses)
+        for address in addresses:
+            if each := self._members.get(address):
+                copies[address] = Member(
+                    each.report, each.load, each.reported_s, each.suspect_s, each.from_map
+                )
+        return MemberChanges(copies, now_s - self._lag_s)
 
     def ages_s(self, now_s: float) -> dict[str, float]:
         """Return how long each server has been silent, by address."""
@@ -313,15 +377,8 @@ class Members:
 
     def silent(self, now_s: float) -> tuple[SilentServer, ...]:
         """Return the silent servers for the next ping, the longest silent first."""
-        if now_s - self._lag_s - self._oldest_report_s() <= SILENT_AFTER_S:
-            return ()
-        aged = [
-            (age_s, address)
-            for address, age_s in self.ages_s(now_s).items()
-            if age_s > SILENT_AFTER_S
-        ]
-        aged.sort(reverse=True)
-        return tuple(SilentServer(address, age_s) for age_s, address in aged[:SILENT_MAX])
+        aged = islice(self._silent_for(SILENT_AFTER_S, now_s), SILENT_MAX)
+        return tuple(SilentServer(*each) for each in aged if each[1] > SILENT_AFTER_S)
 
 
 def _sharing_names(report: Report) -> Report:

@@ -9,6 +9,7 @@ from center.core.election import ReplyTo
 from center.core.events import Action, Log, LogLevel, LogLimiter, Send
 from center.core.messages import (
     Acceptance,
+    Alive,
     Announcement,
     Body,
     CannotWrite,
@@ -19,17 +20,21 @@ from center.core.messages import (
     Introduction,
     Join,
     NewerMap,
+    PatchesRefused,
     Ping,
     Pong,
     Proposal,
     Put,
+    PutPatches,
     Refusal,
     Relay,
     State,
     Stored,
+    Unregistered,
 )
 from center.core.record import LEAP_MAX
 from center.core.role import REASON_CHARS_MAX, Role
+from libevrpc.errors import ProtocolError
 from libevrpc.observe.oneline import visible
 
 __all__ = ["MessageHandler"]
@@ -95,6 +100,12 @@ class MessageHandler:
                 return self._on_pong(sender, body, now_s)
             case Put():
                 return self._on_put(sender, body)
+            case PutPatches():
+                return self._on_patches(sender, body, now_s)
+            case PatchesRefused(stamp):
+                if role.leader_state is not None:
+                    role.leader_state.note_refusal(sender, stamp)
+                return []
             case Stored():
                 if role.leader_state is None or role.leader_state.epoch != body.epoch:
                     return []
@@ -107,6 +118,13 @@ class MessageHandler:
                 if role.leader_state is None:
                     return []
                 return role.leader_state.take_forward(body, now_s)
+            case Alive():
+                if role.leader_state is None:
+                    return []
+                return role.leader_state.take_alive(sender, body, now_s)
+            case Unregistered():
+                role.reports.note_unregistered(body)
+                return []
             case CannotWrite(reason):
                 role.peers.cannot_write[sender] = visible(reason[:REASON_CHARS_MAX])
                 return []
@@ -330,6 +348,26 @@ class MessageHandler:
             return []
         role.peers.note_role(sender, State.FOLLOWING, role.me)
         return role.leader_state.take_pong(sender, pong, now_s)
+
+    def _on_patches(self, sender: int, put: PutPatches, now_s: float) -> list[Action]:
+        """Apply the patches that continue the stored map, and store the result as for a `Put`.
+
+        After a gap nothing applies; the leader sees in the next `Pong` what is missing.
+        """
+        persistent = self._role.persistent
+        held = persistent.newest.map
+        # A whole map is decoded with its write, which keeps that work off the node's thread.
+        if held is None or held.epoch != put.epoch or persistent.writes_whole_map:
+            return []
+        record = held
+        try:
+            for patch in put.patches:
+                if patch.parent == record.stamp:
+                    record = record.patched(patch)
+        except ProtocolError as exc:
+            logged = self._log(sender, f"is asked for its whole map: {exc}", now_s)
+            return [Send(sender, PatchesRefused(held.stamp)), *logged]
+        return self._on_put(sender, Put(put.epoch, persistent.newest.cluster_id, record))
 
     def _on_put(self, sender: int, put: Put) -> list[Action]:
         """Store a map of the leader; confirm it once it is durable."""

@@ -5,6 +5,9 @@ An election uses `Inquiry`/`Introduction` (what each center has stored), `Propos
 center's leader). After it, `Ping`/`Pong` extend the leader's lease, `Put`/`Stored` replicate the
 map, `Fetch`/`Relay` bring a committed map to a center that cannot reach the leader, and `Forward`
 brings the reports of servers to the leader.
+
+Centers after version 0.2.0 send each other `PutPatches` in place of most `Put`s, and `Alive` in
+place of most `Forward`s (see `peers.EXTENDED`).
 """
 
 from __future__ import annotations
@@ -12,10 +15,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum
 
-from center.core.record import MapRecord, Stamp
+from center.core.record import MapRecord, Patch, Stamp
 
 __all__ = [
     "Acceptance",
+    "Alive",
     "Announcement",
     "Ballot",
     "Body",
@@ -28,16 +32,19 @@ __all__ = [
     "Introduction",
     "Join",
     "NewerMap",
+    "PatchesRefused",
     "Ping",
     "Pong",
     "Proposal",
     "Put",
+    "PutPatches",
     "Refusal",
     "Relay",
     "Report",
     "SilentServer",
     "State",
     "Stored",
+    "Unregistered",
 ]
 
 
@@ -270,6 +277,21 @@ class Put:
 
 
 @dataclass(frozen=True, slots=True)
+class PutPatches:
+    """Do what `Put` does, by the successive patches that lead to the leader's newest map."""
+
+    epoch: int
+    patches: tuple[Patch, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class PatchesRefused:
+    """Ask the leader for a `Put`, because its patches do not fit the sender's map of `stamp`."""
+
+    stamp: Stamp
+
+
+@dataclass(frozen=True, slots=True)
 class Stored:
     """Confirm that the map with `stamp` is durable; counts for the leader of `epoch` only."""
 
@@ -353,6 +375,26 @@ class Forward:
     departures: tuple[Departure, ...] = ()
 
 
+@dataclass(frozen=True, slots=True)
+class Alive:
+    """Pass on reports whose registrations the leader has been sent before.
+
+    Attributes:
+        addresses: of the servers, one on each line.
+        figures: for each of them, a `forwarding.FIGURES`.
+    """
+
+    addresses: bytes
+    figures: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Unregistered:
+    """Answer an `Alive`: the leader needs the next report of these servers whole."""
+
+    addresses: bytes
+
+
 Body = (
     Inquiry
     | Introduction
@@ -371,4 +413,8 @@ Body = (
     | Forward
     | NewerMap
     | CannotWrite
+    | PutPatches
+    | PatchesRefused
+    | Alive
+    | Unregistered
 )

@@ -43,6 +43,7 @@ from center.core.events import (
     Planned,
     Planner,
     RandomSource,
+    RepeatedReports,
     Send,
     ServerConnectionClosed,
     ServerGoodbye,
@@ -50,7 +51,6 @@ from center.core.events import (
     Tick,
     Timing,
 )
-from center.core.following import ReportBuffer
 from center.core.members import SERVERS_MAX, error_in
 from center.core.message_handler import MessageHandler
 from center.core.messages import Departure, Report, State
@@ -59,7 +59,6 @@ from center.core.peers import CANNOT_WRITE, EXTENDED
 from center.core.persistent_state import PersistentState
 from center.core.record import MapRecord, Record, Voters
 from center.core.role import Role
-from libevrpc.cluster.clustermap import ClusterMap
 
 __all__ = ["Node"]
 
@@ -134,7 +133,7 @@ class Node:
         )
         self._message_handler = MessageHandler(self._role)
         self._diagnosis = Diagnosis(self._role)
-        self._reports = ReportBuffer()
+        self._reports = self._role.reports
         self._dialled: set[tuple[str, str]] = set()
         self._address = dict(voters.members)[me]
         self._started = False
@@ -244,8 +243,10 @@ class Node:
                 if role.leader_state is None:
                     return []
                 return role.leader_state.planned(token, made, now_s)
-            case ServerReport(report):
-                return self._on_report(report, now_s)
+            case ServerReport(report, repeated):
+                return self._on_report(report, repeated, now_s)
+            case RepeatedReports(reports):
+                return [line for each in reports for line in self._on_report(each, True, now_s)]
             case ServerGoodbye(address, session):
                 if max(len(address), len(session)) > TEXT_CHARS_MAX:
                     return []  # no server has it, and the leader could not decode it
@@ -290,12 +291,12 @@ class Node:
 
     # Servers --------------------------------------------------------------------------------
 
-    def _on_report(self, report: Report, now_s: float) -> list[Action]:
+    def _on_report(self, report: Report, repeated: bool, now_s: float) -> list[Action]:
         leader_state = self._role.leader_state
         if leader_state is not None:
-            return leader_state.report(report, now_s)
-        error = error_in(report)
-        if not error and not self._reports.add_report(report, now_s):
+            return leader_state.report(report, now_s, valid=repeated)
+        error = "" if repeated else error_in(report)
+        if not error and not self._reports.add_report(report, now_s, repeated):
             error = f"reports of {SERVERS_MAX} servers wait for a leader"
         return [Log(LogLevel.WARNING, f"report dropped: {error}")] if error else []
 
@@ -317,8 +318,9 @@ class Node:
             for forward in self._reports.take():
                 actions += role.leader_state.take_forward(forward, now_s)
         elif role.state is State.FOLLOWING and role.leader is not None and now_s >= due_s:
-            for forward in self._reports.take():
-                actions.append(Send(role.leader, forward))
+            packs = role.peers.is_extended(role.leader)
+            messages = self._reports.take_packed(role.epoch) if packs else self._reports.take()
+            actions += [Send(role.leader, message) for message in messages]
         return actions
 
     def _limit_dials(self, actions: list[Action]) -> list[Action]:
@@ -335,13 +337,8 @@ class Node:
 
     # Status ---------------------------------------------------------------------------------
 
-    def snapshot(self, now_s: float, decoded: ClusterMap | None = None) -> NodeStatus:
-        """Return the node's status at `now_s`.
-
-        Args:
-            now_s: see `step`.
-            decoded: the served map, if the caller has decoded it already.
-        """
+    def snapshot(self, now_s: float) -> NodeStatus:
+        """Return the node's status at `now_s`."""
         role = self._role
         own = CenterStatus(self._me, self._address, role.state, role.leader, 0.0, self.trouble)
         stamp = role.served.stamp
@@ -357,15 +354,14 @@ class Node:
             self._persistent.durable.cluster_id,
             self._voting_right.granted,
             role.peers.statuses(own, now_s),
-            role.served.entries(self._ages_s(now_s, decoded), now_s, decoded),
+            role.served.entries(self._ages_s(now_s), now_s),
             self._diagnosis.waiting(),
         )
 
-    def _ages_s(self, now_s: float, decoded: ClusterMap | None) -> dict[str, float]:
+    def _ages_s(self, now_s: float) -> dict[str, float]:
         role = self._role
         if role.leader_state is not None:
             return role.leader_state.members.ages_s(now_s)
         if role.state is not State.FOLLOWING or not role.follower.pinged:
             return {}
-        served = role.served.entries({}, now_s, decoded)
-        return role.follower.ages_s(entry.address for entry in served)
+        return role.follower.ages_s(role.served.state().rows)

@@ -82,6 +82,12 @@ class PersistentState:
         return self.durable if write is None else write.record
 
     @property
+    def writes_whole_map(self) -> bool:
+        """Whether the newest map has arrived whole, and is not durable yet."""
+        held = self.newest.map
+        return held is not None and held is not self.durable.map and held.is_whole
+
+    @property
     def promised_epoch(self) -> int:
         """The largest promised epoch, durable or not yet: a promise binds once it is requested."""
         return self.newest.accepted_epoch

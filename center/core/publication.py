@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
+
 from center.core.election import Outcome, tally
-from center.core.messages import Put
+from center.core.messages import Put, PutPatches
 from center.core.record import NO_STAMP, MapRecord, Stamp
 
 __all__ = ["Publication"]
@@ -39,7 +41,8 @@ class Publication:
         self._voters = voters
         self._version_min = version_min
         self._holders: set[int] = set()
-        self._put_s: dict[int, float] = {}
+        self._sent_s: dict[int, float] = {}  # when a center was last sent the newest map
+        self._repaired_s: dict[int, float] = {}  # when it was last sent more than one patch
         self.newest = adopted
         self.cluster_id = cluster_id
         self.committed: Stamp = NO_STAMP
@@ -64,12 +67,11 @@ class Publication:
         """The version of the next map: versions count on over epochs."""
         return max(self.stamp[1], self._version_min) + 1
 
-    def publish(self, payload: bytes) -> MapRecord:
-        """Make `payload` the next map. Only while none is pending."""
-        self.newest = MapRecord(self._epoch, self.next_version, self.stamp, payload)
+    def publish(self, record: MapRecord) -> None:
+        """Make `record` the next map. Only while none is pending."""
+        self.newest = record
         self._holders.clear()
-        self._put_s.clear()
-        return self.newest
+        self._sent_s.clear()
 
     def add_copy(self, holder: int, stamp: Stamp) -> MapRecord | None:
         """Count a durable copy; return the map if it is committed by this copy.
@@ -86,15 +88,22 @@ class Publication:
         self.committed = stamp
         return self.newest
 
-    def put_for(self, peer: int, held: Stamp, now_s: float, again_s: float) -> Put | None:
-        """Return the `Put` for a center that has the map of `held`.
+    def put_for(
+        self, peer: int, held: Stamp, now_s: float, again_s: float, *, patches: bool
+    ) -> Put | PutPatches | None:
+        """Return the message for a center that has the map of `held`, and may read `patches`.
 
         None: it has the newest map, or was sent it less than `again_s` ago.
         """
         if not self.is_own or self.newest is None or held >= self.stamp:
             return None
-        last_s = self._put_s.get(peer)
-        if last_s is not None and now_s - last_s < again_s:
+        # A center that is further behind may have lost a patch, which made the newest one useless.
+        sent_s = self._sent_s if held == self.newest.parent else self._repaired_s
+        if now_s - sent_s.get(peer, -math.inf) < again_s:
             return None
-        self._put_s[peer] = now_s
+        self._sent_s[peer] = sent_s[peer] = now_s
+        way = self.newest.patches_since(held) if patches else None
+        if way is not None:
+            return PutPatches(self._epoch, way)
+        self._repaired_s[peer] = now_s
         return Put(self._epoch, self.cluster_id, self.newest)

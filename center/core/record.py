@@ -119,6 +119,11 @@ class MapRecord:
         return (self.epoch, self.version)
 
     @property
+    def is_whole(self) -> bool:
+        """Whether no patch leads to it, so that it is sent and stored whole."""
+        return not self._patches
+
+    @property
     def is_encoded(self) -> bool:
         """Whether `payload` takes no time."""
         return self._payload is not None
@@ -126,6 +131,10 @@ class MapRecord:
     @property
     def payload(self) -> bytes:
         """The encoded `ClusterMap`."""
+        return self.encode()
+
+    def encode(self) -> bytes:
+        """Return the payload, and keep it; raise UsageError if the map is too long."""
         if self._payload is None:
             self._payload = self.state().whole().encode()
         return self._payload

@@ -17,7 +17,9 @@ from center.core.events import (
     Timing,
 )
 from center.core.following import FollowerState
+from center.core.forwarding import ReportBuffer
 from center.core.leading import LeaderState
+from center.core.map_state import MapState
 from center.core.members import SILENT_AFTER_S
 from center.core.messages import (
     Acceptance,
@@ -38,7 +40,6 @@ from center.core.peers import Peers
 from center.core.persistent_state import PersistentState
 from center.core.record import MapRecord, Stamp, Voters, dotted, exceeds
 from center.core.served_map import NewerMaps, ServedMap
-from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.errors import ProtocolError
 
 __all__ = ["REASON_CHARS_MAX", "Role"]
@@ -99,6 +100,7 @@ class Role:
         self.election = Election(me, voters.ids, timing, rng)
         record = persistent.durable
         self.served = ServedMap(record.map if record.committed else None, now_s)
+        self.reports = ReportBuffer()
         self.newer_maps = NewerMaps()
         self.follower = FollowerState(timing, rng, now_s)
         self.grace = Grace(timing, restarted=record.map is not None)
@@ -355,13 +357,13 @@ class Role:
         candidacy.accept_own(self.persistent.durable.map)
         newest = candidacy.newest
         try:
-            adopted = ClusterMap("", 0, 0) if newest is None else ClusterMap.decode(newest.payload)
+            adopted = MapState() if newest is None else newest.state()
         except ProtocolError as exc:
             text = f"cannot lead: the newest map is unreadable: {exc}"
             return [Log(LogLevel.ERROR, text), *self.start_election(now_s, "unreadable map")]
         self.leader_state = LeaderState(
             self.me,
-            tuple(self.peers),
+            self.peers,
             candidacy,
             adopted,
             self._ages_s(adopted, now_s),
@@ -379,13 +381,13 @@ class Role:
         actions = self._change(State.LEADING, self.me, candidacy.epoch, "a quorum promised", now_s)
         return actions + self.leader_state.tick(now_s)
 
-    def _ages_s(self, adopted: ClusterMap, now_s: float) -> dict[str, float]:
+    def _ages_s(self, adopted: MapState, now_s: float) -> dict[str, float]:
         """Return the ages of servers as of the last ping, if the map is of the same leader."""
         if self.grace.follows_outage(now_s):  # a server that was silent then may be back by now
-            return {entry.address: SILENT_AFTER_S for entry in adopted.servers}
+            return dict.fromkeys(adopted.rows, SILENT_AFTER_S)
         if not self.follower.pinged or self.follower.committed[0] != adopted.epoch:
             return {}
-        return self.follower.ages_s(entry.address for entry in adopted.servers)
+        return self.follower.ages_s(adopted.rows)
 
     def _commit_own(self, record: MapRecord, now_s: float) -> list[Action]:
         return self.served.serve(record, now_s) + self.persistent.mark_committed(record.stamp)
@@ -515,9 +517,10 @@ class Role:
         return [Send(sender, answer), *following]
 
     def serve_committed(self, now_s: float) -> list[Action]:
-        """Serve the stored map if the leader has committed it."""
+        """Serve the stored map if the leader has committed it, as it has all its earlier maps."""
         record = self.persistent.durable
-        if record.map is None or record.stamp != self.follower.committed:
+        epoch, version = self.follower.committed
+        if record.map is None or record.map.epoch != epoch or record.map.version > version:
             return []
         served = self.served.serve(record.map, now_s)
         return served + self.persistent.mark_committed(record.stamp)

@@ -6,8 +6,9 @@ import math
 from dataclasses import replace
 
 from center.core.events import Action, Log, LogLevel, LogLimiter, MapCommitted
+from center.core.map_state import MapState
 from center.core.record import LEAP_MAX, NO_STAMP, MapRecord, Stamp, dotted
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
+from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.errors import ProtocolError
 
 __all__ = ["NewerMaps", "ServedMap"]
@@ -50,35 +51,25 @@ class ServedMap:
         self._since_s = now_s
         return [MapCommitted(record)]
 
-    def entries(
-        self, ages_s: dict[str, float], now_s: float, decoded: ClusterMap | None = None
-    ) -> tuple[ServerEntry, ...]:
+    def state(self) -> MapState:
+        """Return the decoded map; an empty one if there is none, or if it is unreadable."""
+        try:
+            return MapState() if self.record is None else self.record.state()
+        except ProtocolError:
+            return MapState()
+
+    def entries(self, ages_s: dict[str, float], now_s: float) -> tuple[ServerEntry, ...]:
         """Return the servers of the map with their present ages.
 
         Args:
             ages_s: ages by address; a server that is missing has aged since the map was served.
             now_s: the node's clock.
-            decoded: the served map, if the caller has decoded it. It is not kept here, since it
-                would take as much memory as the servers do.
         """
         since_s = now_s - self._since_s
-        if decoded is not None and decoded.stamp == self.stamp:
-            known = decoded.servers
-        else:
-            known = _servers_in(self.record)
         return tuple(
             replace(entry, age_s=ages_s.get(entry.address, entry.age_s + since_s))
-            for entry in known
+            for entry in self.state().servers()
         )
-
-
-def _servers_in(record: MapRecord | None) -> tuple[ServerEntry, ...]:
-    if record is None:
-        return ()
-    try:
-        return ClusterMap.decode(record.payload).servers
-    except ProtocolError:
-        return ()
 
 
 class NewerMaps:

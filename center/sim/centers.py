@@ -35,9 +35,12 @@ from center.core.events import (
     ServerReport,
     Tick,
 )
-from center.core.leading import MapJob
+from center.core.forwarding import servers_in
+from center.core.map_maker import MapJob
+from center.core.map_state import MapState
 from center.core.messages import (
     Acceptance,
+    Alive,
     Body,
     Confirmation,
     Forward,
@@ -411,6 +414,10 @@ class CenterHost:
                 elif isinstance(body, Forward) and self.state is State.LEADING:
                     for report in body.reports:
                         self._check_report(report)
+                elif isinstance(body, Alive) and self.state is State.LEADING:
+                    for address, *_ in servers_in(body):
+                        for check in checkers.server_alive:
+                            check(address, self.epoch, self._world.now_s)
             case Tick():
                 pass
             case ServerReport(report) if self.state is State.LEADING:
@@ -511,7 +518,10 @@ class CenterHost:
         world = self._world
         made = job.run()
         if made.map is not None and isinstance(job, MapJob):
-            planned = PlannedMap(job.previous, made.map, node.may_claim(self.local_s()))
+            previous = MapState() if job.parent is None else job.parent.state()
+            planned = PlannedMap(
+                previous.whole(), decoded_map(made.map.payload), node.may_claim(self.local_s())
+            )
             for check in world.checkers.map_planned:
                 check(self.id, planned, world.now_s)
         event = Planned(token, made)

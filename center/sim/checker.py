@@ -8,9 +8,12 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, ClassVar
 
+from center.core.events import PlanRequest
+from center.core.map_patch import MapPatch
+from center.core.map_state import MapState
 from center.core.messages import Body
 from center.core.record import NO_STAMP, MapRecord, Record, Stamp, Voters
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
+from libevrpc.cluster.clustermap import ClusterMap
 
 __all__ = [
     "Checker",
@@ -26,9 +29,9 @@ __all__ = [
 DECODED_MAX = 64
 """Decoded maps that are kept."""
 
-PlanInput = tuple[ClusterMap, tuple[ServerEntry, ...], float, dict[str, Any]]
-"""What a planner is called with: previous map, servers, time, and its keywords."""
-Plan = tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]
+PlanInput = tuple[MapState, PlanRequest]
+"""What a planner is called with."""
+Plan = MapPatch
 """What a planner returns."""
 
 
@@ -163,6 +166,9 @@ class Checker:
 
     def server_reported(self, address: str, session: str, epoch: int, now_s: float) -> None:
         """A server's report reached the leader of `epoch`."""
+
+    def server_alive(self, address: str, epoch: int, now_s: float) -> None:
+        """The short form of a server's report, which registers nothing, reached the leader."""
 
     def server_ended(self, address: str, session: str, goodbye: bool) -> None:
         """A session of a server said goodbye, or its port refused a connection."""

@@ -178,7 +178,7 @@ class Cluster:
     def _new_checkers(self) -> list[Checker]:
         scenario, history, timing = self.world.scenario, self.world.history, self.world.timing
         lease_s = timing.lease_s * DRIFT_MARGIN
-        evidence = ServerEvidence()
+        evidence = ServerEvidence(timing.expire_s * EXPIRY_MARGIN)
         checkers: list[Checker] = [
             history,
             evidence,

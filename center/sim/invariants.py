@@ -25,6 +25,7 @@ from center.core.messages import (
     Pong,
     Proposal,
     Put,
+    PutPatches,
     Relay,
     State,
     Stored,
@@ -324,7 +325,7 @@ def _stated(center: int, body: Body) -> tuple[int, Stamp]:
             return (epoch, NO_STAMP) if established else (0, stamp)
         case Acceptance(epoch=epoch, stamp=stamp) | Stored(epoch=epoch, stamp=stamp):
             return (epoch, stamp)
-        case Put(epoch=epoch):
+        case Put(epoch=epoch) | PutPatches(epoch=epoch):
             return (epoch, NO_STAMP)  # a leader sends its map while it writes its own copy
         case Join(stamp=stamp):
             return (0, stamp)
@@ -603,13 +604,20 @@ class ServerEvidence(Checker):
 
     of_disks = ("_reports", "_ended")
 
-    def __init__(self) -> None:
+    def __init__(self, expire_s: float = 0.0) -> None:
+        self._expire_s = expire_s
         self._reports: dict[str, LastReport] = {}
         self._ended: dict[str, dict[str, bool]] = {}
 
     def server_reported(self, address: str, session: str, epoch: int, now_s: float) -> None:
         """Note the report."""
         self._reports[address] = LastReport(now_s, epoch, session)
+
+    def server_alive(self, address: str, epoch: int, now_s: float) -> None:
+        """Renew the last report, unless the leader may have dropped the server by now."""
+        last = self.last_report(address)
+        if last.epoch == epoch and now_s - last.at_s < self._expire_s:
+            self._reports[address] = LastReport(now_s, epoch, last.session)
 
     def server_ended(self, address: str, session: str, goodbye: bool) -> None:
         """Note the proof that a session ended."""
@@ -872,6 +880,6 @@ class SamePlans(Checker):
         """Compute the plans again."""
         for plans in self._plans.values():
             planner = self._new_planner()
-            for (previous, servers, now_s, options), plan in plans:
-                if planner.plan(previous, servers, now_s, **options) != plan:
+            for (previous, request), plan in plans:
+                if planner.plan(previous, request) != plan:
                     raise Violation("I11", f"two plans over {previous.stamp} differ")

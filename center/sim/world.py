@@ -10,13 +10,15 @@ from random import Random
 from typing import Any
 
 from center.centers_list import CenterLine, CentersList
-from center.core.events import Planner, Timing
+from center.core.events import Planner, PlanRequest, Timing
+from center.core.map_patch import MapPatch
+from center.core.map_state import MapState
 from center.core.messages import Body
-from center.core.planning import SlotPlanner, WeightPolicy
+from center.core.planning import SlotPlanner
 from center.core.record import Voters
+from center.core.weights import WeightPolicy
 from center.sim.checker import Checkers, MapHistory, Plan, PlanInput, Violation
 from center.sim.scenario import GOOD_LINKS, LinkQuality, Scenario
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 
 __all__ = [
     "SECOND_SERVICE",
@@ -219,15 +221,18 @@ class Network:
 class PlainPlanner:
     """Plans no slot tables: fast, for scenarios about centers only."""
 
-    def plan(
-        self,
-        previous: ClusterMap,
-        servers: tuple[ServerEntry, ...],
-        now_s: float,
-        **options: Any,
-    ) -> tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]:
-        """Return the servers unchanged."""
-        return servers, ()
+    in_round = False
+
+    def plan(self, previous: MapState, request: PlanRequest) -> MapPatch:
+        """Return the servers as they are given, unless only their ages have changed."""
+        rows, removed = [], []
+        for address, entry in request.changes.items():
+            old = previous.rows.get(address)
+            if entry is None:
+                removed += [address] if old else []
+            elif old is None or replace(entry, age_s=old.age_s) != old:
+                rows.append(entry)
+        return MapPatch(replace(previous.head, servers=tuple(rows)), tuple(removed))
 
 
 def new_planner() -> SlotPlanner:
@@ -245,18 +250,15 @@ class CheckedPlanner:
         self._planner = new_planner()
         self._on_plan = on_plan
 
-    def plan(
-        self,
-        previous: ClusterMap,
-        servers: tuple[ServerEntry, ...],
-        now_s: float,
-        **options: Any,
-    ) -> tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]:
+    @property
+    def in_round(self) -> bool:
+        """See `Planner`."""
+        return self._planner.in_round
+
+    def plan(self, previous: MapState, request: PlanRequest) -> MapPatch:
         """Return the plan of the production planner."""
-        if "occasion" in options:  # a plan takes no time here, and must be the same when repeated
-            options["occasion"] = replace(options["occasion"], superseded=bool)
-        plan = self._planner.plan(previous, servers, now_s, **options)
-        self._on_plan((previous, servers, now_s, options), plan)
+        plan = self._planner.plan(previous, request)
+        self._on_plan((previous, request), plan)
         return plan
 
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 import operator
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from random import Random
 
-from center.core.events import Occasion
+from center.core.events import PlanRequest
+from center.core.map_state import MapState
 from center.core.planning import SlotPlanner
 from center.serving.long_polls import SPREAD_S
 from center.traffic.clients import (
@@ -32,7 +34,6 @@ ROUND_S = 1.0
 """How often servers report, the leader fetches reports from other centers, and it plans."""
 STARTED_S = -100.0
 """When the servers registered."""
-_OCCASION = Occasion(renews_loads=False)
 
 
 class Cluster:
@@ -59,7 +60,7 @@ class Cluster:
         self._usage: dict[str, Usage] = {}  # as the leader has it
         self._usage_elsewhere: dict[str, Usage] = {}
         self._planner = SlotPlanner(usage_of=self._usage.get)
-        self._entries: tuple[ServerEntry, ...] = ()
+        self._state = MapState.of(self.maps[0][1])
         self._endpoints = EndpointSet(())
         self._clients = [self._new_client(index) for index in range(setup.clients)]
         self._outdated: set[Client] = set()
@@ -113,19 +114,18 @@ class Cluster:
     def _register(self, now_s: float) -> None:
         """Publish a change of the servers, which reaches all clients at once."""
         fixed = (FIXED_WEIGHT,) if self._baseline else ()
-        self._entries = tuple(
-            ServerEntry(address, (SERVICE,), tags=server.tags + fixed)
-            for address, server in sorted(self._by_address.items())
-            if server.is_listed(now_s)
-        )
-        self._plan(now_s, weigh=False)
+        changes: dict[str, ServerEntry | None] = dict.fromkeys(sorted(self._by_address))
+        for address, server in self._by_address.items():
+            if server.is_listed(now_s):
+                changes[address] = ServerEntry(address, (SERVICE,), tags=server.tags + fixed)
+        self._plan(PlanRequest(changes, now_s))
         for client in self._clients:
             self._deliver(client)
 
     def _round(self) -> None:
         """Publish new weights and slots, which reach each client within SPREAD_S."""
         now_s = self._loop.now_s
-        if not self._plan(now_s, weigh=True):
+        if not self._plan(PlanRequest({}, now_s, weigh=True)):
             return
         for client in self._clients:
             if client not in self._outdated:
@@ -137,18 +137,17 @@ class Cluster:
         self._outdated.discard(client)
         client.update(self.maps[-1][1], self._endpoints)
 
-    def _plan(self, now_s: float, *, weigh: bool) -> bool:
+    def _plan(self, request: PlanRequest) -> bool:
         """Plan the next map; return whether it differs from the last one."""
         _, last = self.maps[-1]
-        servers, tables = self._planner.plan(
-            last, self._entries, now_s, weigh=weigh, occasion=_OCCASION
-        )
-        if (servers, tables) == (last.servers, last.tables):
+        patch = self._planner.plan(self._state, request)
+        if patch.is_empty:
             return False
-        if weigh:
-            before, after = (memoryview(each[0].owners).cast("H") for each in (last.tables, tables))
+        self._state = self._state.patched(patch)
+        planned = replace(self._state.whole(), version=last.version + 1)
+        if request.weigh:
+            before, after = (memoryview(e.tables[0].owners).cast("H") for e in (last, planned))
             self.moved_keys += sum(map(operator.ne, before, after)) / len(after)
-        planned = ClusterMap(last.cluster_id, last.epoch, last.version + 1, servers, tables)
-        self.maps.append((now_s, planned))
+        self.maps.append((request.now_s, planned))
         self._endpoints = planned.endpoints_of(SERVICE)
         return True

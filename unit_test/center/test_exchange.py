@@ -102,10 +102,11 @@ def cluster(tmp_path, monkeypatch, rpc_serve):
             super().__init__(*arguments, **named)
             planners.append(named["usage_of"])
 
-        def plan(self, previous, servers, *arguments, **named):
-            planned = super().plan(previous, servers, *arguments, **named)
-            self.reasons = {each.address: "as the leader likes" for each in servers}
-            return planned
+        reasons = None
+
+        def plan(self, previous, request):
+            self.reasons = dict.fromkeys(previous.rows, "as the leader likes")
+            return super().plan(previous, request)
 
     def start(**settings):
         for each in listed.ids:

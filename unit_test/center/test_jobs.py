@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from center import runner as runner_module
-from center.core.events import Event, Persist, Persisted, PersistFailed, Tick
+from center.core.events import Event, Persist, Persisted, PersistFailed, Send, Tick
+from center.core.map_state import MapState
+from center.core.messages import Relay
 from center.core.record import MapRecord, Record
-from center.runner import JobThread, ReadMap, read_map, write_record
+from center.runner import JobThread, encode_map, write_record
 from center.store import Store
 from libevrpc.cluster.clustermap import ClusterMap
 from unit_test.interop.clusters import wait_until
@@ -70,7 +71,10 @@ def test_a_map_that_there_is_no_memory_for_is_none(
     def full(payload: bytes) -> ClusterMap:
         raise MemoryError
 
-    monkeypatch.setattr(runner_module.ClusterMap, "decode", full)
-    record = MapRecord(1, 1, (0, 0), b"a map")
-    assert read_map(record) == ReadMap(record, None)
-    assert "cannot be read stamp=(1, 1)" in caplog.text
+    monkeypatch.setattr(ClusterMap, "decode", full)
+    monkeypatch.setattr(ClusterMap, "encode", full)
+    persist = Persist(7, Record(map=MapRecord(1, 1, (0, 0), b"a map")))
+    assert isinstance(write_record(None, persist), PersistFailed)
+    send = Send(2, Relay("c", MapRecord(1, 1, (0, 0), MapState())))
+    assert encode_map(send, send.message.map) is send
+    assert "encoding the map failed" in caplog.text

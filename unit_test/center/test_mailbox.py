@@ -8,10 +8,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from center import runner as runner_module
+from center import mailbox as mailbox_module
 from center.core.events import Event, ServerConnectionClosed, ServerGoodbye, ServerReport, Tick
 from center.core.messages import Report
-from center.runner import Mailbox, StatusRequest
+from center.mailbox import Mailbox, StatusRequest
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ def test_the_thread_is_woken_once_until_it_takes_items(mailbox: Mailbox) -> None
 def test_items_that_are_left_wake_the_thread_again(
     mailbox: Mailbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runner_module, "ITEMS_PER_TURN_MAX", 2)
+    monkeypatch.setattr(mailbox_module, "ITEMS_PER_TURN_MAX", 2)
     for number in range(3):
         mailbox.put(ServerConnectionClosed(f"a:{number}"))
         mailbox.offer(report(f"a:{number}"))
@@ -88,8 +88,8 @@ def test_items_that_are_left_wake_the_thread_again(
 def test_what_comes_from_outside_is_bounded_and_results_are_not(
     mailbox: Mailbox, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runner_module, "WAITING_MAX", 1)
-    monkeypatch.setattr(runner_module, "REPORTS_MAX", 1)
+    monkeypatch.setattr(mailbox_module, "WAITING_MAX", 1)
+    monkeypatch.setattr(mailbox_module, "REPORTS_MAX", 1)
     question = StatusRequest(lambda status, leads: None)
     assert mailbox.offer(question)
     assert not mailbox.offer(ServerGoodbye("a:1"))

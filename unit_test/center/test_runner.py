@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from http.client import HTTPConnection
 from pathlib import Path
@@ -14,12 +15,16 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from launch.centers import CenterCluster
 
+from center import mailbox as mailbox_module
 from center import runner as runner_module
-from center.core.events import ListAnswer, NodeStatus, PlannedMap, ServerReport
+from center.core.events import ListAnswer, NodeStatus, ServerReport
+from center.core.map_state import MapState
 from center.core.messages import Report, State
 from center.core.record import MapRecord, Record
-from center.runner import Item, Mailbox, ReadMap, Runner, ask_for_list, timing_of
+from center.mailbox import Item, Mailbox
+from center.runner import Runner, ask_for_list, timing_of
 from center.serving.service import status_message
 from center.startup import load_center
 from center.store import Store
@@ -322,88 +327,36 @@ def test_a_map_that_cannot_be_read_is_not_served(
 
 
 @pytest.mark.usefixtures("opening")  # it writes the list
-def test_a_large_map_is_read_beside_the_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    rare = {"data_dir": str(tmp_path / "data"), "report_s": 30.0, "expiry_s": 59.0}
-    runner = load_center(None, tmp_path / "centers_list", settings=rare).runner()
-    try:
-        read_beside(runner, monkeypatch)
-    finally:
-        runner.stop()
+def test_whole_maps_are_encoded_and_decoded_beside_the_node(tmp_path, monkeypatch):
+    threads = set()
 
+    def noting(usual):
+        def noted(whole):
+            threads.add(threading.current_thread().name)
+            return usual(whole)
 
-def read_beside(runner: Runner, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Commit three maps while the first is read; no other map follows of itself."""
-    readers: set[str] = set()
-    read: list[MapRecord] = []
-    first_waits, go = threading.Event(), threading.Event()
-    usual = runner_module.read_map
+        return noted
 
-    def slowly(record: MapRecord, like: Any) -> ReadMap:
-        readers.add(threading.current_thread().name)
-        read.append(record)
-        if len(read) == 2:
-            first_waits.set()
-            assert go.wait(WAIT_S)
-        return usual(record)
+    monkeypatch.setattr(MapState, "of", noting(MapState.of))
+    monkeypatch.setattr(MapState, "whole", noting(MapState.whole))
+    listed = CenterCluster(tmp_path, 3)
 
-    monkeypatch.setattr(runner_module, "READ_AT_ONCE_BYTES_MAX", 0)
-    planned = runner_module.plan_map
+    def start(center):
+        settings = {"data_dir": str(tmp_path / f"data{center}"), "lease_s": 5, "patience_s": 9}
+        config = load_center(center, listed.list_path, new_cluster=True, settings=settings)
+        started = config.runner()
+        stack.callback(started.stop)
+        started.start()
+        return started
 
-    def elsewhere(plan: Any) -> Any:
-        done = planned(plan)
-        return replace(done, made=Unshared(done.made.map, done.made.payload))
-
-    class Unshared(PlannedMap):
-        """Has another copy of the payload each time, as if another center had made the map."""
-
-        def __getattribute__(self, name: str) -> Any:
-            value = super().__getattribute__(name)
-            return bytes(bytearray(value)) if name == "payload" else value
-
-    monkeypatch.setattr(runner_module, "plan_map", elsewhere)
-    monkeypatch.setattr(runner_module, "read_map", slowly)
-    runner.start()
-    wait_until(lambda: leads(runner))
-    served = runner.snapshot().stamp
-
-    def committed() -> int:
-        statuses: SimpleQueue[int] = SimpleQueue()
-        assert runner.request_status(lambda status, claims: statuses.put(status.version))
-        return statuses.get(timeout=WAIT_S)
-
-    for _ in range(3):
-        report = Report(dead_address(), ("x.Y",))
-        before = committed()
-        assert runner.submit(ServerReport(report))
-        wait_until(lambda before=before: committed() > before)  # type: ignore[misc]
-    assert first_waits.wait(WAIT_S)
-    assert runner.snapshot().stamp == served, "no map is served before it is read"
-    go.set()
-
-    def newest_is_served() -> bool:
-        held = runner.snapshot().map
-        return held is not None and len(held.rows) == 3
-
-    wait_until(newest_is_served)
-    assert readers == {"center-read"}
-    assert len(read) == 3, "of the maps that came meanwhile only the newest is read"
-
-
-def test_a_leader_does_not_read_what_it_made(
-    runner: Runner, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    read: list[MapRecord] = []
-    monkeypatch.setattr(runner_module, "read_map", read.append)
-    runner.start()
-    wait_until(lambda: leads(runner))
-    assert runner.submit(ServerReport(Report(SERVER, ("x.Y",))))
-    wait_until(lambda: runner.snapshot().has_server(SERVER))
-    front = runner.snapshot()
-    assert front.map is not None
-    assert front.map.whole().encode() == front.part("")
-    assert read == []
+    with ExitStack() as stack:
+        first, _ = start(1), start(2)
+        wait_until(lambda: first.snapshot().map)
+        assert first.submit(ServerReport(Report(SERVER, ("x.Y",))))
+        wait_until(lambda: first.snapshot().has_server(SERVER))
+        late = start(3)
+        wait_until(lambda: late.snapshot().has_server(SERVER))
+        assert threads - {"center-encode"} == {"center-plan", "center-disk"}
 
 
 def test_too_much_at_once_is_refused_by_number(
@@ -411,8 +364,8 @@ def test_too_much_at_once_is_refused_by_number(
 ) -> None:
     runner.start()
     wait_until(lambda: leads(runner))
-    monkeypatch.setattr(runner_module, "WAITING_MAX", 0)
-    monkeypatch.setattr(runner_module, "REPORTS_MAX", 0)
+    monkeypatch.setattr(mailbox_module, "WAITING_MAX", 0)
+    monkeypatch.setattr(mailbox_module, "REPORTS_MAX", 0)
     with RpcClient(runner.address, retries_max=0) as client:
         stub = client.stub(CENTER)
         for ask in (

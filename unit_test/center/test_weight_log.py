@@ -6,11 +6,11 @@ from types import SimpleNamespace
 import pytest
 
 from center.core.messages import State
-from center.core.planning import SlotPlanner
 from center.monitoring import overview, weight_log
 from center.monitoring.figures import Figures
 from center.monitoring.weight_log import LINES_MAX, PERIOD_S
 from libevrpc.cluster.clustermap import ServerEntry
+from unit_test.center.core.whole import WholePlanner
 from unit_test.center.test_cluster_view import map_of
 
 
@@ -41,8 +41,8 @@ def test_each_kind_of_reason_is_logged_once_and_so_is_the_end(lines):
 
 
 def test_the_planners_slow_start_is_not_logged(lines):
-    planner, before = SlotPlanner(), map_of(1)
-    planner.plan(before, (*before.servers, ServerEntry("127.7.7.8:1", ("S",))), 0.0, weigh=True)
+    planner, before = WholePlanner(), map_of(1)
+    planner.next_map(before, (*before.servers, ServerEntry("127.7.7.8:1", ("S",))), 0.0, weigh=True)
     assert planner.reasons
     assert lines(planner.reasons) == lines({}) == []
 

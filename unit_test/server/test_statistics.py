@@ -9,7 +9,6 @@ from random import Random
 
 import pytest
 
-from center.core.planning import SlotPlanner
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.cluster.usage import Usage, utilisation
 from libevrpc.server.monitoring import statistics
@@ -19,6 +18,7 @@ from libevrpc.server.monitoring.statistics import (
     LoadSampler,
     ServerStatistics,
 )
+from unit_test.center.core.whole import WholePlanner
 
 UNLIMITED = (math.inf, 0.0)
 PERIOD_US = 100_000
@@ -170,16 +170,15 @@ def test_the_load_keeps_the_order_of_servers_on_one_host_and_stays_within_bounds
 def weighed(own: float, host_loads: list[list[float]]) -> list[list[float]]:
     """Return the weights of each second of servers that are alike but for their hosts."""
     usage = {}
-    planner, made, weights = SlotPlanner(usage_of=usage.get), ClusterMap("c", 0, 0), []
+    planner, made, weights = WholePlanner(usage_of=usage.get), ClusterMap("c", 0, 0), []
     for second, hosts in enumerate(host_loads):
         servers = tuple(
             ServerEntry(f"{number}:80", ("s.S",), load=utilisation(own, host_load))
             for number, host_load in enumerate(hosts)
         )
         usage.update({each.address: Usage(0.3, each.load, 500, 0, 0) for each in servers})
-        planned, tables = planner.plan(made, servers, 100.0 + second, weigh=True)
-        made = ClusterMap("c", 1, second + 1, planned, tables)
-        weights.append([each.weight for each in planned])
+        made = planner.next_map(made, servers, 100.0 + second, weigh=True)
+        weights.append([each.weight for each in made.servers])
     return weights
 
 

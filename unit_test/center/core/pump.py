@@ -33,22 +33,10 @@ from center.core.events import (
 from center.core.messages import State
 from center.core.node import Node
 from center.core.record import Record, Voters
-from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
+from center.sim.world import PlainPlanner
+from libevrpc.cluster.clustermap import ClusterMap
 
 DELAY_S = 0.001
-
-
-class PlainPlanner:
-    """Weights as given, no tables."""
-
-    def plan(
-        self,
-        previous: ClusterMap,
-        servers: tuple[ServerEntry, ...],
-        now_s: float,
-        **options: object,
-    ) -> tuple[tuple[ServerEntry, ...], tuple[ServiceTable, ...]]:
-        return servers, ()
 
 
 def voters_of(count: int, digest: str = "d1gest") -> Voters:

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from center.core import messages
 from center.core.codec import ITEMS_MAX, MESSAGE_BYTES_MAX, WIRE_VERSION, decode, encode
 from center.core.messages import Ballot, Body, State
-from center.core.record import MapRecord
+from center.core.record import MapRecord, Patch
 from libevrpc.errors import ProtocolError
 
 MAP = MapRecord(3, 9, (2, 8), b"\x00\xff")
@@ -29,6 +29,10 @@ BODIES: list[Body] = [
     messages.Stored(5, (1, 2)),
     messages.Fetch((1, 2)),
     messages.Relay("cluster", MAP),
+    messages.PutPatches(5, (Patch((5, 1), 7, b"patch"),)),
+    messages.PatchesRefused((5, 1)),
+    messages.Alive(b"a:1", b"123456"),
+    messages.Unregistered(b"a:1"),
     messages.Forward(
         (messages.Report("10.0.0.1:80", ("a.B", "c.D"), 0.5, 2.0, True, ("x",), "s1"),),
         (messages.Departure("10.0.0.2:80", "s2", True),),

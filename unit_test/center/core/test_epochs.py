@@ -241,15 +241,15 @@ def test_an_empty_center_among_empty_ones_votes_without_a_write() -> None:
 
 
 def ages_after(adopted: MapRecord, committed: tuple[int, int], silent_s: float) -> float:
-    """Return a server's age in the first map of a leader that adopted `adopted`."""
+    """Return a server's age in the first ping of a leader that adopted `adopted`."""
     bench = Bench(RECORD)
     bench.follow(4)
     bench.receive(3, Ping(4, 1, committed, (SilentServer(SERVER, silent_s),)))
     bench.feed(LinkDown(3))
     epoch = elected(bench, accepted_epoch=adopted.epoch)
     actions = bench.receive(2, bench.acceptance(epoch, map=adopted, stamp=adopted.stamp))
-    (put,) = sent(actions, Put, to=2)
-    return ClusterMap.decode(put.map.payload).servers[0].age_s
+    (ping,) = sent(actions, Ping, to=2)
+    return sum(each.age_s for each in ping.silent)
 
 
 def test_ages_that_a_leader_pinged_are_taken_over_for_its_own_map_only() -> None:

@@ -303,5 +303,5 @@ def test_reports_of_a_follower_wait_at_most_a_flush() -> None:
     report = Report("10.0.0.1:80", ("s.S",))
     assert sent(bench.feed(ServerReport(report)), Forward, to=3)
     bench.receive(3, Ping(4, 1, (0, 0)))
-    assert sent(bench.feed(ServerReport(replace(report, load=0.2))), Forward) == []
+    assert sent(bench.feed(ServerReport(replace(report, load=0.2), True)), Forward) == []
     assert len(sent(bench.advance(0.11), Forward, to=3)) == 1

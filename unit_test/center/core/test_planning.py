@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from center.core.assignment import AssignmentKind
-from center.core.events import Occasion, SupersededError
-from center.core.planning import SlotPlanner, ramped_weight
+from center.core.weights import ramped_weight
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState, ServiceTable
 from libevrpc.cluster.usage import Usage
+from unit_test.center.core.whole import WholePlanner
 
 EMPTY = ClusterMap("c", 0, 0)
 
@@ -20,17 +20,14 @@ def entry(name: str, *services: str, **more: object) -> ServerEntry:
 
 
 def plan(
-    planner: SlotPlanner,
+    planner: WholePlanner,
     previous: ClusterMap,
     *servers: ServerEntry,
     now_s: float = 100.0,
     weigh: bool = False,
     **occasion: Any,
 ) -> ClusterMap:
-    planned, tables = planner.plan(
-        previous, servers, now_s, weigh=weigh, occasion=Occasion(**occasion)
-    )
-    return ClusterMap("c", 1, previous.version + 1, planned, tables)
+    return planner.next_map(previous, servers, now_s, weigh=weigh, **occasion)
 
 
 def slow_a(address: str) -> Usage:
@@ -44,7 +41,7 @@ def slots_by_owner(table: ServiceTable) -> Counter[int]:
 
 def test_services_of_the_same_servers_share_a_table() -> None:
     made = plan(
-        SlotPlanner(),
+        WholePlanner(),
         EMPTY,
         entry("a", "x.X", "y.Y", "z.Z"),
         entry("b", "x.X", "y.Y"),
@@ -57,7 +54,7 @@ def test_services_of_the_same_servers_share_a_table() -> None:
 
 
 def test_the_first_servers_start_at_full_weight_and_later_ones_slowly() -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     first = plan(planner, EMPTY, entry("a"), entry("b"), now_s=0.0)
     assert [each.weight for each in first.servers] == [1.0, 1.0]
     second = plan(planner, first, entry("a"), entry("b"), entry("c"))
@@ -68,26 +65,26 @@ def test_the_first_servers_start_at_full_weight_and_later_ones_slowly() -> None:
 
 def test_a_new_leader_goes_on_with_the_weights_of_the_map() -> None:
     old = ClusterMap("c", 1, 1, (entry("a", weight=0.5), entry("b", weight=1.5)))
-    made = plan(SlotPlanner(), old, entry("a"), entry("b"))
+    made = plan(WholePlanner(), old, entry("a"), entry("b"))
     assert [each.weight for each in made.servers] == [0.5, 1.5]
 
 
 def test_an_operators_new_weight_scales_the_present_one() -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     old = ClusterMap("c", 1, 1, (entry("a", weight=0.5),))
     made = plan(planner, old, entry("a"))
     assert plan(planner, made, entry("a", weight=4.0)).servers[0].weight == 2.0
 
 
 def test_a_server_that_comes_back_after_it_was_gone_starts_slowly() -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     both = plan(planner, EMPTY, entry("a"), entry("b"), now_s=0.0)
     alone = plan(planner, both, entry("a"))
     assert plan(planner, alone, entry("a"), entry("b")).servers[1].weight == 0.1
 
 
 def test_a_slow_server_loses_weight_in_weight_rounds_only() -> None:
-    planner, made, servers = SlotPlanner(usage_of=slow_a), EMPTY, [entry("a"), entry("b")]
+    planner, made, servers = WholePlanner(usage_of=slow_a), EMPTY, [entry("a"), entry("b")]
     for second in range(10):
         made = plan(planner, made, *servers, now_s=second)
     assert weights(made) == [1.0, 1.0]
@@ -100,7 +97,7 @@ def test_a_new_server_ramps_from_a_tenth_to_all_of_its_weight() -> None:
 
 
 def test_a_suspect_weighs_nothing_and_keeps_its_slots() -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     made = plan(planner, EMPTY, entry("a"), entry("b"))
     suspected = plan(planner, made, entry("a"), entry("b", state=ServerState.SUSPECT), weigh=True)
     assert suspected.servers[1].weight == 0.0
@@ -108,7 +105,7 @@ def test_a_suspect_weighs_nothing_and_keeps_its_slots() -> None:
 
 
 def test_a_draining_server_loses_its_slots() -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     made = plan(planner, EMPTY, entry("a"), entry("b"))
     for _ in range(100):
         made = plan(planner, made, entry("a"), entry("b", state=ServerState.DRAINING), weigh=True)
@@ -117,7 +114,7 @@ def test_a_draining_server_loses_its_slots() -> None:
 
 
 def test_slots_of_a_removed_server_move_at_once_and_the_others_stay() -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     made = plan(planner, EMPTY, entry("a"), entry("b"), entry("c"))
     left = plan(planner, made, entry("a"), entry("c"))
     before = [made.servers[made.tables[0].members[o]].address for o in made.tables[0].owners[::2]]
@@ -128,7 +125,7 @@ def test_slots_of_a_removed_server_move_at_once_and_the_others_stay() -> None:
 
 
 def test_a_service_keeps_its_slots_when_it_comes_to_share_its_servers_with_another() -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     made = plan(
         planner,
         EMPTY,
@@ -152,7 +149,7 @@ def test_a_service_keeps_its_slots_when_it_comes_to_share_its_servers_with_anoth
 
 def test_the_same_input_gives_the_same_plan_also_by_ring() -> None:
     for kind in AssignmentKind:
-        made = [plan(SlotPlanner(kind), EMPTY, entry("a"), entry("b")) for _ in range(2)]
+        made = [plan(WholePlanner(kind), EMPTY, entry("a"), entry("b")) for _ in range(2)]
         assert made[0] == made[1]
 
 
@@ -161,7 +158,7 @@ def weights(made: ClusterMap) -> list[float]:
 
 
 def rounds(
-    planner: SlotPlanner, made: ClusterMap, servers: list[ServerEntry], count: int
+    planner: WholePlanner, made: ClusterMap, servers: list[ServerEntry], count: int
 ) -> list[ClusterMap]:
     maps = [made]
     for second in range(count):
@@ -170,7 +167,7 @@ def rounds(
 
 
 def test_servers_that_start_together_get_their_weights_and_slots_at_once() -> None:
-    planner, old = SlotPlanner(), entry("a", "health.H")
+    planner, old = WholePlanner(), entry("a", "health.H")
     made = plan(planner, EMPTY, old, now_s=0.0)
     new = [entry(name, "health.H", "s.S") for name in "bcd"]
     for count in (1, 2):
@@ -181,7 +178,7 @@ def test_servers_that_start_together_get_their_weights_and_slots_at_once() -> No
 
 
 def test_a_slow_start_takes_few_maps_and_ends_on_time() -> None:
-    planner, servers = SlotPlanner(), [entry("a"), entry("b")]
+    planner, servers = WholePlanner(), [entry("a"), entry("b")]
     made = plan(planner, plan(planner, EMPTY, servers[0], now_s=0.0), *servers)
     ramp = [weights(each)[1] for each in rounds(planner, made, servers, 30)]
     assert (ramp == sorted(ramp), ramp[-1]) == (True, 1.0)
@@ -189,7 +186,7 @@ def test_a_slow_start_takes_few_maps_and_ends_on_time() -> None:
 
 
 def test_a_server_that_is_not_ready_has_no_table_and_starts_slowly_afterwards() -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     made = plan(planner, EMPTY, entry("a"), entry("b"), now_s=0.0)
     made = plan(planner, made, entry("a"), ServerEntry("b:80"), weigh=True)
     assert (weights(made), made.tables[0].members) == ([1.0, 0.0], (0,))
@@ -197,14 +194,14 @@ def test_a_server_that_is_not_ready_has_no_table_and_starts_slowly_afterwards() 
 
 
 def test_small_changes_of_weight_are_collected() -> None:
-    planner, servers = SlotPlanner(), [entry("a"), entry("b")]
+    planner, servers = WholePlanner(), [entry("a"), entry("b")]
     made = plan(planner, ClusterMap("c", 1, 1, (entry("a", weight=0.95), entry("b"))), *servers)
     later = rounds(planner, made, servers, 25)
     assert [weights(each)[0] for each in later] == [0.95] * 24 + [1.0]
 
 
 def test_many_groups_take_turns() -> None:
-    planner = SlotPlanner(usage_of=slow_a)
+    planner = WholePlanner(usage_of=slow_a)
     servers = [entry(f"s{n:02}{name}", f"s.S{n}") for n in range(20) for name in "ab"]
     maps = rounds(planner, plan(planner, EMPTY, *servers, now_s=0.0), servers, 7)
     assert [sum(each < 1.0 for each in weights(made)) for made in maps] == [0, 0, 0, 5, 10, 15, 20]
@@ -212,7 +209,7 @@ def test_many_groups_take_turns() -> None:
 
 
 def test_a_fixed_weight_follows_no_load_and_its_keys_stay() -> None:
-    planner, tags = SlotPlanner(usage_of=slow_a), ("evrpc-fixed-weight",)
+    planner, tags = WholePlanner(usage_of=slow_a), ("evrpc-fixed-weight",)
     servers = [entry("a", load=0.9, tags=tags), entry("b", load=0.1, weight=2.0, tags=tags)]
     made = plan(planner, EMPTY, *servers)
     last = rounds(planner, made, servers, 40)[-1]
@@ -231,7 +228,7 @@ def test_a_fixed_weight_follows_no_load_and_its_keys_stay() -> None:
     ],
 )
 def test_a_share_gets_the_weight_that_amounts_to_it(percents, shares) -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     servers = [
         entry(f"s{n}", load=0.01 if each else 0.9, tags=(f"evrpc-share={each}",))
         for n, each in enumerate(percents)
@@ -247,12 +244,12 @@ def test_a_share_is_not_exceeded_in_any_service_of_a_canary(offered, percent) ->
         return replace(entry(name, **more), services=("a.All", "b.Few", "c.Own")[:count])
 
     others = [server(f"s{n}", 2 if n < 4 else 1) for n in range(9)]
-    made = plan(SlotPlanner(), EMPTY, server("canary", offered, tags=("evrpc-share=5",)), *others)
+    made = plan(WholePlanner(), EMPTY, server("canary", offered, tags=("evrpc-share=5",)), *others)
     assert 100 * weights(made)[0] / sum(weights(made)) == pytest.approx(percent, abs=0.05)
 
 
 def test_a_new_leader_keeps_adjusted_weights_until_the_service_has_been_idle() -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     old = ClusterMap("c", 1, 1, (entry("a", weight=0.5), entry("b", weight=1.5)))
     made = plan(planner, old, *old.servers, unreported={"a:80", "b:80"})
     made = plan(planner, made, entry("a"), entry("b"))
@@ -264,16 +261,7 @@ def test_a_new_leader_keeps_adjusted_weights_until_the_service_has_been_idle() -
 
 
 def test_unchanged_servers_keep_their_entries() -> None:
-    planner = SlotPlanner()
+    planner = WholePlanner()
     made = plan(planner, EMPTY, entry("a"))
-    weighed = plan(planner, made, entry("a", load=0.7), weigh=True, renews_loads=False)
+    weighed = plan(planner, made, entry("a", load=0.07), weigh=True)
     assert weighed.servers[0] is made.servers[0]
-
-
-def test_a_superseded_round_ends_and_the_next_plan_is_whole() -> None:
-    planner, servers = SlotPlanner(usage_of=slow_a), [entry("a"), entry("b")]
-    made = rounds(planner, plan(planner, EMPTY, *servers), servers, 3)[-1]
-    superseded = iter([False, True]).__next__
-    with pytest.raises(SupersededError):
-        plan(planner, made, *servers, now_s=104.0, weigh=True, superseded=superseded)
-    assert weights(plan(planner, made, *servers, now_s=104.0))[0] < 1.0

@@ -9,7 +9,7 @@ import pytest
 
 from center.core import members
 from center.core.events import Plan, Planned, PlannedMap, ServerGoodbye, ServerReport
-from center.core.messages import Put, Report
+from center.core.messages import PutPatches, Report
 from center.runner import plan_map
 from libevrpc.cluster import clustermap
 from unit_test.center.core.bench import sent
@@ -66,9 +66,9 @@ def test_a_plan_of_another_leadership_is_not_published() -> None:
     assert asked.token[0] == epoch
     made = asked.job.run()
     for token in ((epoch - 1, asked.token[1]), (epoch, asked.token[1] - 1)):
-        assert sent(node.step(Planned(token, made), now_s), Put) == []
-    assert sent(node.step(Planned(asked.token, made), now_s), Put) != []
-    assert sent(node.step(Planned(asked.token, made), now_s), Put) == []
+        assert sent(node.step(Planned(token, made), now_s), PutPatches) == []
+    assert sent(node.step(Planned(asked.token, made), now_s), PutPatches) != []
+    assert sent(node.step(Planned(asked.token, made), now_s), PutPatches) == []
 
 
 def test_entries_of_a_map_are_made_by_the_thread_that_runs_the_job(
@@ -88,7 +88,7 @@ def test_entries_of_a_map_are_made_by_the_thread_that_runs_the_job(
             asked.job.run()
     made = asked.job.run().map
     assert made is not None
-    assert [entry.address for entry in made.servers] == ["10.0.0.1:80"]
+    assert list(made.state().rows) == ["10.0.0.1:80"]
 
 
 class Faulty:

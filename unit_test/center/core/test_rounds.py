@@ -2,13 +2,16 @@
 
 from unittest.mock import Mock
 
+from center.core import planning
 from center.core.election import Candidacy
 from center.core.events import Plan, Timing
 from center.core.leading import LeaderState
+from center.core.map_state import MapState
 from center.core.messages import Departure, Report
 from center.core.patience import Grace, Patience
+from center.core.peers import Peers
 from center.core.planning import SlotPlanner
-from libevrpc.cluster.clustermap import ClusterMap
+from unit_test.center.core.pump import voters_of
 
 
 class Leader:
@@ -19,9 +22,9 @@ class Leader:
         persistent = Mock(**{"newest.stamp": (9, 9)})
         self.state = LeaderState(
             1,
-            (),
+            Peers(1, voters_of(1), 0.1, 0.0),
             candidacy,
-            ClusterMap("", 0, 0),
+            MapState(),
             {},
             cluster_id="c",
             version_min=0,
@@ -37,10 +40,9 @@ class Leader:
     def report(self, name, load, now_s):
         self.state.report(Report(f"{name}:1", (name,), load), now_s)
 
-    def plan(self, now_s, meanwhile=int):
+    def plan(self, now_s):
         """Return what the plan that is due makes."""
         (plan,) = [each for each in self.state.tick(now_s) if isinstance(each, Plan)]
-        meanwhile()
         made = plan.job.run()
         self.state.planned(plan.token, made, now_s)
         self.state.add_copy(1, self.state.publication.stamp, now_s)
@@ -52,20 +54,18 @@ def test_loads_alone_make_a_map_every_thirty_seconds_at_most():
     for second in range(70):
         leader.report("a", second / 100, second)
         if made := leader.plan(second).map:
-            loads[second] = made.servers[0].load
+            loads[second] = made.state().rows["a:1"].load
     assert loads == {0: 0.0, 30: 0.3, 60: 0.6}
 
 
-def test_a_change_of_the_servers_ends_a_round_but_not_two_in_a_row():
+def test_a_change_of_the_servers_is_published_between_the_steps_of_a_round(monkeypatch):
     leader = Leader()
     for name in "abc":
         leader.report(name, 0.5, 0.0)
     leader.plan(0.0)
-
-    def round_beside_goodbye(name, now_s):
-        goodbye = Departure(f"{name}:1", goodbye=True)
-        superseded = leader.plan(now_s, lambda: leader.state.depart(goodbye, now_s)).superseded
-        assert f"{name}:1" not in [each.address for each in leader.plan(now_s).map.servers]
-        return superseded
-
-    assert [round_beside_goodbye(name, 1.0 + n) for n, name in enumerate("abc")] == [1, 0, 1]
+    monkeypatch.setattr(planning, "STEP_WORK", 2)
+    assert leader.plan(1.0).in_round
+    leader.state.depart(Departure("c:1", goodbye=True), 1.001)
+    assert list(leader.plan(1.001).map.state().rows) == ["a:1", "b:1"]
+    assert leader.state.deadline_s() == 1.02
+    assert [leader.plan(now_s).in_round for now_s in (1.02, 1.05, 1.08)] == [True, True, False]

@@ -9,11 +9,10 @@ import pytest
 
 from center.core.assignment import Assigned, Loan
 from center.core.costs import DEAD_BAND
-from center.core.events import Occasion
 from center.core.loans import ABSENT_MAX, updated_loans
-from center.core.planning import SlotPlanner
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServerState
 from libevrpc.cluster.usage import Usage
+from unit_test.center.core.whole import WholePlanner
 
 
 @dataclass
@@ -51,7 +50,7 @@ class Service:
         self.calls = calls
         self.machines = {name: Machine() for name in "abcdefghij"[:count]} | machines
         self.usage, self.now_s, self.moved = {}, 0.0, 0.0
-        self.planner = SlotPlanner(usage_of=self.usage.get)
+        self.planner = WholePlanner(usage_of=self.usage.get)
         self.map = ClusterMap("c", 1, 0)
         self.plan()
         self.now_s = 100.0
@@ -65,13 +64,10 @@ class Service:
             ServerEntry(name, each.services, each.weight, states[each.drained], tags=each.tags)
             for name, each in sorted(self.machines.items())
         )
-        planned = self.planner.plan(
-            self.map, entries, self.now_s, weigh=True, occasion=Occasion(**occasion)
-        )
-        self.map = ClusterMap("c", 1, self.map.version + 1, *planned)
+        self.map = self.planner.next_map(self.map, entries, self.now_s, weigh=True, **occasion)
 
     def elect(self):
-        self.planner = SlotPlanner(usage_of=self.usage.get)
+        self.planner = WholePlanner(usage_of=self.usage.get)
         adopted = tuple(
             ServerEntry(each.address, each.services, each.weight or 1.0, each.state, tags=each.tags)
             for each in self.map.servers

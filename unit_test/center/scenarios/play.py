@@ -43,6 +43,7 @@ from center.core.messages import (
     Pong,
     Proposal,
     Put,
+    PutPatches,
     Refusal,
     Relay,
     Report,
@@ -307,6 +308,8 @@ def words(body: Body) -> str:
             return f"{type(body).__name__}: epoch {epoch}, holds {_stamp(stamp)}"
         case Put(epoch):
             return f"Put: epoch {epoch}, map {_stamp(body.map.stamp)}"
+        case PutPatches(epoch, patches):
+            return f"PutPatches: epoch {epoch}, map {_stamp(patches[-1].stamp)}"
         case Relay():
             return f"Relay: map {_stamp(body.map.stamp)}"
         case _:

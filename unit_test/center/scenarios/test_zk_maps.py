@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from center.core.election import Outcome, majority, tally
-from center.core.messages import Acceptance, Confirmation, Put, Refusal, State
+from center.core.messages import Acceptance, Confirmation, Put, PutPatches, Refusal, State
 from unit_test.center.scenarios.play import CALM_S, Play, a_map
 
 Staged = Callable[..., Play]
@@ -25,7 +25,7 @@ def settled_with_a_server(play: Play) -> tuple[int, tuple[int, int]]:
 
 def lone_map(play: Play, leader: int, server: int) -> tuple[int, int]:
     """Have the leader make a map that no other center gets; return its stamp."""
-    play.lose = lambda sender, to, body: isinstance(body, Put)
+    play.lose = lambda sender, to, body: isinstance(body, Put | PutPatches)
     play.register(leader, server)
     play.run(0.05)
     record = play.hosts[leader].record

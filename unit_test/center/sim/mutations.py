@@ -504,23 +504,15 @@ def last_servers_expire(before):
         ages_s = self.ages_s(now_s).items()
         expired = [address for address, age_s in ages_s if age_s >= self._timing.expire_s]
         for address in expired:
-            del self._members[address]
+            self._remove(address)
         return bool(expired), []
 
     return sweep
 
 
-@planted(11, "I7", "only the first report of a server counts", Members, "report")
+@planted(11, "I7", "only the first report of a server counts", Members, "_note_life")
 def later_reports_ignored(before):
-    def report(self, report, now_s):
-        known = self._members.get(report.address)
-        changed = before(self, report, now_s)
-        if known is not None:
-            member = self._members[report.address]
-            self._members[report.address] = replace(member, reported_s=known.reported_s)
-        return changed
-
-    return report
+    return lambda self, known, load, now_s: None
 
 
 @planted(
@@ -528,7 +520,7 @@ def later_reports_ignored(before):
 )
 def registration_during_planning_forgotten(before):
     def planned(self, token, made, now_s):
-        listed = {entry.address for entry in made.map.servers} if made.map is not None else None
+        listed = made.map.state().rows if made.map is not None else None
         actions = before(self, token, made, now_s)
         known = vars(self.members)["_members"]
         for address in [each for each in known if listed is not None and each not in listed]:

@@ -9,6 +9,7 @@ from statistics import fmean
 import pytest
 
 from center.core import planning
+from center.core.weights import Weights
 from center.traffic.cluster import Cluster
 from center.traffic.results import Tally, compare
 from center.traffic.scenarios import SCENARIOS, Routing, Scenario, Setup, Trouble, calls_of
@@ -87,7 +88,7 @@ def breakers_ignore_the_other_servers(monkeypatch):
 
 
 def slow_starts_ignore_departures(monkeypatch):
-    monkeypatch.setattr(planning.SlotPlanner, "_shorten_starts", lambda *arguments: None)
+    monkeypatch.setattr(Weights, "_shorten_starts", lambda *arguments: None)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,123 @@
+"""Pass items from other threads to the thread of the node."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from center.core.events import (
+    Event,
+    NodeStatus,
+    RepeatedReports,
+    Send,
+    ServerGoodbye,
+    ServerReport,
+)
+from center.core.members import is_other_session
+
+__all__ = ["Item", "Mailbox", "StatusRequest"]
+
+REPORTS_MAX = 10_000
+"""Most servers whose report waits for the node; those of further ones are refused."""
+WAITING_MAX = 20_000
+"""Most other items of servers and operators that wait; further ones are refused."""
+ITEMS_PER_TURN_MAX = 500
+"""Most items that are taken out of the mailbox at once."""
+
+
+@dataclass(frozen=True, slots=True)
+class StatusRequest:
+    """Call `answer(status, leads)` on the node's thread."""
+
+    answer: Callable[[NodeStatus, bool], object]
+
+
+Item = Event | StatusRequest | Send
+"""A `Send` returns here once the map in its message is encoded."""
+
+
+class Mailbox:
+    """Items for the node's thread. `clear_wakeup`, `take` and `close`: that thread; others: any.
+
+    It needs no lock: each step is one atomic operation of a deque or dict, and the steps are
+    ordered so that no item is overlooked.
+    """
+
+    def __init__(self) -> None:
+        self._items: deque[Item] = deque()
+        self._reports: dict[str, ServerReport] = {}
+        self._woken = False
+        self._read_fd = -1
+        self._read_fd, self._write_fd = os.pipe()
+        os.set_blocking(self._read_fd, False)
+        os.set_blocking(self._write_fd, False)
+
+    def fileno(self) -> int:
+        """Return the descriptor that is readable while there are items."""
+        return self._read_fd
+
+    def put(self, item: Item) -> None:
+        """Add the result of an action; the node limits how many there are."""
+        self._items.append(item)
+        self.wake()
+
+    def offer(self, item: Item) -> bool:
+        """Add a request of a server, client or operator; return False if too many wait.
+
+        Only the newest report of a server is kept. A goodbye removes a waiting report of its
+        session.
+        """
+        if isinstance(item, ServerReport):
+            address = item.report.address
+            if address not in self._reports and len(self._reports) >= REPORTS_MAX:
+                return False
+            self._reports[address] = item
+            if not item.repeated:  # else the node's next heartbeat is soon enough
+                self.wake()
+            return True
+        if len(self._items) >= WAITING_MAX:
+            return False
+        if isinstance(item, ServerGoodbye):
+            waiting = self._reports.get(item.address)
+            if waiting is None or not is_other_session(item.session, waiting.report.session):
+                self._reports.pop(item.address, None)
+        self.put(item)
+        return True
+
+    def wake(self) -> None:
+        """Wake the node's thread. Call it after an item was added."""
+        if not self._woken:
+            self._woken = True
+            os.write(self._write_fd, b"!")  # the pipe never holds more than a few bytes
+
+    def clear_wakeup(self) -> None:
+        """Make the descriptor unreadable. Call it before `take`."""
+        os.read(self._read_fd, 64)
+
+    def take(self) -> list[Item]:
+        """Return the oldest items, up to ITEMS_PER_TURN_MAX of each sort."""
+        self._woken = False  # first: an item that is added from now on wakes the thread again
+        count = min(len(self._items), ITEMS_PER_TURN_MAX)
+        items: list[Item] = [self._items.popleft() for _ in range(count)]
+        addresses = list(self._reports)[:ITEMS_PER_TURN_MAX]
+        # A goodbye may remove a report meanwhile.
+        reports = list(filter(None, (self._reports.pop(address, None) for address in addresses)))
+        items += [each for each in reports if not each.repeated]
+        if repeated := tuple([each.report for each in reports if each.repeated]):
+            items.append(RepeatedReports(repeated))
+        if self._items or self._reports:
+            self.wake()
+        return items
+
+    def close(self) -> None:
+        """Close the pipe, once no thread calls `wake` any more. Any number of times."""
+        if self._read_fd >= 0:
+            os.close(self._read_fd)
+            os.close(self._write_fd)
+            self._read_fd = self._write_fd = -1
+
+    def __del__(self) -> None:
+        """Close the pipe after the last thread that may call `wake`."""
+        self.close()
