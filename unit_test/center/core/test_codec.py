@@ -80,7 +80,7 @@ def packed(body: Body, place: int, value: object) -> bytes:
         (packed(BODIES[1], 7, [1]), "a stamp is not a pair"),
         (packed(BODIES[1], 8, 9), "9 is not a state"),
         (packed(BODIES[3], 5, 4), "Ballot does not have"),
-        (packed(BODIES[12], 6, [1, 2, [0, 0], "text"]), "a map is not bytes"),
+        (packed(BODIES[12], 6, [1, 2, [0, 0], "text"]), "a field is not bytes"),
         (packed(BODIES[10], 7, 1), "not a list"),
         (packed(BODIES[10], 7, [1] * (ITEMS_MAX + 1)), "msgpack"),
         (packed(BODIES[10], 7, [["a", float("nan")]]), "not a finite number"),
