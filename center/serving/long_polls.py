@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import TypeVar
@@ -67,7 +67,7 @@ def pull_response(
     return response
 
 
-@dataclass(slots=True, eq=False)  # a frozen one takes five times as long to make
+@dataclass(slots=True, eq=False)  # a frozen one takes longer to make
 class LongPoll:
     """A client that holds the map of `stamp`, and waits for a change until `until_s`."""
 
@@ -111,6 +111,7 @@ class WaitingClients:
         self._waiting: _Polls = {}
         self._by_service: dict[str, _Polls] = {}
         self._by_end: dict[int, _Polls] = {}  # by the step of time in which their wait ends
+        self._first_end = math.inf  # the least of those steps, of which there are hundreds
         self._ahead: _Polls = {}  # their map is newer than the served one
         self._in_turn: _Polls = {}  # their service has changed, but not urgently
         self._turn_s, self._pause_s = -math.inf, 0.0
@@ -140,7 +141,8 @@ class WaitingClients:
             if not due and len(self._waiting) < self._clients_max:
                 self._waiting[poll] = None
                 self._by_service.setdefault(poll.service, {})[poll] = None
-                self._by_end.setdefault(_step_of(poll), {})[poll] = None
+                self._by_end.setdefault(step := _step_of(poll), {})[poll] = None
+                self._first_end = min(self._first_end, step)
                 if snapshot.is_behind(poll.stamp):
                     self._ahead[poll] = None
                 if self._sends_away():
@@ -170,13 +172,14 @@ class WaitingClients:
             compared, self._compared = self._compared, snapshot.stamp
             gains_leader = snapshot.has_leader and not self._has_leader
             self._note_leader(snapshot, now_s)
-            for poll in chain(self._ahead, *self._affected(snapshot, compared)):
-                if not snapshot.has_changed(poll.service, poll.stamp):
+            candidates = chain(self._ahead, *self._affected(snapshot, compared))
+            for (service, stamp, _), alike in _grouped(candidates).items():
+                if not snapshot.has_changed(service, stamp):
                     continue
-                if not poll.service or snapshot.changes.is_urgent(poll.service, poll.stamp):
-                    urgent.append(poll)
+                if not service or snapshot.changes.is_urgent(service, stamp):
+                    urgent += alike
                 else:
-                    self._in_turn[poll] = None
+                    self._in_turn.update(dict.fromkeys(alike))
             if len(self._in_turn) <= TURN_CLIENTS:  # so few need not wait for a turn
                 urgent += [e for e in self._in_turn if snapshot.has_changed(e.service, e.stamp)]
             self._ahead = {each: None for each in self._ahead if snapshot.is_behind(each.stamp)}
@@ -192,8 +195,7 @@ class WaitingClients:
     def next_deadline_s(self) -> float:
         """Return when to call `tick` next; a later `add` may need it sooner."""
         with self._lock:
-            end_s = min(self._by_end, default=math.inf) * STEP_S
-            return min(end_s, self._next_turn_s(), self._leaderless_s)
+            return min(self._first_end * STEP_S, self._next_turn_s(), self._leaderless_s)
 
     def tick(self, now_s: float) -> None:
         """Answer the clients whose time is over, and those whose turn it is."""
@@ -202,8 +204,9 @@ class WaitingClients:
                 self._leaderless_s, self._sent_away_s = math.inf, now_s
                 self._in_turn = self._waiting.copy()
                 self._pace(len(self._in_turn))
-            ended = (polls for step, polls in self._by_end.items() if step * STEP_S <= now_s)
-            due = self._take(list(chain(*ended)))
+            due = []
+            while self._first_end * STEP_S <= now_s:
+                due += self._take(list(self._by_end[int(self._first_end)]))
             if now_s >= self._next_turn_s():
                 due += self._take(list(islice(self._in_turn, TURN_CLIENTS)))
                 pauses = self._in_turn or self._sends_away()
@@ -270,19 +273,29 @@ class WaitingClients:
             self._in_turn.pop(poll, None)
             _remove_from(self._by_service, poll.service, poll)
             _remove_from(self._by_end, _step_of(poll), poll)
+        if self._first_end not in self._by_end:
+            self._first_end = min(self._by_end, default=math.inf)
         return taken
 
     def _answer(self, polls: list[LongPoll]) -> None:
         snapshot, spread_ms = self._snapshot(), self.spread_ms(len(polls))
-        alike: dict[tuple[str, bool, int], list[LongPoll]] = {}
-        for poll in polls:
-            kind = poll.service, snapshot.has_changed(poll.service, poll.stamp), poll.revision
-            alike.setdefault(kind, []).append(poll)
-        for kind, group in alike.items():
-            response = pull_response(snapshot, *kind)
-            response.spread_ms = spread_ms
-            for poll in group:
+        responses: dict[tuple[str, bool, int], center_pb2.PullResponse] = {}
+        for (service, stamp, revision), alike in _grouped(polls).items():
+            kind = service, snapshot.has_changed(service, stamp), revision
+            response = responses.get(kind)
+            if response is None:
+                response = responses[kind] = pull_response(snapshot, *kind)
+                response.spread_ms = spread_ms
+            for poll in alike:
                 poll.deferred.reply(response)
+
+
+def _grouped(polls: Iterable[LongPoll]) -> dict[tuple[str, Stamp, int], list[LongPoll]]:
+    """Return the clients by their service, stamp and revision, which decide their answer."""
+    groups: dict[tuple[str, Stamp, int], list[LongPoll]] = {}
+    for poll in polls:
+        groups.setdefault((poll.service, poll.stamp, poll.revision), []).append(poll)
+    return groups
 
 
 def _step_of(poll: LongPoll) -> int:

@@ -114,7 +114,8 @@ class ServedSnapshot:
 
     def newer_than(self, held: Stamp) -> bool:
         """Return whether the map is newer than that of `held`, in epoch and version."""
-        return self.stamp > held and not exceeds(held, self.stamp)
+        stamp = self.stamp
+        return stamp > held and not exceeds(held, stamp)
 
     def has_changed(self, service: str, held: Stamp) -> bool:
         """Return whether a client of `service` that holds the map of `held` needs this one now.

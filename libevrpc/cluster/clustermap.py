@@ -312,7 +312,7 @@ def tags_and_limit(tags: tuple[str, ...]) -> tuple[tuple[str, ...], int]:
 def _endpoint_of(entry: ServerEntry) -> Endpoint:
     tags, limit = tags_and_limit(entry.tags)
     weight = entry.weight if entry.state is ServerState.UP else 0.0
-    if is_canonical_ipv4(entry.address):  # a third of the time that the lines below take
+    if is_canonical_ipv4(entry.address):  # the lines below would make two objects
         host, _, port = entry.address.partition(":")
         return Endpoint(host, int(port), weight=weight, tags=tags, limit=limit, load=entry.load)
     endpoint = parse_endpoint(entry.address)

@@ -102,11 +102,18 @@ def test_the_list_of_a_new_cluster_is_used_when_all_cached_servers_are_gone(
 
 @ways
 def test_a_cached_server_that_still_runs_is_called_without_the_center(
-    way: Way, tmp_path: Path, center: tuple[FakeCenter, str], dead: list[str], serving: Serving
+    way: Way,
+    tmp_path: Path,
+    center: tuple[FakeCenter, str],
+    dead: list[str],
+    serving: Serving,
+    monkeypatch,
 ) -> None:
     fake, address = center
     cache(tmp_path, center, foo_map(1, *dead, serving.address))
     fake.holds = True
+    for wait in ("_HURRY_S", "_CHECK_S"):
+        monkeypatch.setattr(f"libevrpc.registry.center.{wait}", 0.0)
     for _ in range(5):
         with client_at(tmp_path, address) as client:
             assert way(client) == 3
