@@ -23,6 +23,8 @@ REVISIONS_MAX = 16
 """Most revisions of a service. A client that holds an earlier one gets the whole part."""
 WHOLE_SERVERS_MAX = 250
 """Parts up to this size are always sent whole. They are sorted, so a change moves many seats."""
+FEW_SEATS = 16
+"""A patch changes at most half of the seats, or this many in the simulator's small services."""
 
 
 @dataclass(slots=True, eq=False)
@@ -67,7 +69,7 @@ class Revision:
         self, served: MapState, servers: tuple[ServerEntry, ...], owners: bytes
     ) -> bytes:
         seats = [] if servers is self.servers else changed_seats(servers, self.servers)
-        if 2 * len(seats) > len(self.servers) or len(owners) != len(self.owners):
+        if len(seats) > max(FEW_SEATS, len(self.servers) // 2) or len(owners) != len(self.owners):
             return b""
         head = replace(served.head, servers=tuple(self.servers[seat] for seat in seats))
         return encode_patch(head, len(self.servers), seats, owners, self.owners)

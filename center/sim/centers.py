@@ -55,6 +55,7 @@ from center.core.node import Node
 from center.core.record import NO_STAMP, MapRecord, Record, Voters
 from center.monitoring.figures import Figures
 from center.serving.long_polls import WaitingClients
+from center.serving.parts import Parts
 from center.serving.served_snapshot import ServedSnapshot
 from center.serving.service import CenterService
 from center.sim.checker import PlannedMap, decoded_map
@@ -223,7 +224,9 @@ class CenterHost:
         if self.old:
             make_old(node)
         self.state = State.LOOKING
-        self.snapshot = ServedSnapshot(client_addresses_of(self.list_in_use))
+        self.snapshot = ServedSnapshot(
+            client_addresses_of(self.list_in_use), parts=Parts(whole_servers_max=0)
+        )
         self._start_service()
         self._inbox = None
         self._tick_s = NEVER_S

@@ -384,19 +384,11 @@ class ClientHost(_Process):
         self._do(self.cache.dialled(accepted, self.world.now_s))
 
     def _pull(self, pull: Pull) -> None:
-        epoch, version = pull.stamp
-        request = center_pb2.PullRequest(
-            client_id=self.name,
-            service=self.service,
-            cluster_id=pull.cluster_id,
-            epoch=epoch,
-            version=version,
-            wait_ms=int(pull.wait_s * 1000.0),
-        )
+        request = pull.request(self.name, self.service)
 
         def take(response: Any, error: str) -> None:
             assert self.cache is not None
-            answer = Failed(error) if response is None else pull_answer(response)
+            answer = Failed(error) if response is None else pull_answer(response, pull.held)
             self._do(self.cache.answered(pull.number, answer, self.world.now_s))
 
         self.access.call(self.name, pull.center, "pull", request, self.unless_ended(take))

@@ -27,6 +27,7 @@ def cluster_after(runs):
         before = cache.rounds = Rounds.decode(stored, HELD, 7.0, unix_s)
         asked = pulls(cache.start(7.0) + cache.hurry(7.0))
         assert sorted(each.center for each in asked) == CENTERS
+        assert cache.next_deadline_s() == 9.0
         for pull, answer in zip(asked, answers, strict=True):
             cache.answered(pull.number, answer, 7.0)
         assert (cache.checked, cache.hurry(7.0)) == (True, [])
@@ -73,3 +74,13 @@ def test_only_a_round_that_may_count_is_worth_a_longer_wait(answer, counted_s, c
     cache.rounds = Rounds("them", 1, counted_s)
     cache.answered(pulls(cache.start(0.0))[0].number, answer, 0.0)
     assert cache.round_may_count(0.0) is counts
+
+
+def test_a_hurried_round_skips_the_back_off_and_gives_up_silent_centers():
+    cache = cache_of(record=record_of(HELD))
+    assert cache.answered(pulls(cache.start(0.0))[0].number, GONE, 0.0) == []
+    second, _ = cache.hurry(0.0)
+    assert cache.answered(second.number, stranger(), 0.0) == []
+    assert not cache.checked
+    cache.tick(2.0)
+    assert (cache.checked, cache.rounds.count) == (True, 1)

@@ -34,6 +34,7 @@ from center.sim import cluster
 from center.sim.cluster import Operator
 from center.sim.play import play_seed
 from center.store import Journal
+from libevrpc.cluster import part_patch
 from libevrpc.cluster.mapcache import MapAnswer, MapCache
 
 
@@ -423,6 +424,16 @@ def clients_take_any_map(before):
         return before(self, answer, actions)
 
     return _take_ours
+
+
+@planted(4, "I5", "a client ignores the slots of a patch", part_patch, "_overwritten")
+def client_keeps_old_slots(before):
+    return lambda old, blocks: old
+
+
+@planted(4, "I5", "a center never renews a cached part", changes.Changes, "same_since")
+def part_cached_for_ever(before):
+    return lambda self, service: 0
 
 
 @planted(1, "I6", "a lease never ends", Lease, "until_s")
