@@ -28,7 +28,7 @@ class Failed:
 
     Attributes:
         text: the reason in one line.
-        auth_error: the center did not accept our token.
+        auth_error: the center refused our token or identity.
     """
 
     text: str

@@ -379,18 +379,25 @@ class Reporter:
         self._due_s = now_s
         if self._failures >= len(self.centers.addresses):
             self._failures = 0
-            self._ask_places = True
+            # A read-only identity does get places, which would reset the back-off in each round.
+            self._ask_places = not self._is_denied()
             self._announce_failure(now_s, actions)
             self._due_s = now_s + self._backoff.failed()
             addresses = self.centers.addresses
             self._failed_at_s = {c: t for c, t in self._failed_at_s.items() if c in addresses}
 
+    def _is_denied(self) -> bool:
+        return any(isinstance(each, Failed) and each.auth_error for each in self._answers.values())
+
     def _announce_failure(self, now_s: float, actions: list[ReportAction]) -> None:
         """Add an `Unregistered` with the answers of a whole round, once per kind of reason."""
+        is_denied = self._is_denied()
         answers, self._answers = self._answers, {}
         lost = Registered in self._announced
         not_ready = any(isinstance(each, NotReady) for each in answers.values())
-        kind = NotReady if not_ready else Failed
+        kind: type = NotReady if not_ready else Failed
+        if is_denied:
+            kind = PermissionError
         recent = lost and now_s - self._accepted_s < self._policy.lost_after_s
         if kind in self._announced or recent:
             return

@@ -362,7 +362,7 @@ class CenterRegistrar(_CenterThread):
             answer: ReportAnswer
             if response is None:
                 log.debug("report failed: %s", one_line(error))
-                answer = Failed(error)
+                answer = Failed(error, isinstance(error, AuthErrorText))
             else:
                 answer = report_answer(response)
             self._do(self._reporter.answered(number, answer, monotonic_s()))

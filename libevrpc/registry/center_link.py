@@ -35,7 +35,7 @@ _ZMTP_REPLY = f"message begins with {bytes((255, 0, 0, 0))!r}"
 
 
 class AuthErrorText(str):
-    """An error text of a call that failed because the center did not accept our token."""
+    """An error text of a call that failed because the center refused our token or identity."""
 
     __slots__ = ()
 
@@ -50,7 +50,7 @@ def hint_of(errno: int, text: str) -> str:
 
 
 def _explained(errno: int, text: str) -> str:
-    if errno == Errno.UNAUTHENTICATED:
+    if errno == Errno.UNAUTHENTICATED or status_of(errno) is StatusCode.PERMISSION_DENIED:
         return AuthErrorText(text)
     hint = hint_of(errno, text)
     return f"{text}; {hint}" if hint else text

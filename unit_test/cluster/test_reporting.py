@@ -348,3 +348,17 @@ def test_a_reporter_keeps_the_newest_stamp_of_its_cluster() -> None:
         reporter.answered(report.number, answer, due_s)
         assert (reporter.cluster_id, reporter.stamp) == (cluster_id, stamp)
         due_s = reporter.next_deadline_s()
+
+
+def test_a_denial_is_announced_after_an_outage_and_retried_ever_later() -> None:
+    reporter = reporter_of(centers=["c1:1"])
+    announced = changes(reporter.answered(sent(reporter.start(0.0)).number, GONE, 0.0))
+    reports = 0
+    while (now_s := reporter.next_deadline_s()) < 20.0:
+        request = sent(reporter.tick(now_s))
+        if isinstance(request, AskPlaces):
+            request = sent(reporter.answered(request.number, Accepted(), now_s))
+        announced += changes(reporter.answered(request.number, Failed("denied", True), now_s))
+        reports += 1
+    assert [each.reason for each in announced] == ["c1:1: refused", "c1:1: denied"]
+    assert reports < 40
