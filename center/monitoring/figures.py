@@ -27,7 +27,7 @@ RECENT_NUMBERS = len(RecentCalls._fields)
 _RATE_MAX = 1e9
 """No server has more calls a second. Sums and squares of such rates stay finite."""
 _USUAL_SPAN_S = ReportPolicy().period_s
-_NO_REPORT = -math.inf, b"", 0
+_NO_REPORT = -math.inf, b""
 _NO_FIGURES = "address", "services", "tags", "session", "cluster_id", "epoch", "version"
 
 
@@ -61,13 +61,13 @@ class Figures:
     def __init__(self, expiry_s: float) -> None:
         self._expiry_s = expiry_s
         self._others_expiry_s = expiry_s + 2 * EXCHANGE_S
-        self._own: dict[str, tuple[float, bytes, int]] = {}  # time, report, see `keep`
+        self._own: dict[str, tuple[float, bytes]] = {}  # time, report
         self._of_others: dict[int, _Fetched] = {}  # by center; it is replaced, never changed
         self._own_sums: ServiceSums | None = None
         self._goodbyes: Recent[str] = Recent()
 
-    def keep(self, address: str, report: ReportRequest, registration: int = 0) -> None:
-        """Keep a valid report, and clear its names; `registration` is a hash of those.
+    def keep(self, address: str, report: ReportRequest) -> None:
+        """Keep a valid report, and clear its names.
 
         Reading `address` from the report would make one more copy of it for each server.
         """
@@ -80,12 +80,7 @@ class Figures:
         for name in _NO_FIGURES:
             report.ClearField(name)
         report.DiscardUnknownFields()
-        self._own[address] = monotonic_s(), report.SerializeToString(), registration
-
-    def has(self, address: str, registration: int) -> bool:
-        """Return whether the server's last report here had a registration with this hash."""
-        held = self._own.get(address)
-        return held is not None and held[2] == registration
+        self._own[address] = monotonic_s(), report.SerializeToString()
 
     def remove(self, address: str) -> None:
         """Drop the figures of a server whose connection has closed."""
@@ -111,7 +106,7 @@ class Figures:
         return Usage(span_s, load, found.successes, errors, faults)
 
     def _newest(self, address: str) -> ReportRequest | None:
-        at_s, encoded, _ = self._own.get(address, _NO_REPORT)
+        at_s, encoded = self._own.get(address, _NO_REPORT)
         expiry_s = self._expiry_s
         for fetched in self._of_others.values():
             if aged := fetched.reports.get(address):

@@ -528,11 +528,12 @@ class CallTable(TableCore):
 
     def _expire(self) -> None:
         self.next_deadline_s, self._timer = inf, None
-        deadlines = self._indexed().deadlines
-        for call in deadlines.pop_due(self.poller.now_s):
-            self.finish(call, Interruption.from_errno(Errno.TIMED_OUT, EXPIRED))
-        if (earliest_s := deadlines.earliest_s()) < self.next_deadline_s:
-            self.set_timer(earliest_s)
+        if self.in_flight:  # with rare calls, as at a center, the timer fires after each one
+            deadlines = self._indexed().deadlines
+            for call in deadlines.pop_due(self.poller.now_s):
+                self.finish(call, Interruption.from_errno(Errno.TIMED_OUT, EXPIRED))
+            if (earliest_s := deadlines.earliest_s()) < self.next_deadline_s:
+                self.set_timer(earliest_s)
         self.free_memory()
 
     def free_memory(self) -> None:
