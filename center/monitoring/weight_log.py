@@ -45,7 +45,7 @@ class WeightLog:
         if now_s >= self._period_end_s:
             self._lines, self._period_end_s = 0, now_s + PERIOD_S
         earlier, self._kinds = self._kinds, {}
-        for address, text in paced(dict(reasons).items()):
+        for address, text in paced(reasons.items()):
             reason, kind = _reason_and_kind(text)
             if not reason:
                 continue

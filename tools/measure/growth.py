@@ -42,7 +42,7 @@ SETTINGS = "report_s = 1000\nexpiry_s = 3000\nsuspect_max_s = 3600\nslow_start_s
 SERVICE_SIZE = 10
 BATCH = 250
 """Servers that register or leave at once."""
-TRIES_MAX, TRY_MS = 60, 1000
+TRIES_MAX, TRY_MS = 300, 100
 PAUSE_S = 0.05
 """Between two changes, so that each gets a version of its own."""
 
@@ -63,17 +63,16 @@ def server_of(number: int, *services: str) -> ReportRequest:
     return ReportRequest(address=address, services=sorted(services), weight=1, session="first")
 
 
-def is_served(stub: Any, servers: Sequence[ReportRequest], running: bool) -> bool:
-    """Return whether a center serves the start or stop of servers within about TRY_MS."""
+def unserved(stub: Any, servers: Sequence[ReportRequest], running: bool) -> Sequence[ReportRequest]:
+    """Return the servers whose start or stop a center lacks after TRY_MS without a new map."""
     service = servers[0].services[-1] if len(servers) == 1 else ""
     request = PullRequest(service=service, wait_ms=TRY_MS)
-    while encoded := stub.Pull(request).map:
+    while servers and (encoded := stub.Pull(request).map):
         part = part_of(encoded)
         listed = set(part.addresses)
-        if all((each.address in listed) == running for each in servers):
-            return True
+        servers = [each for each in servers if (each.address in listed) != running]
         request.cluster_id, request.epoch, request.version = part.cluster_id, *part.stamp
-    return False
+    return servers
 
 
 def change(stub: Any, servers: Sequence[ReportRequest], running: bool) -> None:
@@ -86,7 +85,7 @@ def change(stub: Any, servers: Sequence[ReportRequest], running: bool) -> None:
             for each in servers
         ]
         wait(calls)
-        if is_served(stub, servers, running):
+        if not (servers := unserved(stub, servers, running)):
             return
     sys.exit("the centers do not serve a change")
 
