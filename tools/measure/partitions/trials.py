@@ -396,13 +396,18 @@ def _fill(stage: Stage, pick: Callable[[int], int]) -> Trial:
     log = stage.folder / f"center-{victim}.log"
     log_start = len(log.read_text())
     since_s = monotonic_s()
-    stage.fill_disk(victim)
-    with stage.beacon() as first, stage.beacon() as second:
-        stage.register(first, others[0], others)
-        stage.fill_disk(victim)  # of the room that a write gave back which was under way
-        stage.register(second, others[0], others)
+
+    def write_fails() -> bool:
+        stage.fill_disk(victim)
+        with stage.beacon() as beacon:
+            stage.register(beacon, others[0], others)
+        return " ERROR " in log.read_text()[log_start:]
+
+    wait_until(write_fails, what=log.read_text)  # a few changes fit into the record's last block
+    with stage.beacon() as last:
+        stage.register(last, others[0], others)
         stage.free_disk(victim)
-        stage.register(second, stage.leader(), stage.ids)
+        stage.register(last, stage.leader(), stage.ids)
     wait_until(lambda: "disk writes again" in log.read_text()[log_start:], what=log.read_text())
     trial, _ = _judge(stage, since_s, leader, epoch)
     lines = [line for line in log.read_text()[log_start:].splitlines() if " ERROR " in line]
