@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from collections import deque
 from collections.abc import Callable
@@ -25,6 +26,11 @@ WAITING_MAX = 20_000
 """Most other items of servers and operators that wait; further ones are refused."""
 ITEMS_PER_TURN_MAX = 500
 """Most items that are taken out of the mailbox at once."""
+
+_write = ctypes.PyDLL(None).write
+"""write(2) without releasing the GIL. After `os.write`, a loop would wait for the planner's switch
+interval with each registration, and read so few reports that live servers expire."""
+_write.argtypes = ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +96,7 @@ class Mailbox:
         """Wake the node's thread. Call it after an item was added."""
         if not self._woken:
             self._woken = True
-            os.write(self._write_fd, b"!")  # the pipe never holds more than a few bytes
+            _write(self._write_fd, b"!", 1)  # the pipe never holds more than a few bytes
 
     def clear_wakeup(self) -> None:
         """Make the descriptor unreadable. Call it before `take`."""
