@@ -22,7 +22,6 @@ SERVICES_LISTED_MAX = 64
 """Most names in the answer to a client whose service no server offers."""
 PLACES = 3
 """How many centers serve a server or a client."""
-PLACES_KEPT_MAX = 4096
 RINGS_KEPT_MAX = 8
 """Lists of centers whose hash ring is kept."""
 
@@ -57,9 +56,6 @@ def places_of(address: str, centers: Iterable[int]) -> tuple[int, ...]:
         return ()
     hash_of, points, places = _ring_of(ids)
     return places[bisect_right(points, hash_of(address)) % len(points)]
-
-
-_kept_places_of = lru_cache(maxsize=PLACES_KEPT_MAX)(places_of)
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,11 +138,6 @@ class ServedSnapshot:
         """Return the centers for a server's address or a client's id, the preferred one first."""
         live = self.map.centers if self.map is not None else ()
         return [self.addresses[each] for each in places_of(address, live) if each in self.addresses]
-
-    def places_of_server(self, address: str) -> list[str]:
-        """Return `places` for an address that asks every second."""
-        ids = _kept_places_of(address, self.map.centers if self.map is not None else ())
-        return [self.addresses[each] for each in ids if each in self.addresses]
 
     def has_server(self, address: str) -> bool:
         """Return whether the map has the server at `address`."""
