@@ -44,21 +44,23 @@ from center.core.messages import (
     Body,
     Confirmation,
     Forward,
+    PatchesRefused,
     Ping,
     Pong,
     Put,
+    PutPatches,
     Report,
     State,
     Stored,
 )
 from center.core.node import Node
-from center.core.record import NO_STAMP, MapRecord, Record, Voters
+from center.core.record import NO_STAMP, MapRecord, Record, Stamp, Voters
 from center.monitoring.figures import Figures
 from center.serving.long_polls import WaitingClients
 from center.serving.parts import Parts
 from center.serving.served_snapshot import ServedSnapshot
 from center.serving.service import CenterService
-from center.sim.checker import PlannedMap, decoded_map
+from center.sim.checker import PlannedMap, Violation, decoded_map
 from center.sim.disk import Disk
 from center.sim.scenario import Moment, StepCrash
 from center.sim.versions import is_old_message, make_old
@@ -165,6 +167,7 @@ class CenterHost:
         damage_rng = Random(f"{scenario.seed} damage {center}")
         self.disk = Disk(world.scheduler, scenario.disk, self._rng, self._on_written, damage_rng)
         self._inbox: list[tuple[Callable[..., object], tuple[Any, ...]]] | None = None
+        self._planned: dict[Stamp, MapRecord] = {}
         self._tick_s = NEVER_S
         self._start_service()
 
@@ -505,6 +508,10 @@ class CenterHost:
                 check(self.id, message.epoch)
         elif isinstance(message, Put):
             self._check_map(message.map)
+        elif isinstance(message, PutPatches):
+            self._check_map(self._planned[message.patches[-1].stamp])
+        elif isinstance(message, PatchesRefused):  # the whole map that follows would hide it
+            raise Violation("I3", f"center {self.id} has another map {message.stamp} than {to}")
         arrives = self._network.send(self.id, to, node.incarnation, message)
         if world.trace is not None:
             world.log(self.name, f"> {to} {brief(message)}{'' if arrives else ' LOST'}")
@@ -521,6 +528,7 @@ class CenterHost:
         world = self._world
         made = job.run()
         if made.map is not None and isinstance(job, MapJob):
+            self._planned[made.map.stamp] = made.map
             previous = MapState() if job.parent is None else job.parent.state()
             planned = PlannedMap(
                 previous.whole(), decoded_map(made.map.payload), node.may_claim(self.local_s())

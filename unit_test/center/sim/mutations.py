@@ -22,12 +22,14 @@ from center.core.events import Persist, Send
 from center.core.following import FollowerState
 from center.core.leading import LeaderState
 from center.core.lease import Lease
+from center.core.map_patch import MapPatch
 from center.core.members import Members
 from center.core.message_handler import MessageHandler
-from center.core.messages import Pong, State, Stored
+from center.core.messages import Pong, Put, State, Stored
+from center.core.peers import Peers
 from center.core.persistent_state import PersistentState
 from center.core.publication import Publication
-from center.core.record import Record
+from center.core.record import MapRecord, Record
 from center.core.role import Role
 from center.core.served_map import NewerMaps
 from center.sim import cluster
@@ -278,10 +280,44 @@ def no_compaction_at_a_stop(before):
     return lambda self: None
 
 
+@planted(5, "I16", "a center sends new kinds of messages to all", Peers, "is_extended")
+def old_centers_get_new_kinds(before):
+    return lambda self, peer: True
+
+
+@planted(5, "I16", "a center that was rolled back still counts as new", Peers, "is_extended")
+def rollback_not_noticed(before):
+    def is_extended(self, peer):
+        known = vars(self).setdefault("once_extended", set())
+        if before(self, peer):
+            known.add(peer)
+        return peer in known
+
+    return is_extended
+
+
+@planted(39, "I3", "a follower applies a patch after a gap", MessageHandler, "_on_patches")
+def patch_on_a_wrong_parent(before):
+    def _on_patches(self, sender, put, now_s):
+        record, patch = self._role.persistent.newest, put.patches[0]
+        if record.stamp[0] != put.epoch or record.stamp >= patch.parent:
+            return before(self, sender, put, now_s)
+        state = record.map.state().patched(MapPatch.decode(patch.payload))
+        made = MapRecord(*patch.stamp, patch.parent, state)
+        return self._on_put(sender, Put(put.epoch, record.cluster_id, made))
+
+    return _on_patches
+
+
+@planted(60, "I15", "only the newest of several patches is stored", record_format, "encode_change")
+def stored_patch_skipped(before):
+    return lambda offset, record, patches: before(offset, record, patches[-1:])
+
+
 # Epochs, commits and leases -----------------------------------------------------------------------
 
 
-@planted(0, "I13", "a center votes for a leader by its own map", Role, "proposal")
+@planted(1, "I13", "a center votes for a leader by its own map", Role, "proposal")
 def vote_names_another_map(before):
     def proposal(self):
         vote = before(self)
@@ -509,7 +545,7 @@ def expiry_without_a_lease(before):
     return tick
 
 
-@planted(216, "I8", "all servers may expire together", Members, "sweep")
+@planted(249, "I8", "all servers may expire together", Members, "sweep")
 def last_servers_expire(before):
     def sweep(self, now_s):
         ages_s = self.ages_s(now_s).items()
@@ -521,7 +557,7 @@ def last_servers_expire(before):
     return sweep
 
 
-@planted(11, "I7", "only the first report of a server counts", Members, "_note_life")
+@planted(16, "I7", "only the first report of a server counts", Members, "_note_life")
 def later_reports_ignored(before):
     return lambda self, known, load, now_s: None
 
@@ -578,12 +614,12 @@ def ballots_not_repeated(before):
     return lambda self, now_s: False
 
 
-@planted(0, "L3", "no center joins a leader that others follow", Election, "established")
+@planted(2, "L3", "no center joins a leader that others follow", Election, "established")
 def established_leader_ignored(before):
     return lambda self: None
 
 
-@planted(0, "L2", "a leader steps down for a center without one", MessageHandler, "_on_proposal")
+@planted(4, "L2", "a leader steps down for a center without one", MessageHandler, "_on_proposal")
 def leader_steps_down_for_any_vote(before):
     def _on_proposal(self, sender, vote, now_s):
         role = self._role
