@@ -22,6 +22,7 @@ import argparse
 import json
 import math
 import random
+import socket
 import sys
 import tempfile
 import time
@@ -35,7 +36,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of 
 from launch.centers import CenterCluster
 from launch.cluster import Cluster
 from launch.etcd import EtcdCluster, missing
-from launch.process import closed_address, keep_compiled, wait_until
+from launch.process import CLOSED_HOST, keep_compiled, wait_until
 
 from measure.crowd import of_centers
 from measure.crowd.process import Remote
@@ -50,6 +51,19 @@ AFTERMATH_S = 8.0
 """After an election, a server whose reports no longer count is removed within this time."""
 
 
+def open_port(stack: ExitStack) -> int:
+    """Return a port that listens at all loopback addresses, and at no others.
+
+    A center dials a server that is silent or has closed its connection. A refusal would prove that
+    the server has ended, and its removal would be no mistake.
+    """
+    listener = stack.enter_context(socket.socket())
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+    listener.bind(("", 0))
+    listener.listen(socket.SOMAXCONN)
+    return int(listener.getsockname()[1])
+
+
 class Fleet:
     """A cluster with its servers and clients. The subclasses know one system each."""
 
@@ -57,9 +71,9 @@ class Fleet:
         self.given, self.cluster, self._stack = given, cluster, stack
         self.nodes = [cluster.address(each) for each in cluster.ids]
         self.services = [f"fleet.Service{number}" for number in range(given.services)]
-        # Centers dial a server whose connection has closed.
+        port = open_port(stack)
         self.servers = [
-            (closed_address(number), self.services[number % given.services])
+            (f"{CLOSED_HOST + number}:{port}", self.services[number % given.services])
             for number in range(given.servers)
         ]
         self.clients: list[Remote] = []
