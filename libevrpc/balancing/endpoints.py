@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 
 from libevrpc.balancing.slots import SlotTable
@@ -142,11 +142,13 @@ class EndpointSet:
     remembered: bool = False
 
 
-def second_transports(endpoints: Iterable[Endpoint]) -> tuple[Endpoint, ...]:
+def second_transports(endpoints: Collection[Endpoint]) -> tuple[Endpoint, ...]:
     """Return the endpoints whose address is listed before with another transport. Any thread.
 
     They are not used: an address is one server, with one channel and one set of counters.
     """
+    if len({each.transport for each in endpoints}) == 1:
+        return ()
     first: dict[str, str] = {}
     return tuple(
         each

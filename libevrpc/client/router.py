@@ -187,11 +187,11 @@ class Router(RouterCore):
             self._balancer.update(endpoints)
             self._endpoints = endpoints.endpoints
             self._cached = endpoints.remembered
-            present = {(each.address, each.transport) for each in endpoints.endpoints}
+            present = {each.address: each.transport for each in endpoints.endpoints}
             retired = [
                 self._channels.pop(address)
                 for address, channel in list(self._channels.items())
-                if (address, channel.endpoint.transport) not in present
+                if present.get(address) != channel.endpoint.transport
             ]
             self._retired = [each for each in self._retired if not each.ended] + retired
             self._hangs.keep_only(self._channels)

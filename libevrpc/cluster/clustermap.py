@@ -183,10 +183,10 @@ class ClusterMap:
         tag_sets, tag_column = _column_of([entry.tags for entry in servers])
         return [
             "\n".join([entry.address for entry in servers]),
-            _u16([int(entry.weight * 1000 + 0.5) for entry in servers]),
+            _scaled([entry.weight for entry in servers], 1000),
             bytes([entry.state for entry in servers]),
-            _u16([int(entry.age_s * 10 + 0.5) for entry in servers]),
-            _u16([int(entry.load * 1000 + 0.5) for entry in servers]),
+            _scaled([entry.age_s for entry in servers], 10),
+            _scaled([entry.load for entry in servers], 1000),
             service_sets,
             service_column,
             tag_sets,
@@ -323,6 +323,17 @@ def _u16(numbers: Sequence[int]) -> bytes:
     return struct.pack(f"<{len(numbers)}H", *numbers)
 
 
+def _is_uniform(column: Sequence[object]) -> bool:
+    """Return whether a column repeats one value, as weights, services and tags often do."""
+    return bool(column) and column.count(column[0]) == len(column)
+
+
+def _scaled(figures: Sequence[float], scale: int) -> bytes:
+    if _is_uniform(figures):
+        return _u16([int(figures[0] * scale + 0.5)]) * len(figures)
+    return _u16([int(figure * scale + 0.5) for figure in figures])
+
+
 def _from_u16(column: bytes, count: int) -> tuple[int, ...]:
     return struct.unpack(f"<{count}H", column)
 
@@ -348,6 +359,8 @@ def _unpack_indexes(packed: bytes, count: int) -> bytes:
 
 def _column_of(rows: Sequence[tuple[str, ...]]) -> tuple[list[list[str]], bytes]:
     """Store equal rows once: (distinct rows in order of first use, index of each row)."""
+    if _is_uniform(rows):
+        return [list(rows[0])], bytes(len(rows))
     index_of: dict[tuple[str, ...], int] = {}
     indexes = [index_of.setdefault(row, len(index_of)) for row in rows]
     return [list(row) for row in index_of], pack_indexes(_u16(indexes), len(index_of))

@@ -48,6 +48,7 @@ def run_cluster(host: str, folder: str, servers: int, orders: Connection) -> Non
                 return
             session = sessions[address] = os.urandom(8).hex()
             report = center_pb2.ReportRequest(address=address, services=[SERVICE], session=session)
+            report.load = 0.2 + number % 100 / 1000
             while center.Report(report).not_ready:
                 pause(SETTLE_S)
 
