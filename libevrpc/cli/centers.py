@@ -18,7 +18,7 @@ from libevrpc.registry.center_link import hint_of
 from libevrpc.registry.targets import Target
 
 OTHERS_S = 1.0
-"""Longest wait for the other centers, which only complete the answer of the first."""
+"""Wait for the other centers without `--timeout`: they only complete the answer of the first."""
 _CENTER = center_pb2.DESCRIPTOR.services_by_name["Center"]
 Answer = TypeVar("Answer")
 
@@ -60,7 +60,7 @@ def ask_others(
         for each in status.centers
         if each.id != status.id and each.state != "UNKNOWN" and not each.trouble
     ]
-    wait_s = min(OTHERS_S, given.timeout or OTHERS_S)
+    wait_s = given.timeout or OTHERS_S
     answers = []
     with ExitStack() as clients:
         futures = [

@@ -283,6 +283,12 @@ class ServerSettings(Settings):
         " 3, or 0 for never",
         0.0,
     )
+    report_timeout_s: float = rules.span(
+        1.0,
+        "how long a center may take to answer a report before the server tries the next one."
+        " Connecting may take half of it. If you raise it, add as much to the centers' `expiry_s`",
+        0.1,
+    )
 
     def _check_together(self) -> None:
         require(bool(self.listen), "listen: at least one address", "listen")
@@ -331,7 +337,9 @@ class ClientSettings(Settings):
         (), "metadata keys that calls made by a handler copy from the incoming call"
     )
     connect_timeout_s: float = rules.span(
-        1.0, "timeout for connecting, shared by all addresses of a host name"
+        1.0,
+        "timeout for connecting, shared by all addresses of a host name. A center may take twice"
+        " as long to answer, up to half of `timeout_s`, and at least 2 s",
     )
     resolve_timeout_s: float = rules.span(2.0, "timeout for resolving a host name")
     retries_max: int = rules.count(
@@ -498,10 +506,14 @@ class CenterSettings(Settings):
         0.1, "how often the leader sends heartbeats to its followers"
     )
     lease_s: float = rules.center_span(
-        0.3, "a leader that gets no answers from a quorum for this long steps down"
+        0.3,
+        "a leader that gets no answers from a quorum for this long stops claiming to lead. It must"
+        " exceed the round trip between centers plus `heartbeat_s`",
     )
     patience_s: float = rules.center_span(
-        0.5, "a follower that gets no heartbeat for this long starts an election"
+        0.5,
+        "a follower that gets no heartbeat for this long starts an election, and a leader without"
+        " answers steps down. After pauses, centers wait up to 2.5 s for some minutes",
     )
     finalize_wait_s: float = rules.center_span(
         0.05, "how long an election with a winner waits for a better candidate", 0.0
@@ -519,7 +531,9 @@ class CenterSettings(Settings):
         0.1,
     )
     expiry_s: float = rules.center_span(
-        3.0, "a server that does not report for this long is removed"
+        3.0,
+        "a server that does not report for this long is removed. It gets a few seconds more after"
+        " centers were away",
     )
     slow_start_s: float = rules.center_span(
         30.0, "a new server's weight grows to its full value over this time", 0.0

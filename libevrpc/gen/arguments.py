@@ -98,6 +98,8 @@ class ServerArguments(TypedDict, total=False):
     """Let other programs of the same user listen on the same ports (SO_REUSEPORT)."""
     process_timeout_s: float | None
     """With several processes, the time after which a frozen process is killed and replaced. A process that computes without releasing the GIL gets six times as long. Must be at least 3, or 0 for never."""
+    report_timeout_s: float | None
+    """How long a center may take to answer a report before the server tries the next one. Connecting may take half of it. If you raise it, add as much to the centers' `expiry_s`."""
 
 
 class ClientArguments(TypedDict, total=False):
@@ -108,7 +110,7 @@ class ClientArguments(TypedDict, total=False):
     pass_metadata: str | Sequence[str] | None
     """Metadata keys that calls made by a handler copy from the incoming call."""
     connect_timeout_s: float | None
-    """Timeout for connecting, shared by all addresses of a host name."""
+    """Timeout for connecting, shared by all addresses of a host name. A center may take twice as long to answer, up to half of `timeout_s`, and at least 2 s."""
     resolve_timeout_s: float | None
     """Timeout for resolving a host name."""
     retries_max: int | None

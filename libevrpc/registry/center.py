@@ -67,7 +67,7 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
 from libevrpc.registry import at_exit
 from libevrpc.registry.base import Announcement, LoadSample, list_services
-from libevrpc.registry.center_link import AuthErrorText, CenterLink
+from libevrpc.registry.center_link import AuthErrorText, CenterLink, timeouts_of
 from libevrpc.registry.state_file import StateFile, fixed_address, state_folder
 from libevrpc.registry.targets import Target
 
@@ -81,9 +81,6 @@ _FLUSH_S = 1.0
 _HURRY_S, _CHECK_S = 0.1, 0.4
 """A client that ends before its stored map is checked waits so long for the first center, and then
 so long for all of them."""
-_ASK_TIMEOUT_S = 1.0
-_GOODBYE_TIMEOUT_S = 0.5
-_PULL_TIMEOUT_S = 2.0
 _IDLE_MAX_S = 3600.0
 _COMPARE_BACKOFF = BackoffPolicy(first_s=1.0, max_s=60.0)
 """Delays between the questions to a center of the target whose cluster is unknown."""
@@ -100,6 +97,7 @@ class _CenterThread:
 
     def __init__(self, name: str, settings: ServerSettings | ClientSettings) -> None:
         self._token = ShownToken(settings.token_file)
+        self._timeouts = timeouts_of(settings)
         self._secure = None
         if registry_tls_mode(settings) == "required":
             from libevrpc.net.tls import ClientTls
@@ -117,7 +115,9 @@ class _CenterThread:
 
     def begin(self) -> None:
         """Start the thread. Once."""
-        self._open_link = self._link = CenterLink(self._lost, self._token, self._secure)
+        self._open_link = self._link = CenterLink(
+            self._lost, self._token, self._secure, self._timeouts
+        )
         self._thread.start()
 
     def post(self, job: Callable[[], object]) -> bool:
@@ -192,7 +192,9 @@ class _CenterThread:
 
         request, answer = center_pb2.CentersRequest(), center_pb2.CentersResponse
         for center in unknown:
-            link.ask(center, "Centers", request, answer, _ASK_TIMEOUT_S, partial(take, center))
+            link.ask(
+                center, "Centers", request, answer, self._timeouts.answer_s, partial(take, center)
+            )
 
     def _cluster(self) -> tuple[str, CenterList]:
         """Return the id of the cluster that has answered, empty before that, and the centers."""
@@ -247,7 +249,7 @@ class CenterRegistrar(_CenterThread):
         self._reporter = Reporter(
             self._centers,
             random.Random(),
-            ReportPolicy(period_s=self._settings.report_s),
+            ReportPolicy(period_s=self._settings.report_s, timeout_s=self._timeouts.answer_s),
             None if self._file is None else self._file.read(),
         )
         self.begin()
@@ -263,14 +265,16 @@ class CenterRegistrar(_CenterThread):
         self.post(change)
 
     def withdraw(self, timeout_s: float) -> bool:
-        """See `Registrar.withdraw`."""
+        """See `Registrar.withdraw`; a raised `report_timeout_s` lengthens the wait alike."""
 
         def leave() -> None:
             assert self._reporter is not None
             self._do(self._reporter.goodbye(monotonic_s()))
 
         if self.post(leave):
-            self._left.wait(timeout_s)
+            self._left.wait(
+                timeout_s * max(1.0, self._timeouts.answer_s / ReportPolicy().timeout_s)
+            )
         return self._goodbye_accepted
 
     def close(self) -> None:
@@ -319,7 +323,7 @@ class CenterRegistrar(_CenterThread):
                         "Goodbye",
                         goodbye,
                         center_pb2.GoodbyeResponse,
-                        _GOODBYE_TIMEOUT_S,
+                        self._timeouts.answer_s / 2,
                     )
                 case GoodbyeDone(accepted):
                     self._goodbye_accepted = accepted
@@ -349,8 +353,9 @@ class CenterRegistrar(_CenterThread):
         method: str,
         request: Any,
         response_class: Any,
-        timeout_s: float = _ASK_TIMEOUT_S,
+        timeout_s: float | None = None,
     ) -> None:
+        timeout_s = timeout_s or self._timeouts.answer_s
         assert self._link is not None
         self._link.ask(center, method, request, response_class, timeout_s, self._taker(number))
 
@@ -412,7 +417,9 @@ class CenterRegistrar(_CenterThread):
             request.faults = round(usage.faults or 0)
             for service in services:
                 request.recent_calls.extend(load.recent_calls.get(service, RecentCalls()))
-        self._link.ask(center, "Report", request, center_pb2.ReportResponse, _ASK_TIMEOUT_S, take)
+        self._link.ask(
+            center, "Report", request, center_pb2.ReportResponse, self._timeouts.answer_s, take
+        )
 
 
 class CenterResolver(_CenterThread):
@@ -438,7 +445,7 @@ class CenterResolver(_CenterThread):
             PullPolicy(
                 pull_min_s=settings.pull_min_s,
                 pull_max_s=settings.pull_max_s,
-                pull_timeout_s=_PULL_TIMEOUT_S,
+                pull_timeout_s=self._timeouts.answer_s,
                 long_poll=settings.long_poll,
             ),
             self._file.read(),
@@ -498,7 +505,7 @@ class CenterResolver(_CenterThread):
             return
         self.post(lambda: self._do(self._cache.hurry(monotonic_s())))
         if not self._checked.wait(_CHECK_S) and self._cache.round_may_count(monotonic_s()):
-            self._checked.wait(_PULL_TIMEOUT_S)
+            self._checked.wait(self._timeouts.answer_s)
 
     def _flush(self) -> None:
         self._file.flush(_FLUSH_S)
@@ -573,7 +580,7 @@ class CenterResolver(_CenterThread):
             self._do(self._cache.answered(pull.number, answer, monotonic_s()))
             self._pass_on()  # the map may be confirmed now
 
-        timeout_s = pull.wait_s + _PULL_TIMEOUT_S
+        timeout_s = pull.wait_s + self._timeouts.answer_s
         self._link.ask(pull.center, "Pull", request, center_pb2.PullResponse, timeout_s, take)
 
 

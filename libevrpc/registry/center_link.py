@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -17,6 +17,7 @@ from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
+from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, Errno, StatusCode, status_of
 from libevrpc.gen import center_pb2
 from libevrpc.net.background_loop import acquire_loop, release_loop
@@ -30,8 +31,40 @@ CALLS_MAX = 64
 UNSENT_BYTES_MAX = 1 << 20
 CHANNELS_MAX = 64
 """Centers with an open connection; beyond that the least recently used one is closed."""
+USUAL_CONNECT_S = 1.0
+"""The default of a client's `connect_timeout_s`."""
 _ZMTP_REPLY = f"message begins with {bytes((255, 0, 0, 0))!r}"
 """Part of the error that a ZeroMQ greeting causes, the protocol between centers."""
+
+
+@dataclass(frozen=True, slots=True)
+class LinkTimeouts:
+    """How long a center's name may take to resolve, its port to accept, and its answer."""
+
+    resolve_s: float = 1.0
+    connect_s: float = 0.5
+    answer_s: float = 2.0
+
+
+def timeouts_of(settings: ServerSettings | ClientSettings) -> LinkTimeouts:
+    """Return the time-outs that the settings ask for.
+
+    A client's can only lengthen them, since its centers may be further away than its servers.
+    """
+    if isinstance(settings, ServerSettings):
+        timeout_s = settings.report_timeout_s
+        return LinkTimeouts(timeout_s, timeout_s / 2, timeout_s)
+    least = LinkTimeouts()
+    # Relative to the default, because the 20 s of every gRPC channel are no sign of a slow network.
+    defaults: dict[str, Any] = {each.name: each.default for each in fields(settings)}
+    slowness = settings.connect_timeout_s / defaults["connect_timeout_s"]
+    # If a center is frozen, the first call must have time left for the next one.
+    answer_s = min(least.answer_s * slowness, settings.timeout_s / 2)
+    return LinkTimeouts(
+        max(least.resolve_s, settings.resolve_timeout_s),
+        max(least.connect_s, USUAL_CONNECT_S * slowness),
+        max(least.answer_s, answer_s),
+    )
 
 
 class AuthErrorText(str):
@@ -68,6 +101,7 @@ class CenterLink:
         on_lost: Callable[[str], object],
         token: Callable[[], bytes] | None = None,
         secure: Secure | None = None,
+        timeouts: LinkTimeouts | None = None,
     ) -> None:
         """Begin without a connection.
 
@@ -75,6 +109,7 @@ class CenterLink:
             on_lost: put into `events`, with the center's address, when a connection ends.
             token: returns the token to send to centers; None: none.
             secure: see `DialOptions`.
+            timeouts: for new connections.
         """
         self._on_lost = on_lost
         self.events: Inbox[Callable[[], object]] = Inbox()
@@ -83,7 +118,8 @@ class CenterLink:
         self._options = ConnectionOptions(
             MessageLimits(), CALLS_MAX, UNSENT_BYTES_MAX, read_token=token
         )
-        self._times = DialOptions(resolve_s=1.0, connect_s=0.5, secure=secure)
+        timeouts = timeouts or LinkTimeouts()
+        self._times = DialOptions(timeouts.resolve_s, timeouts.connect_s, secure=secure)
 
     def ask(
         self,
