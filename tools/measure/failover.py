@@ -15,6 +15,7 @@ import signal
 import statistics
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
@@ -22,6 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of 
 from launch.centers import CenterCluster
 from launch.process import keep_compiled
 
+from center.core.patience import PATIENCE_MAX_S
 from libevrpc.clock import monotonic_s
 
 
@@ -37,6 +39,7 @@ def failovers(folder: Path, rounds: int, centers: int, stop: bool) -> list[float
             since_s = node.freeze() if stop else node.signal(signal.SIGKILL)
             took_ms.append((cluster.newer_epoch(epoch, survivors) - since_s) * 1000.0)
             if stop:
+                time.sleep(PATIENCE_MAX_S)  # an earlier return would raise the others' patience
                 node.thaw()
             else:
                 node.kill()

@@ -24,6 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of 
 
 from launch.process import ServiceError
 
+from center.core.patience import PATIENCE_MAX_S
 from measure.partitions import trials
 from measure.partitions.network import missing
 from measure.partitions.stage import Stage
@@ -145,6 +146,7 @@ def measure(
     with tempfile.TemporaryDirectory() as folder:
         try:
             with Stage(Path(folder), centers, disk_kib=disk_kib) as stage:
+                stage.away_s = PATIENCE_MAX_S  # an earlier return would raise the others' patience
                 stage.populate()
                 for _ in range(rounds):
                     row.trials.append(trial(stage))

@@ -48,6 +48,7 @@ class Stage(CenterCluster):
     """
 
     answer_s = 2.0  # one that is cut off does not even refuse
+    away_s = 0.0  # how long a lost leader stays away after it was replaced
 
     def __init__(
         self,

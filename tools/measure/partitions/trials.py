@@ -5,6 +5,7 @@ Tests repeat each fault a few times, `tools/measure/faults.py` twenty times.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -133,6 +134,7 @@ def _lose_leader(
         stage.newer_epoch(epoch, others)
         majority = others[with_it:]
         stage.register(beacon, majority[0], majority)
+        time.sleep(stage.away_s)
         back(leader)
         after = stage.leader()
         stage.register(beacon, after, stage.ids)
