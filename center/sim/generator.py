@@ -73,6 +73,8 @@ STALLS_SHARE = 0.08
 """Share of the seeds in which centers only pause, are away or wait for their disks."""
 LONG_STALLS_SHARE = 0.03
 """Share of the seeds in which disks hang and all centers pause, beside the drawn faults."""
+RACES_SHARE = 0.04
+"""Share of the seeds that aim at a race of a few milliseconds, without other faults."""
 LEASES_S = (0.2, 0.3, 0.6)
 SILENT_SERVERS = 5
 READY_S = 0.9
@@ -175,6 +177,9 @@ def _draw(seed: int) -> Scenario:
     writes = Random(f"{seed} writes")
     if writes.random() < WRITES_SHARE:
         return _interrupted_writes(writes, scenario)
+    races = Random(f"{seed} races")
+    if races.random() < RACES_SHARE:
+        return races.choice((_late_maps, _lapsed_lease, _late_commit))(races, seed)
     return scenario
 
 
@@ -543,6 +548,41 @@ def _with_many_maps(scenario: Scenario, faults: list[Fault]) -> Scenario:
     steps = range(int((scenario.safety_s - READY_S) / NEW_MAP_S))
     leaves = [ServerLeave(READY_S + NEW_MAP_S * each, server, NEW_MAP_S / 3) for each in steps]
     return replace(scenario, servers=server, faults=_by_time([*scenario.faults, *faults, *leaves]))
+
+
+def _late_maps(rng: Random, seed: int) -> Scenario:
+    """Leaders crash after they sent a map, which arrives when the next epoch is promised."""
+    faults: list[Fault] = [
+        StepCrash(READY_S + 0.5 * each, Target(1, leader=True), Moment.PERSIST, 1, 1.0, 0.3)
+        for each in range(4)
+    ]
+    links = LinkQuality(duplicate=0.3, tail=0.3, tail_s=rng.choice((0.05, 0.2)), fifo=False)
+    return _with_many_maps(Scenario(seed, link_quality=links), faults)
+
+
+def _lapsed_lease(rng: Random, seed: int) -> Scenario:
+    """A leader that is cut off waits for its lease when a silent server is about to expire."""
+    at_s, leader = rng.uniform(3.6, 4.4), Target(1, leader=True)
+    faults = (
+        AccessCut(2.0, 4.0, ("10.2.0.1:7000",), (1, 2, 3)),
+        Isolation(at_s, 1.0, leader, outward=False, inward=True),
+    )
+    events = ConnectionEvents(missing=1.0)
+    return Scenario(seed, servers=2, safety_s=5.0, connection_events=events, faults=faults)
+
+
+def _late_commit(rng: Random, seed: int) -> Scenario:
+    """Center 5 commits a map by the copies of two centers that have just been removed."""
+    at_s = 2.0 * READY_S
+    # The others restart, so that center 5 is elected for its uptime.
+    faults: list[Fault] = [Crash(READY_S, Target(each), 0.02) for each in (1, 2, 3, 4)]
+    faults += [
+        ListChange(at_s, (3, 4, 5), 0.06),
+        Cut(at_s, 1.5, tuple((one, other) for one in (1, 2, 5) for other in (3, 4))),
+        DiskFault(at_s, 0.1, Target(5), rng.uniform(0.1, 0.2), fails=False),
+        ServerLeave(at_s, 1, 0.3),
+    ]
+    return Scenario(seed, centers=5, servers=2, safety_s=3.5, faults=tuple(faults))
 
 
 THEMES = (_wiped_follower, _forgotten_leader, _late_promises, _frequent_elections)

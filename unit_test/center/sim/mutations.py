@@ -346,7 +346,7 @@ def epoch_promised_twice(before):
     return lambda self, sender, incarnation, asked: asked.epoch >= self.persistent.promised_epoch
 
 
-@planted(138, "I2", "followers store maps of any epoch", MessageHandler, "_on_put")
+@planted(384, "I2", "followers store maps of any epoch", MessageHandler, "_on_put")
 def older_epoch_acknowledged(before):
     def _on_put(self, sender, put):
         persistent, stamp = self._role.persistent, put.map.stamp
@@ -532,7 +532,7 @@ class _EndlessLease:
         return float("inf")
 
 
-@planted(303, "I7", "a leader without a lease drops silent servers", LeaderState, "tick")
+@planted(363, "I7", "a leader without a lease drops silent servers", LeaderState, "tick")
 def expiry_without_a_lease(before):
     def tick(self, now_s):
         lease = self.lease
@@ -701,12 +701,12 @@ def list_written_first(before):
     return _stop_removed
 
 
-@planted(604, "I3", "operator: staying centers may lack the newest map", Operator, "_staying_agree")
+@planted(199, "I3", "operator: staying centers may lack the newest map", Operator, "_staying_agree")
 def lagging_centers_not_awaited(before):
     return lambda self, new: True
 
 
-@planted(604, "I3", "operator: messages of stopped centers are not awaited", cluster, "IN_FLIGHT_S")
+@planted(199, "I3", "operator: messages of stopped centers are not awaited", cluster, "IN_FLIGHT_S")
 def last_messages_not_awaited(before):
     return 0.0
 
