@@ -189,8 +189,9 @@ class TablePlanner:
         policy = self._policy_for(servers.values(), max(each.factor_s for each in servers.values()))
         weights = {address: claim.weight for address, claim in claims.items()}
         after = assign(before, weights, policy, self._kind, loans)
-        settled = after == before
-        self._remember(services, without_repaid(loans) if settled else loans, settled)
+        left = without_repaid(loans) if after == before else loans
+        # Slots that a loan has held in place may move once it is repaid.
+        self._remember(services, left, after == before and len(left) == len(loans))
         return after.owners
 
     def _remember(self, services: list[str], loans: Loans, settled: bool) -> None:

@@ -48,7 +48,7 @@ def usage_of(address):
     return Usage(0.1, 0.95 if address == "s1:80" else 0.45, 500 - faults, faults, faults)
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", [*range(20), 34])
 def test_random_histories_give_the_maps_of_the_full_planner(seed, monkeypatch):
     monkeypatch.setattr(planning, "STEP_WORK", 1e9)
     rng, kind = Random(seed), AssignmentKind.SLOTS if seed % 10 else AssignmentKind.RING
