@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable, Iterator
 from itertools import islice
@@ -27,6 +28,8 @@ DEPARTURES_MAX = 1024
 """Most waiting departures. The oldest is dropped first; its server is removed when it expires."""
 FORWARD_S = 0.1
 """How long a report may wait that changes nothing but the load."""
+PAUSE_S = 0.002
+"""Shortest time between two messages. With one per server of a burst, the bus would drop some."""
 
 Key = TypeVar("Key")
 Item = TypeVar("Item")
@@ -44,6 +47,7 @@ class ReportBuffer:
         self._departures: dict[tuple[str, str], Departure] = {}
         self._forwarded: dict[str, int] = {}  # digests that the leader of `_epoch` has been sent
         self._epoch = 0
+        self._soonest_s = -math.inf
         self.due_s: float | None = None
 
     def add_report(self, report: Report, now_s: float, repeated: bool = False) -> bool:
@@ -77,7 +81,12 @@ class ReportBuffer:
             del self._departures[next(iter(self._departures))]
         self._schedule(now_s)
 
+    def pause(self, now_s: float) -> None:
+        """Collect whatever arrives within PAUSE_S from now."""
+        self._soonest_s = now_s + PAUSE_S
+
     def _schedule(self, at_s: float) -> None:
+        at_s = max(at_s, self._soonest_s)
         self.due_s = at_s if self.due_s is None else min(self.due_s, at_s)
 
     def take(self) -> list[Forward]:

@@ -10,7 +10,14 @@ from center.core.costs import CALM_LOAD, Rating, rate_group
 from center.core.loans import updated_loans, without_repaid
 from center.core.members import WEIGHT_MIN
 from center.core.tables import RELIEF_S, RELIEF_SHARE
-from center.core.weights import INHERITED, REST_MIN, USUAL_WEIGHTS, ServerWeight, ramped_weight
+from center.core.weights import (
+    INHERITED,
+    REST_MIN,
+    UNIT,
+    USUAL_WEIGHTS,
+    ServerWeight,
+    ramped_weight,
+)
 from libevrpc.balancing.tags import FIXED_WEIGHT, share_of
 from libevrpc.cluster.clustermap import (
     WEIGHT_MAX,
@@ -172,7 +179,7 @@ class FullPlanner:
             known = self._known[entry.address]
             for service in entry.services:
                 shares[service] += known.share
-                others[service] += 0.0 if known.share else known.used
+                others[service] += 0.0 if known.share else round(known.used * UNIT) / UNIT
         for entry in servers:
             if (known := self._known[entry.address]).share:
                 wholes = (

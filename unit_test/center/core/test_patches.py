@@ -132,6 +132,14 @@ def test_a_lost_registration_is_asked_for(known):
     assert cluster.map_of(2).servers[0].state is ServerState.DRAINING
 
 
+def test_a_burst_of_registrations_takes_few_messages():
+    cluster = Cluster()
+    for number in range(200):
+        cluster.feed(1, ServerReport(report(number)))
+    assert cluster.agrees()
+    assert (len(cluster.map_of(1).servers), cluster.seen.count(Forward)) == (200, 2)
+
+
 def test_a_new_leader_gets_registrations_without_asking():
     cluster = Cluster()
     cluster.register(1, at=1)
