@@ -155,6 +155,12 @@ def _draw(seed: int) -> Scenario:
             replace(scenario, servers=max(1, servers)),
             lambda count, span_s: _FaultSource(change, count, servers, clients, span_s).faults(),
         )
+    return _with_theme(rng, scenario)
+
+
+def _with_theme(rng: Random, scenario: Scenario) -> Scenario:
+    """Give some seeds a sequence of faults that would rarely come up by chance."""
+    seed = scenario.seed
     silence = Random(f"{seed} silence")
     if silence.random() < SILENCE_SHARE:
         return _mass_silence(silence, scenario)

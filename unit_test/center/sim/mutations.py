@@ -47,7 +47,7 @@ class Mutation:
     Attributes:
         name: short.
         what: the bug in one line.
-        seed: the first one that finds it.
+        seed: one that finds it.
         invariant: which it breaks then.
         target: class or module.
         attribute: of the target.
