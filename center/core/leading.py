@@ -205,7 +205,7 @@ class LeaderState:
     def tick(self, now_s: float) -> list[Action]:
         """Ping the centers, remove silent servers and plan the next map, as far as due."""
         actions: list[Action] = []
-        if now_s >= self.lease.ping_due_s:
+        if now_s >= self.lease.ping_due_s and not self.lease.skip_ping(now_s):
             actions += self._ping(now_s)
             actions += self._store_own()
         if now_s >= self._sweep_s and now_s < self.lease.until_s(now_s):

@@ -29,6 +29,7 @@ class Lease:
         self._excused_s = now_s + timing.lease_s  # a new leader has this long for its first answers
         self._heard_s: dict[int, float] = {}  # as `_contact_s`, but only time with a lease passes
         self._sequence = 0
+        self._answered = False  # since the last ping
         self._sent_s: dict[int, float] = {}
         self._contact_s: dict[int, float] = {}
         self.ping_due_s = now_s
@@ -36,10 +37,22 @@ class Lease:
     def next_ping(self, now_s: float) -> int:
         """Return the sequence number of a ping that is sent now, and schedule the next ping."""
         self._sequence += 1
+        self._answered = False
         self._sent_s[self._sequence] = now_s
         self._sent_s.pop(self._sequence - PINGS_KEPT_MAX, None)
         self.ping_due_s = now_s + self._timing.heartbeat_s
         return self._sequence
+
+    def skip_ping(self, now_s: float) -> bool:
+        """Put off the ping that is due if the lease has ended and nothing answers; True if so.
+
+        The pings of a leader that receives nothing would keep the others from replacing it. Paused
+        followers answer the earlier pings when they continue.
+        """
+        if self._answered or self.overdue_s(now_s) < 0:
+            return False
+        self.ping_due_s = now_s + self._timing.heartbeat_s
+        return True
 
     def add_contact(self, sender: int, sent_s: float) -> None:
         """Count an answer of `sender` to a message that was sent to it at `sent_s`."""
@@ -51,6 +64,7 @@ class Lease:
         sent_s = self._sent_s.get(sequence)
         if sent_s is None:
             return
+        self._answered = True
         before_s = min(now_s, self.until_s(now_s))
         self.add_contact(sender, sent_s)
         lapse_s = min(now_s, self.until_s(now_s)) - before_s

@@ -62,6 +62,16 @@ def test_patience_delays_neither_the_end_of_a_claim_nor_the_failover_after_a_cra
     assert replacement_s(pump, old) < 0.02
 
 
+def test_a_leader_that_receives_nothing_stops_pinging_with_its_lease() -> None:
+    pump = started()
+    old, sent = pump.leader(), []
+    pump.cut = {(each, old) for each in others(pump, old)}
+    pump.run(0.31)
+    pump.lose = lambda sender, to, body: sent.append(body)
+    pump.run(0.15)
+    assert (pump.leader(), sent) == (old, [])
+
+
 def test_a_patient_leader_resigns_with_its_lease_if_its_followers_have_ended() -> None:
     pump = started()
     pause(pump, "all", 2.0)
