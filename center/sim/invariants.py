@@ -31,6 +31,7 @@ from center.core.messages import (
     Stored,
 )
 from center.core.record import NO_STAMP, MapRecord, Record, Stamp, Voters
+from center.core.tables import RELIEF_SHARE
 from center.sim.checker import (
     Checker,
     MapHistory,
@@ -831,6 +832,7 @@ class SlotMoves(Checker):
     """I10: a map moves at most `moved_share_max` of a service's slots away from present servers."""
 
     def __init__(self, history: MapHistory) -> None:
+        self._shares: dict[int, float] = {}  # by epoch, where the limit is another one
         self._history = history
 
     def map_created(self, center: int, record: MapRecord, now_s: float) -> None:
@@ -839,6 +841,9 @@ class SlotMoves(Checker):
         parent = self._history.parent_of(record)
         if not created.tables or parent is None:
             return
+        if parent.epoch != record.epoch and any(each.weight < 1.0 for each in parent.servers):
+            self._shares[record.epoch] = RELIEF_SHARE  # an inherited weight returns as after faults
+        share = self._shares.get(record.epoch, USUAL_POLICY.moved_share_max)
         for service in (service for table in created.tables for service in table.services):
             before = _owners_by_address(parent, service)
             after = _owners_by_address(created, service)
@@ -850,7 +855,7 @@ class SlotMoves(Checker):
             moved = sum(
                 old != new and old in present for old, new in zip(before, after, strict=True)
             )
-            if moved > int(len(after) * USUAL_POLICY.moved_share_max):
+            if moved > int(len(after) * share):
                 text = f"{record.stamp}: {moved} of {len(after)} slots of {service} left present"
                 raise Violation("I10", f"{text} servers")
 

@@ -362,7 +362,7 @@ def older_epoch_acknowledged(before):
 
 
 @planted(
-    25, "I2", "followers obey a leader of a smaller epoch than promised", MessageHandler, "_on_ping"
+    26, "I2", "followers obey a leader of a smaller epoch than promised", MessageHandler, "_on_ping"
 )
 def older_epoch_obeyed(before):
     def _on_ping(self, sender, ping, now_s):

@@ -61,6 +61,8 @@ FAILED_ONCE = {
     "wrong list and wiped disks": 15130,
     # while a map is planned one server's port refuses, then the other says goodbye
     "last goodbye": 16671,
+    # a new leader inherits the weight of a slow start, whose return moves more slots than usual
+    "inherited weight": 1123,
 }
 
 
