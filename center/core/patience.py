@@ -16,6 +16,9 @@ HALF_LIFE_S = 120.0
 """A raised patience halves within this span."""
 ABSENCE_MIN_S = 0.3
 """After a shorter time without a leader, servers report again well within their usual expiry."""
+RETURNS_PER_S = 1000
+"""Servers for which a second is allowed after a center has failed. The other centers then accept
+its servers and clients, and a new leader needs all registrations again."""
 
 
 class Patience:
@@ -85,6 +88,11 @@ class Grace:
         self._led_s = now_s
         if absent_s >= ABSENCE_MIN_S:
             self.allow(min(absent_s, CENTER_BACKOFF.max_s), now_s)
+
+    def allow_moves(self, servers: int, now_s: float) -> None:
+        """Allow for the time that a large fleet takes to get over the failure of a center."""
+        if servers >= ABSENCE_MIN_S * RETURNS_PER_S:
+            self.allow(servers / RETURNS_PER_S, now_s)
 
     def allow(self, delay_s: float, now_s: float) -> None:
         """Allow for reports that are late by `delay_s`, and for one more that a center has lost."""

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from center.core import node, record
+from center.core import node, patience, record
 from center.core.events import Message, RepeatedReports, ServerReport
 from center.core.messages import (
     Alive,
@@ -138,6 +138,17 @@ def test_a_burst_of_registrations_takes_few_messages():
         cluster.feed(1, ServerReport(report(number)))
     assert cluster.agrees()
     assert (len(cluster.map_of(1).servers), cluster.seen.count(Forward)) == (200, 2)
+
+
+@pytest.mark.parametrize("killed", [1, LEADER])
+def test_a_large_fleet_has_time_to_move_after_a_center_is_killed(killed, monkeypatch):
+    monkeypatch.setattr(patience, "RETURNS_PER_S", 1)
+    cluster = Cluster()
+    cluster.register(*range(5))
+    cluster.kill(killed)
+    for state in (ServerState.UP, ServerState.SUSPECT):
+        cluster.run(6.5)
+        assert [each.state for each in cluster.map_of(2).servers] == [state] * 5
 
 
 def test_a_new_leader_gets_registrations_without_asking():
