@@ -166,6 +166,7 @@ class LeaderState:
     def add_follower(self, peer: int, stamp: Stamp, now_s: float) -> list[Action]:
         """Add a center that has promised this epoch and has the map of `stamp`."""
         self._followers.add(peer)
+        self.lease.resume_pings()
         return self._send_map(peer, stamp, now_s)
 
     def take_pong(self, peer: int, pong: Pong, now_s: float) -> list[Action]:

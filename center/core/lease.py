@@ -54,6 +54,10 @@ class Lease:
         self.ping_due_s = now_s + self._timing.heartbeat_s
         return True
 
+    def resume_pings(self) -> None:
+        """Send the next ping even without a lease, since a center has joined and would answer."""
+        self._answered = True
+
     def add_contact(self, sender: int, sent_s: float) -> None:
         """Count an answer of `sender` to a message that was sent to it at `sent_s`."""
         self._contact_s[sender] = max(sent_s, self._contact_s.get(sender, sent_s))

@@ -63,6 +63,8 @@ FAILED_ONCE = {
     "last goodbye": 16671,
     # a new leader inherits the weight of a slow start, whose return moves more slots than usual
     "inherited weight": 1123,
+    # followers join a leader again whose last pings were lost, and which had stopped sending more
+    "joined without a lease": 2487,
 }
 
 
