@@ -17,7 +17,7 @@ import heapq
 import struct
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum
 from itertools import islice
 
@@ -43,8 +43,6 @@ MEMBERS_OF_USUAL_SLOTS = 250
 """A table of more servers has SLOTS_MANY slots."""
 RANK_WALK_MAX = 8
 """Servers of a slot's ranking that are tried before the slot goes to the one that lacks most."""
-RANKED_MAX = 4096
-"""Slots that are ranked in a round to find the best ones to move; after that any slot is moved."""
 RING_POINTS = 160
 """Ring points of a server of weight 1 for the kind ``ring``."""
 
@@ -58,10 +56,14 @@ class AssignmentKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Assigned:
-    """The owner of each slot: two bytes in `owners`, little-endian, that index `addresses`."""
+    """The owner of each slot: two bytes in `owners`, little-endian, that index `addresses`.
+
+    `settled`: it is known that the same weights would move no further slot.
+    """
 
     addresses: tuple[str, ...]
     owners: bytes
+    settled: bool = field(default=False, compare=False)
 
     def slots_by_owner(self) -> dict[str, list[int]]:
         """Return the slots of each server, by its address."""
@@ -146,7 +148,7 @@ def assign(
     slots = slots_for(len(addresses), len(previous.owners) // 2 if previous else 0)
     if kind is AssignmentKind.RING:
         ring = slot_ring(addresses, shares, RING_POINTS)
-        return _packed(addresses, [ring.first(slot) for slot in range(slots)])
+        return _packed(addresses, [ring.first(slot) for slot in range(slots)], not loans)
     owners = _inherited(previous, addresses, slots)
     table = _Table(owners, _quotas(shares, slots))
     band = policy.band if len(set(shares)) > 1 else 0.0
@@ -161,11 +163,11 @@ def assign(
             moves -= 1
     if any(table.outside(band)):
         table.rebalance(slot_ring(addresses, shares), band, moves)
-    return _packed(addresses, table.owners)
+    return _packed(addresses, table.owners, not loans and not any(table.outside(band)))
 
 
-def _packed(addresses: tuple[str, ...], owners: Sequence[int]) -> Assigned:
-    return Assigned(addresses, struct.pack(f"<{len(owners)}H", *owners))
+def _packed(addresses: tuple[str, ...], owners: Sequence[int], settled: bool) -> Assigned:
+    return Assigned(addresses, struct.pack(f"<{len(owners)}H", *owners), settled)
 
 
 _NO_OWNER = -1
@@ -311,12 +313,12 @@ class _Table:
         takers = [rank(index) for index, over in enumerate(excess) if over < 0]
         heapq.heapify(donors)
         heapq.heapify(takers)
-        stock = _Stock(self.owners, {index for *_, index in donors}, ring)
+        stock = _Stock(self.owners, ring)
         for _ in range(moves_max):
             if not donors or (donors[0][0] and takers[0][0]):
                 return
             donor, taker = donors[0][2], takers[0][2]
-            self.owners[stock.pop(donor, taker)] = taker
+            self.move(stock.pop(donor, taker), taker)
             excess[donor] -= 1
             excess[taker] += 1
             for heap, index in ((donors, donor), (takers, taker)):
@@ -327,28 +329,32 @@ class _Table:
 
 
 class _Stock:
-    """The slots of the servers that own too many, grouped by the first server of their ranking."""
+    """Chooses the slots that move. The caller makes each move in `owners` before the next."""
 
-    def __init__(self, owners: Sequence[int], donors: set[int], ring: SlotRing) -> None:
+    def __init__(self, owners: list[int], ring: SlotRing) -> None:
+        self._owners = owners
         self._ring = ring
-        self._ranked = 0
-        self._unranked: dict[int, list[int]] = {donor: [] for donor in donors}
-        for slot in range(len(owners) - 1, -1, -1):
-            if owners[slot] in donors:
-                self._unranked[owners[slot]].append(slot)
-        self._by_first: dict[int, dict[int, list[int]]] = {donor: {} for donor in donors}
+        self._wanted: dict[int, dict[int, list[int]]] = {}  # by taker and donor
+        self._searched: dict[int, int] = {}  # by donor: it prefers to keep its slots before this
 
     def pop(self, donor: int, taker: int) -> int:
         """Take a slot of `donor` that ranks `taker` first; else one that ranks another first."""
-        by_first, unranked = self._by_first[donor], self._unranked[donor]
-        while unranked and taker not in by_first and (self._ranked < RANKED_MAX or not by_first):
-            self._ranked += 1
-            slot = unranked.pop()
-            by_first.setdefault(self._ring.first(slot), []).append(slot)
-        first = taker
-        if taker not in by_first:
-            first = min(by_first, key=lambda index: (index == donor, index))
-        slot = by_first[first].pop()
-        if not by_first[first]:
-            del by_first[first]
-        return slot
+        owners = self._owners
+        if taker not in self._wanted:
+            by_owner = self._wanted[taker] = {}
+            for slot in self._ring.ranking_first(taker, len(owners)):
+                by_owner.setdefault(owners[slot], []).append(slot)
+        wanted = self._wanted[taker].get(donor)
+        while wanted:
+            slot = wanted.pop()
+            if owners[slot] == donor:
+                return slot
+        try:
+            while True:
+                slot = owners.index(donor, self._searched.get(donor, 0))
+                self._searched[donor] = slot + 1
+                if self._ring.first(slot) != donor:
+                    return slot
+        except ValueError:
+            self._searched[donor] = len(owners)
+            return owners.index(donor)

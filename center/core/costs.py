@@ -355,6 +355,8 @@ def _rate_speed(server: Rating, group: _GroupCosts, now_s: float) -> None:
     if now_s - server.assumed_s < SETTLE_S:  # the cause may be faults, which take time to confirm
         return
     if median is not None and _is_measured(server):
+        if factor.is_at_rest and not _may_differ(server, median):
+            return
         speed = group.speed_of(server, median)
         excused = factor.keeps_excuse(speed * DEAD_BAND < 1.0, now_s)
         _follow_cost(server, median, 1.0 if excused else speed, group, now_s)
@@ -365,6 +367,11 @@ def _rate_speed(server: Rating, group: _GroupCosts, now_s: float) -> None:
     if is_calm and factor.value != 1.0:
         factor.value = _returned(factor.value, 1.0)
         factor.reason = "the load is low, so its weight is returning"
+
+
+def _may_differ(server: Rating, median: Rating) -> bool:
+    """Return False where the loads alone show that `_follow_cost` would notice no difference."""
+    return _is_busier(server, median, DEAD_BAND) or _is_busier(median, server, DEAD_BAND)
 
 
 def _follow_cost(

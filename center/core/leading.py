@@ -29,16 +29,13 @@ from center.core.messages import Alive, Departure, Forward, Ping, Pong, Report, 
 from center.core.patience import Grace, Patience
 from center.core.peers import Peers
 from center.core.persistent_state import PersistentState
-from center.core.planning import STEP_WORK
 from center.core.publication import Publication
 from center.core.record import NO_STAMP, MapRecord, Stamp
+from center.core.schedule import PlanSchedule
 from libevrpc.cluster.clustermap import ClusterMap
 
 __all__ = ["LeaderState"]
 
-STEP_PAUSE_MAX_S, ROUND_SHARE = 0.02, 0.25
-"""The steps of a round are this far apart, or closer where reading all reports would otherwise take
-more than this share of `round_s`."""
 DROPPED_LOG_S = 1.0
 """Invalid reports are logged this often, with their number."""
 LIVE_PATIENCES = 2
@@ -93,15 +90,12 @@ class LeaderState:
         self._maker = MapMaker(planner)
         self._on_commit = on_commit
         self._map = adopted
-        self._change_due_s = math.inf
-        self._planned_s = -math.inf  # when changes of the servers were last planned
-        self._loads_s = now_s
+        self._schedule = PlanSchedule(timing)
+        self._loads_s = now_s + timing.loads_s
         self._plans = 0
         self._planning: tuple[int, int] | None = None
         self._plan_error = ""
-        self._round_s = self._sweep_s = -math.inf
-        self._step_s = -math.inf
-        self._in_round = False
+        self._sweep_s = -math.inf
         self._dropped = LogLimiter(DROPPED_LOG_S)
         self.epoch = candidacy.epoch
         self.publication = Publication(
@@ -136,7 +130,7 @@ class LeaderState:
     def depart(self, departure: Departure, now_s: float) -> None:
         """Remove a server that has ended; the next map is made at once."""
         if self.members.depart(departure, now_s):
-            self._change_due_s = now_s
+            self._schedule.note_departure(now_s)
 
     def take_forward(self, forward: Forward, now_s: float) -> list[Action]:
         """Take the reports and departures that a follower received."""
@@ -157,9 +151,8 @@ class LeaderState:
         return [Send(peer, Unregistered("\n".join(unknown).encode()))] if unknown else []
 
     def _note_change(self, changed: bool, now_s: float) -> None:
-        """Make a map soon: at once, but no earlier than `batch_s` after the last change."""
-        if changed and self._change_due_s == math.inf:
-            self._change_due_s = max(now_s, self._planned_s + self._timing.batch_s)
+        if changed:
+            self._schedule.note_change(now_s)
 
     # Followers ------------------------------------------------------------------------------
 
@@ -195,6 +188,7 @@ class LeaderState:
         committed = None if self.ended else self.publication.add_copy(holder, stamp)
         if committed is None:
             return []
+        self._schedule.note_commit(now_s)
         return [*self._on_commit(committed, now_s), *self._ping(now_s)]
 
     def centers_ahead(self) -> set[int]:
@@ -255,21 +249,16 @@ class LeaderState:
     def _plan_due_s(self) -> float:
         if self._planning is not None or self.publication.is_pending:
             return math.inf
-        return min(self._weighing_due_s(), self._change_due_s)
-
-    def _weighing_due_s(self) -> float:
-        return self._step_s if self._in_round else self._round_s
+        return self._schedule.due_s
 
     def _plan(self, now_s: float) -> Plan:
         """Request the next map; later changes go into the one after it."""
         self._plans += 1
         self._planning = (self.epoch, self._plans)
-        if self._change_due_s < math.inf:
-            self._planned_s = now_s
-            self._change_due_s = math.inf
-        weigh = now_s >= self._weighing_due_s()
-        if weigh:
-            self._begin_step(now_s)
+        weigh = self._schedule.begin_plan(len(self.members), now_s)
+        renews = weigh and not self._schedule.in_round and now_s >= self._loads_s
+        if renews and self.members.find_drifted(self._map):
+            self._loads_s = now_s + self._timing.loads_s
         live = self.lease.live_centers(now_s, LIVE_PATIENCES * self._timing.patience_s)
         publication = self.publication
         head = ClusterMap(
@@ -280,17 +269,6 @@ class LeaderState:
         job = MapJob(self._maker, publication.newest, head, changes, now_s, weigh, whole)
         return Plan(self._planning, job)
 
-    def _begin_step(self, now_s: float) -> None:
-        """Schedule the next step and the next round; look at the loads if that is due."""
-        timing = self._timing
-        steps = 1 + len(self.members) / STEP_WORK
-        self._step_s = now_s + min(STEP_PAUSE_MAX_S, ROUND_SHARE * timing.round_s / steps)
-        if self._in_round:
-            return
-        self._round_s = now_s + timing.round_s
-        if now_s - self._loads_s >= timing.loads_s and self.members.find_drifted(self._map):
-            self._loads_s = now_s
-
     def planned(self, token: tuple[int, int], made: PlannedMap, now_s: float) -> list[Action]:
         """Publish the planned map, unless an earlier leader had requested it."""
         if token != self._planning:
@@ -300,7 +278,7 @@ class LeaderState:
         if made.error not in ("", self._plan_error):
             actions.append(Log(LogLevel.ERROR, made.error))
         self._plan_error = made.error
-        self._in_round = made.in_round
+        self._schedule.in_round = made.in_round
         if made.map is None:
             return actions
         self._map = made.map.state()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from itertools import islice
 
 from center.core.assignment import USUAL_POLICY, AssignmentKind, AssignmentPolicy
 from center.core.events import PlanRequest
@@ -20,8 +21,11 @@ __all__ = ["STEP_WORK", "SlotPlanner"]
 STEP_WORK = 400.0
 """The work of one step of a round, where reading a server's report is 1. A step takes a few
 milliseconds, for which a change of the servers may have to wait."""
-TABLE_WORK = 50.0
+TABLE_WORK = 60.0
 """The work of moving the slots of one table."""
+TABLES_PER_ROUND = 48
+"""Further tables whose slots are still moving wait for the next round, which must begin on time to
+notice failing servers."""
 
 
 class SlotPlanner:
@@ -134,10 +138,9 @@ def _round(
     for group in groups:
         weights.publish(group)
         yield TABLE_WORK
-    for service in sorted(tables.unsettled):
-        if service in tables.unsettled and service not in had_turn:
-            in_turn.add(service)
-            yield TABLE_WORK
+    for service in islice(tables.unsettled_in_turn(had_turn), TABLES_PER_ROUND):
+        in_turn.add(service)
+        yield TABLE_WORK
 
 
 def _row_of(entry: ServerEntry, known: ServerWeight | None, old: ServerEntry | None) -> ServerEntry:

@@ -10,7 +10,7 @@ it resumes.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from center.core.assignment import (
@@ -58,6 +58,14 @@ class TablePlanner:
         self._policy = policy
         self._loans: dict[str, Loans] = {}  # of small tables, by service
         self._large: dict[_Names, _Large] = {}  # by the table's services
+        self._last_in_turn = ""
+
+    def unsettled_in_turn(self, skipped: Collection[str]) -> Iterator[str]:
+        """Yield the unsettled services, beginning after the one that was yielded last."""
+        for service in sorted(self.unsettled, key=lambda name: (name <= self._last_in_turn, name)):
+            if service in self.unsettled and service not in skipped:
+                self._last_in_turn = service
+                yield service
 
     def forget_edits(self) -> None:
         """Drop the copies of large tables, because their last edits were not published."""
@@ -191,7 +199,8 @@ class TablePlanner:
         after = assign(before, weights, policy, self._kind, loans)
         left = without_repaid(loans) if after == before else loans
         # Slots that a loan has held in place may move once it is repaid.
-        self._remember(services, left, after == before and len(left) == len(loans))
+        settled = after.settled or (after == before and len(left) == len(loans))
+        self._remember(services, left, settled)
         return after.owners
 
     def _remember(self, services: list[str], loans: Loans, settled: bool) -> None:

@@ -434,7 +434,7 @@ class Weights:
     def _explain(self) -> Iterator[float]:
         """Renew `reasons` and the flags on which loans of slots depend; yield the work."""
         reasons = {}
-        for known in filter(None, map(self.known.get, list(self.known))):
+        for known in filter(None, map(self.known.get, self._unusual())):
             flags = known.rating.factor < 1.0, self.is_starting(known)
             if flags != (known.lends, known.starts):
                 known.lends, known.starts = flags
@@ -447,6 +447,19 @@ class Weights:
                 reasons[known.entry.address] = reason
             yield REASON_WORK
         self.reasons = reasons
+
+    def _unusual(self) -> list[str]:
+        """Return the servers that have a reason now, or that had a flag in the last round."""
+        started_s = self.now_s - self._policy.slow_start_s
+        return [
+            address
+            for address, known in self.known.items()
+            if known.lends
+            or known.starts
+            or known.since_s >= started_s
+            or known.rating.speed.value != 1.0
+            or known.rating.health.value != 1.0
+        ]
 
     def _ramped(self, known: ServerWeight) -> float:
         return _in_range(ramped_weight(known.weight, self.now_s - known.since_s, self._policy))

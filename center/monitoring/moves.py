@@ -22,6 +22,10 @@ def moved_share(was: Table, now: Table) -> float:
     if was == now or not (was.owners and now.owners):
         return 0.0
     size = max(len(was.owners), len(now.owners)) // OWNER.size
+    if was.members == now.members and len(was.owners) == len(now.owners):
+        differing = int.from_bytes(was.owners) ^ int.from_bytes(now.owners)
+        low_bytes = (differing | differing >> 8).to_bytes(len(now.owners))[1::2]
+        return (size - low_bytes.count(0)) / size
     old, new = _seats_of(was, size), _seats_of(now, size)
     reseated = list(islice(_differences(was.members, now.members), SEATS_SEARCHED_MAX + 1))
     is_edit = len(was.owners) == len(now.owners) and len(reseated) <= SEATS_SEARCHED_MAX

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import sys
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain, repeat
@@ -78,6 +78,15 @@ def _points_of_slots(chunk: int) -> array[int]:
     """Return the points of SLOTS_PER_CHUNK slots: where their search for an owner begins."""
     begin = chunk * SLOTS_PER_CHUNK
     return _hashed(f"slot {begin + each}" for each in range(SLOTS_PER_CHUNK))
+
+
+@lru_cache(maxsize=SLOTS_MAX.bit_length())
+def _slots_around_ring(slots: int) -> tuple[array[int], array[int]]:
+    """Return the slots of a table in the order of their points, and those points."""
+    chunks = range(math.ceil(slots / SLOTS_PER_CHUNK))
+    points = array("Q", chain.from_iterable(map(_points_of_slots, chunks)))
+    order = array("H", sorted(range(slots), key=points.__getitem__))
+    return order, array("Q", map(points.__getitem__, order))
 
 
 def _points_for(weight: float, points: int) -> int:
@@ -151,6 +160,16 @@ class SlotRing:
     def first(self, slot: int) -> int:
         """Return the best member for `slot` (0..SLOTS_MAX - 1); the ring must not be empty."""
         return self._owners[self.start_of(slot)]
+
+    def ranking_first(self, member: int, slots: int) -> array[int]:
+        """Return the slots of a table whose best member this is, without looking at the others."""
+        order, points = _slots_around_ring(slots)
+        found = array("H")
+        for place in self.places()[self._names[member]]:
+            start = bisect_left(points, self.points[place - 1])
+            end = bisect_left(points, self.points[place])
+            found += order[start:end] if place else order[start:] + order[:end]
+        return found
 
 
 _ring_of = lru_cache(maxsize=RINGS_KEPT_MAX)(SlotRing)
