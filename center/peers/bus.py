@@ -695,7 +695,7 @@ class Bus:
         Reports of servers come last, or a busy leader would lose its lease while pongs wait.
         """
         until_s = monotonic_s() + TURN_S
-        if self._may_defer():
+        if (self._router in self._ready or self._reader.pending) and self._may_defer():
             yield from self._urgent_messages()
         while self._deferred:
             route, data = self._deferred.popleft()
@@ -745,12 +745,13 @@ class Bus:
             return None
         # Read with the id: before ZeroMQ 4.3.5 an id alone does not identify its connection.
         self._first_part = first = self._router.recv(copy=False)
-        return Route(host_of(first), _property(first, "User-Id"))
+        return Route(host_of(first), "" if self._key_ring is None else _property(first, "User-Id"))
 
     def _next_part(self) -> tuple[bytes, bool]:
         first, self._first_part = self._first_part, None
-        part = self._router.recv(zmq.DONTWAIT) if first is None else first.bytes
-        return part, bool(self._router.getsockopt(zmq.RCVMORE))
+        if first is not None:
+            return first.bytes, first.more
+        return self._router.recv(zmq.DONTWAIT), bool(self._router.getsockopt(zmq.RCVMORE))
 
     def _note_junk(self, reason: str) -> None:
         self.counts.junk += 1

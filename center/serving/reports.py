@@ -48,7 +48,7 @@ class _Registration:
     Attributes:
         peer: of its connection; empty once that has closed.
         reported_s: when it was last repeated.
-        places: where the server should report while the centers in `live` run.
+        places: where the server should report with these `live` centers and this `spared` leader.
     """
 
     report: Report
@@ -56,6 +56,7 @@ class _Registration:
     identities: tuple[str, ...]
     reported_s: float
     live: tuple[int, ...] = ()
+    spared: int | None = None
     places: tuple[str, ...] = ()
 
     def is_repeated_by(self, request: ReportRequest, caller: ServerController) -> bool:
@@ -142,8 +143,11 @@ class Reports:
         self._figures.keep(known.report.address, request)
         if now_s >= self._sweep_s:
             self._sweep(now_s)
-        if known.live != state.centers:
-            known.live, known.places = state.centers, _shared(tuple(snapshot.places(address)))
+        spared = snapshot.spared_by(address)
+        if known.live != state.centers or known.spared != spared:
+            known.live = state.centers
+            known.spared = spared
+            known.places = _shared(tuple(snapshot.places(address, spared)))
         centers, in_map = tuple(snapshot.addresses.values()), row is not None
         return _response(
             centers, known.places, in_map, state.cluster_id, state.epoch, state.version

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
+from zlib import crc32
 
 from uhashring import HashRing
 
@@ -22,6 +23,10 @@ SERVICES_LISTED_MAX = 64
 """Most names in the answer to a client whose service no server offers."""
 PLACES = 3
 """How many centers serve a server or a client."""
+SPARING_SERVERS = 500
+"""In a larger fleet, servers report to the followers: weighing a server costs the leader about as
+much as its share of the reports, and a long plan would keep it from reading them. Each server has
+its own threshold of up to twice this number, so that few move when the fleet grows or shrinks."""
 RINGS_KEPT_MAX = 8
 """Lists of centers whose hash ring is kept."""
 
@@ -134,10 +139,19 @@ class ServedSnapshot:
         """Client addresses of all configured centers."""
         return list(self.addresses.values())
 
-    def places(self, address: str) -> list[str]:
+    def places(self, address: str, last: int | None = None) -> list[str]:
         """Return the centers for a server's address or a client's id, the preferred one first."""
         live = self.map.centers if self.map is not None else ()
-        return [self.addresses[each] for each in places_of(address, live) if each in self.addresses]
+        ids = sorted(places_of(address, live), key=lambda each: each == last)
+        return [self.addresses[each] for each in ids if each in self.addresses]
+
+    def spared_by(self, address: str) -> int | None:
+        """Return the leader if this server should try it `last`; see SPARING_SERVERS."""
+        served = self.map
+        if served is None or len(served.centers) < PLACES:
+            return None
+        threshold = SPARING_SERVERS + crc32(address.encode()) % SPARING_SERVERS
+        return self.leader if len(served.rows) > threshold else None
 
     def has_server(self, address: str) -> bool:
         """Return whether the map has the server at `address`."""

@@ -132,7 +132,7 @@ class CenterService:
         return center_pb2.PlacesResponse(
             not_ready=not snapshot.has_leader,
             centers=snapshot.centers,
-            places=snapshot.places(request.address),
+            places=snapshot.places(request.address, snapshot.spared_by(request.address)),
         )
 
     def report(

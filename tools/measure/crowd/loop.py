@@ -24,7 +24,8 @@ _RANDOM = random.Random()
 class Loop:
     """One thread that serves many `Peer`s. Other threads hold `lock` while they use either."""
 
-    def __init__(self, nodes: Sequence[str]) -> None:
+    def __init__(self, nodes: Sequence[str], starts_per_s: float = STARTS_PER_S) -> None:
+        self.starts_per_s = starts_per_s
         self.nodes = [(host, int(port)) for host, port in (each.split(":") for each in nodes)]
         self.peers: dict[int, Peer] = {}
         self.epoll = select.epoll()
@@ -61,11 +62,12 @@ class Peer(ABC):
     def __init__(self, loop: Loop, number: int) -> None:
         self.loop = loop
         self.sock: socket.socket | None = None
+        self._unused: socket.socket | None = None
         self.spread_s = 0.0
         self.node = number % len(loop.nodes)
         self.backoff = Backoff(CENTER_BACKOFF, _RANDOM)
         self._unread = b""
-        loop.after(number / STARTS_PER_S, self._connect)
+        loop.after(number / loop.starts_per_s, self._connect)
 
     def _connect(self) -> None:
         sock = socket.socket()
@@ -80,15 +82,28 @@ class Peer(ABC):
 
     def move_on(self, delay_s: float = 0.0) -> None:
         """Close the connection, and try another node after a delay or a back-off."""
-        if self.sock is not None:
-            del self.loop.peers[self.sock.fileno()]
-            self.sock.close()
-            self.sock = None
+        self._close()
         count = len(self.loop.nodes)
         self.node = (self.node + random.randrange(1, max(2, count))) % count
         delay_s = delay_s or self.backoff.failed() + self.spread_s * random.random()
         self.spread_s = 0.0
         self.loop.after(delay_s, self._connect)
+
+    def move_to(self, node: int) -> None:
+        """Use another node. The old connection stays open, as that of a real server does."""
+        assert self.sock is not None
+        del self.loop.peers[self.sock.fileno()]
+        self.loop.epoll.unregister(self.sock)
+        self._unused = self.sock
+        self.sock = None
+        self.node = node
+        self.loop.after(0.0, self._connect)
+
+    def _close(self) -> None:
+        if self.sock is not None:
+            del self.loop.peers[self.sock.fileno()]
+            self.sock.close()
+            self.sock = None
 
     def write(self, data: bytes) -> None:
         """Send bytes, or drop them while there is no connection."""

@@ -90,7 +90,7 @@ class _Peer(Peer):
         return end
 
     def answered(self, call_id: int, payload: bytes) -> None:
-        """Take a response. A server needs none: without a leader it reports again in a second."""
+        """Take a response."""
 
 
 class _Server(_Peer):
@@ -106,6 +106,7 @@ class _Server(_Peer):
         self.report.service_rates.extend((1.0, 0.0, 100.0, 0.0))
         self.report.recent_calls.extend((60, 0, 100, 1000, 6000, 0, 2000, 10_000))
         self.running, self.weight = True, 1.0
+        self._stays_until_s = 0.0
         self._drift_s, self._phase = drift_s, random.random()
         loop.after(_REPORT_S * random.random(), self._tick)
 
@@ -120,6 +121,20 @@ class _Server(_Peer):
         self.report.span_s, self.report.successes = 1.0, round(100 * self.weight)
         if self.running:
             self.send("Report", 1, self.report)
+
+    def answered(self, call_id: int, payload: bytes) -> None:
+        """Move to the center that the response names."""
+        place = _first_place(payload) if call_id == 1 else None
+        if place and place != self.loop.nodes[self.node] and monotonic_s() >= self._stays_until_s:
+            self._stays_until_s = monotonic_s() + _REPORT_S
+            self.move_to(self.loop.nodes.index(place))
+
+
+@lru_cache(maxsize=64)
+def _first_place(payload: bytes) -> tuple[str, int] | None:
+    places = center_pb2.ReportResponse.FromString(payload).places
+    host, _, port = places[0].partition(":") if places else ("", "", "")
+    return (host, int(port)) if host else None
 
 
 class Servers:

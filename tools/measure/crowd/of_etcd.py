@@ -29,6 +29,8 @@ _TRANSACTION = message("TxnRequest")
 _PUT_EVENT = 0
 _VALUE = b"x" * 100
 _TRY_S = 0.05
+STARTS_PER_S = 150
+"""New connections. At the rate that centers get, etcd on two cores lost its leader and leases."""
 
 
 class _Server(GrpcPeer):
@@ -124,7 +126,7 @@ class Servers:
     """Holds the leases and keys of the servers, each an address and a service."""
 
     def __init__(self, nodes: Sequence[str], servers: Sequence[tuple[str, str]]) -> None:
-        self._loop, self._roster = Loop(nodes), Roster()
+        self._loop, self._roster = Loop(nodes, STARTS_PER_S), Roster()
         with self._loop.lock:
             self._servers = {
                 address: _Server(self._loop, number, address, service)
@@ -165,7 +167,7 @@ class Clients:
     """Watches these services, once for each client."""
 
     def __init__(self, nodes: Sequence[str], services: Sequence[str]) -> None:
-        self._loop, self._nodes, self._answers = Loop(nodes), nodes, 0
+        self._loop, self._nodes, self._answers = Loop(nodes, STARTS_PER_S), nodes, 0
         self._news: tuple[str, bool] | None = None
         self._by_service: dict[str, list[_Client]] = {}
         with self._loop.lock:
