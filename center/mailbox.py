@@ -9,6 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from center.core.events import (
+    DialOutcome,
+    DialResult,
     Event,
     NodeStatus,
     RepeatedReports,
@@ -17,6 +19,7 @@ from center.core.events import (
     ServerReport,
 )
 from center.core.members import is_other_session
+from center.core.messages import Report
 
 __all__ = ["Item", "Mailbox", "StatusRequest"]
 
@@ -54,6 +57,7 @@ class Mailbox:
     def __init__(self) -> None:
         self._items: deque[Item] = deque()
         self._reports: dict[str, ServerReport] = {}
+        self._repeated: dict[str, Report] = {}
         self._woken = False
         self._read_fd = -1
         self._read_fd, self._write_fd = os.pipe()
@@ -66,6 +70,9 @@ class Mailbox:
 
     def put(self, item: Item) -> None:
         """Add the result of an action; the node limits how many there are."""
+        match item:
+            case ServerGoodbye() | DialResult(outcome=DialOutcome.REFUSED):
+                self._repeated.pop(item.address, None)  # it would register the server again
         self._items.append(item)
         self.wake()
 
@@ -76,13 +83,7 @@ class Mailbox:
         session.
         """
         if isinstance(item, ServerReport):
-            address = item.report.address
-            if address not in self._reports and len(self._reports) >= REPORTS_MAX:
-                return False
-            self._reports[address] = item
-            if not item.repeated:  # else the node's next heartbeat is soon enough
-                self.wake()
-            return True
+            return self._offer_report(item)
         if len(self._items) >= WAITING_MAX:
             return False
         if isinstance(item, ServerGoodbye):
@@ -90,6 +91,19 @@ class Mailbox:
             if waiting is None or not is_other_session(item.session, waiting.report.session):
                 self._reports.pop(item.address, None)
         self.put(item)
+        return True
+
+    def _offer_report(self, item: ServerReport) -> bool:
+        address = item.report.address
+        waiting = self._repeated if item.repeated else self._reports
+        if address not in waiting and len(waiting) >= REPORTS_MAX:
+            return False
+        if item.repeated:
+            self._repeated[address] = item.report
+        else:
+            self._repeated.pop(address, None)
+            self._reports[address] = item
+            self.wake()
         return True
 
     def wake(self) -> None:
@@ -109,13 +123,16 @@ class Mailbox:
         items: list[Item] = [self._items.popleft() for _ in range(count)]
         addresses = list(self._reports)[:ITEMS_PER_TURN_MAX]
         # A goodbye may remove a report meanwhile.
-        reports = list(filter(None, (self._reports.pop(address, None) for address in addresses)))
-        items += [each for each in reports if not each.repeated]
-        if repeated := tuple([each.report for each in reports if each.repeated]):
-            items.append(RepeatedReports(repeated))
+        items += filter(None, (self._reports.pop(address, None) for address in addresses))
         if self._items or self._reports:
             self.wake()
         return items
+
+    def take_repeated(self) -> list[Item]:
+        """Return the repeated reports as one event. They wake no thread, and delay no change."""
+        waiting = (self._repeated.pop(address, None) for address in list(self._repeated))
+        reports = tuple(filter(None, waiting))
+        return [RepeatedReports(reports)] if reports else []
 
     def close(self) -> None:
         """Close the pipe, once no thread calls `wake` any more. Any number of times."""

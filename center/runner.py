@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import random
 import threading
@@ -97,6 +98,10 @@ ASK_TIMEOUT_S = 1.0
 
 TURN_S = 0.02
 """How long items of the mailbox are handled before messages of other centers have their turn."""
+COLLECT_S = 0.09
+"""Repeated reports are collected for this long, which is a little less than the usual heartbeat."""
+MARK_DELAY_S = 0.02
+"""The mark of a commit is written this much later, so that clients get the map first."""
 
 STATUS_S = 0.1
 """Requests for the status within this span get the same one."""
@@ -325,6 +330,8 @@ class Runner:
         self._encodings = JobThread("center-encode", self._mailbox.put)
         self._asks = JobThread("center-ask", self._mailbox.put)
         self._resolving = False
+        self._unwritten: Persist | None = None
+        self._write_s = math.inf  # when to begin that write at the latest
         self._encoding_for: set[int] = set()  # the centers whose message waits for its map
         self._dials = Dials(self._mailbox.put)
         self._main = threading.Thread(target=self._run, name="center-main", daemon=True)
@@ -607,10 +614,14 @@ class Runner:
         if node.served is not None:
             self._publish(node.served)
         self._carry_out(bus, node.step(Tick(), boottime_s()))
+        collected_s = -math.inf
         while not self._stopping:
             bus.flush()
+            if node.awaits_write or boottime_s() >= self._write_s:
+                self._begin_write()
+            due_s = min(node.next_deadline_s(), self._write_s)
             self._precedence.busy = False
-            woken = bus.wait(0.0 if items else node.next_deadline_s() - boottime_s())
+            woken = bus.wait(0.0 if items else due_s - boottime_s())
             self._precedence.busy = True
             if woken and not items:
                 mailbox.clear_wakeup()
@@ -620,12 +631,22 @@ class Runner:
                 self._carry_out(bus, node.step(message, boottime_s()))
             if not items:
                 items.extend(mailbox.take())
+                if boottime_s() >= collected_s + COLLECT_S:
+                    collected_s = boottime_s()
+                    items.extend(mailbox.take_repeated())
             self._handle(bus, items)
             now_s = boottime_s()
             if now_s >= node.next_deadline_s():
                 self._carry_out(bus, node.step(Tick(), now_s))
                 if self._status is not None and now_s >= self._status_until_s:
                     self._status = self._sent_status = None  # megabytes for ten thousand servers
+        self._begin_write()
+
+    def _begin_write(self) -> None:
+        if self._unwritten is not None:
+            self._disk.put(partial(write_record, self._store, self._unwritten, self._snapshot.map))
+        self._unwritten = None
+        self._write_s = math.inf
 
     def _handle(self, bus: Bus, items: deque[Item]) -> None:
         """Handle items for up to TURN_S, at least one."""
@@ -655,12 +676,14 @@ class Runner:
         return self._status
 
     def _carry_out(self, bus: Bus, actions: list[Action]) -> None:
+        committed = []
         for action in actions:
             match action:
                 case Send():
                     self._send(bus, action)
                 case Persist():
-                    self._disk.put(partial(write_record, self._store, action, self._snapshot.map))
+                    self._unwritten = action
+                    self._write_s = boottime_s() + MARK_DELAY_S
                 case Plan():
                     self._plans.put(partial(plan_map, action))
                 case Dial(address, session):
@@ -669,7 +692,7 @@ class Runner:
                     own = credentials_of(self._settings)
                     self._asks.put(partial(ask_for_list, peer, self._addresses[peer], **own))
                 case MapCommitted(record):
-                    self._publish(record)
+                    committed.append(record)
                 case RoleChanged(state, leader, _):
                     self._history.add_role(action)
                     self._snapshot = replace(self._snapshot, state=state, leader=leader)
@@ -680,6 +703,10 @@ class Runner:
                     self._history.add_message(level.name, text)
                 case _:
                     assert_never(action)
+        for record in committed:
+            if self._snapshot.state is State.LEADING:
+                bus.flush()  # first, since the followers wait for the commit
+            self._publish(record)
 
     def _send(self, bus: Bus, send: Send) -> None:
         """Send a message, once its whole map is encoded. The node repeats one that is dropped."""

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import heapq
 import struct
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
@@ -226,9 +226,9 @@ class _Table:
             if count < quota
         ]
         heapq.heapify(lacking)
-        for slot, owner in enumerate(self.owners):
-            if owner != _NO_OWNER:
-                continue
+        slot = 0
+        for _ in range(self.unowned):
+            slot = self.owners.index(_NO_OWNER, slot)
             taker = self._ranked_with_room(slot, ring)
             if taker == _NO_OWNER:
                 taker = self._largest_lack(lacking)
@@ -335,26 +335,25 @@ class _Stock:
         self._owners = owners
         self._ring = ring
         self._wanted: dict[int, dict[int, list[int]]] = {}  # by taker and donor
-        self._searched: dict[int, int] = {}  # by donor: it prefers to keep its slots before this
+        self._spare: dict[int, list[int]] = {}  # by donor; it gives the last one first
+        self._owned: defaultdict[int, list[int]] = defaultdict(list)
 
     def pop(self, donor: int, taker: int) -> int:
         """Take a slot of `donor` that ranks `taker` first; else one that ranks another first."""
-        owners = self._owners
         if taker not in self._wanted:
             by_owner = self._wanted[taker] = {}
-            for slot in self._ring.ranking_first(taker, len(owners)):
-                by_owner.setdefault(owners[slot], []).append(slot)
-        wanted = self._wanted[taker].get(donor)
-        while wanted:
-            slot = wanted.pop()
-            if owners[slot] == donor:
+            for slot in self._ring.ranking_first(taker, len(self._owners)):
+                by_owner.setdefault(self._owners[slot], []).append(slot)
+        while True:
+            slot = (self._wanted[taker].get(donor) or self._spare_of(donor)).pop()
+            if self._owners[slot] == donor:
                 return slot
-        try:
-            while True:
-                slot = owners.index(donor, self._searched.get(donor, 0))
-                self._searched[donor] = slot + 1
-                if self._ring.first(slot) != donor:
-                    return slot
-        except ValueError:
-            self._searched[donor] = len(owners)
-            return owners.index(donor)
+
+    def _spare_of(self, donor: int) -> list[int]:
+        if not self._owned:
+            for slot, owner in enumerate(self._owners):
+                self._owned[owner].append(slot)
+        if donor not in self._spare:
+            best = set(self._ring.ranking_first(donor, len(self._owners)))
+            self._spare[donor] = sorted(self._owned[donor], key=best.__contains__, reverse=True)
+        return self._spare[donor]

@@ -114,11 +114,10 @@ class Evidence:
         if self.work_s > WORK_MIN_S and self.ended >= 1.0:
             # The work of this report would have paid for `expected` calls of the usual cost.
             expected = work_s * self.ended / self.work_s
-            variance = (expected - ended) ** 2 / max(1.0, min(expected, ended))
-            variance = min(variance, VARIANCE_STEP_MAX * self.variance)
-            # Calls that outlast a report hide their variance, so assume at least that of an
-            # exponential distribution.
-            self.variance = max(1.0, self.variance + (variance - self.variance) * VARIANCE_WEIGHT)
+            fewer = expected if expected < ended else ended
+            variance = (expected - ended) ** 2 / (fewer if fewer > 1.0 else 1.0)
+            if variance > 1.0 or self.variance > 1.0:
+                self._add_variance(variance)
         kept = COST_MEMORY.kept(ended, elapsed_s)
         self.work_s = self.work_s * kept + work_s
         self.successes = self.successes * kept + usage.successes
@@ -128,6 +127,12 @@ class Evidence:
         if self.batch_calls >= BATCH_CALLS:
             self.batch_costs = (*self.batch_costs[1:], self.batch_work_s / self.batch_calls)
             self.batch_work_s = self.batch_calls = 0.0
+
+    def _add_variance(self, variance: float) -> None:
+        variance = min(variance, VARIANCE_STEP_MAX * self.variance)
+        # Calls that outlast a report hide their variance, so assume at least that of an
+        # exponential distribution.
+        self.variance = max(1.0, self.variance + (variance - self.variance) * VARIANCE_WEIGHT)
 
     def _add_faults(self, usage: Usage, elapsed_s: float) -> None:
         ended = usage.successes + usage.errors

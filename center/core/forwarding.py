@@ -81,6 +81,10 @@ class ReportBuffer:
             del self._departures[next(iter(self._departures))]
         self._schedule(now_s)
 
+    def hurry(self, now_s: float) -> None:
+        """Send the waiting reports now, because they have been collected elsewhere already."""
+        self._schedule(now_s)
+
     def pause(self, now_s: float) -> None:
         """Collect whatever arrives within PAUSE_S from now."""
         self._soonest_s = now_s + PAUSE_S

@@ -156,6 +156,11 @@ class Node:
         error = self._persistent.error
         return f"{CANNOT_WRITE}: {error}" if error else ""
 
+    @property
+    def awaits_write(self) -> bool:
+        """Whether more than the mark of a commit depends on the requested `Persist`."""
+        return self._persistent.is_awaited
+
     def next_deadline_s(self) -> float:
         """Return when to feed the next `Tick`, at the latest."""
         return self._deadline_s
@@ -246,7 +251,9 @@ class Node:
             case ServerReport(report, repeated):
                 return self._on_report(report, repeated, now_s)
             case RepeatedReports(reports):
-                return [line for each in reports for line in self._on_report(each, True, now_s)]
+                logged = [line for each in reports for line in self._on_report(each, True, now_s)]
+                self._reports.hurry(now_s)
+                return logged
             case ServerGoodbye(address, session):
                 if max(len(address), len(session)) > TEXT_CHARS_MAX:
                     return []  # no server has it, and the leader could not decode it

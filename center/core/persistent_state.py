@@ -82,6 +82,12 @@ class PersistentState:
         return self.durable if write is None else write.record
 
     @property
+    def is_awaited(self) -> bool:
+        """Whether a requested change is more than the mark of a commit."""
+        write = self._waiting or self._writing
+        return write is not None and (write is self._waiting or write.on_durable != [_after_mark])
+
+    @property
     def writes_whole_map(self) -> bool:
         """Whether the newest map has arrived whole, and is not durable yet."""
         held = self.newest.map
@@ -132,7 +138,7 @@ class PersistentState:
         record = self.newest
         if record.stamp != stamp or record.committed:
             return []
-        return self._change(replace(record, committed=True), lambda now_s: [])
+        return self._change(replace(record, committed=True), _after_mark)
 
     def _change(self, record: Record, on_durable: OnDurable) -> list[Action]:
         voters = self._voters
@@ -234,6 +240,10 @@ class PersistentState:
         record = self.durable
         lost = record.lost_state or (damaged and not record.has_state)
         return self._change(replace(record, lost_state=lost), lambda done_s: [])
+
+
+def _after_mark(now_s: float) -> list[Action]:
+    return []
 
 
 def _shows_commit(record: Record) -> bool:

@@ -123,8 +123,8 @@ class SlotRing:
                 for point, owner in zip(points, owners, strict=True)
                 if parts == 1 or point * parts >> _POINT_BITS == part
             )
-            self.points.extend(each >> _INDEX_BITS for each in pairs)
-            self._owners.extend(each & (1 << _INDEX_BITS) - 1 for each in pairs)
+            self.points.fromlist([each >> _INDEX_BITS for each in pairs])
+            self._owners.fromlist([each & (1 << _INDEX_BITS) - 1 for each in pairs])
 
     def start_of(self, slot: int) -> int:
         """Return the index of the first point behind that of `slot`."""
