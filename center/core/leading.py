@@ -75,11 +75,10 @@ class LeaderState:
 
         `ages_s` and `version_min`: see `Members.take_over` and `Publication`.
         """
-        others = tuple(peers)
-        voters = len(others) + 1
+        self._others = tuple(peers)
+        voters = len(self._others) + 1
         self._peers = peers
         self._me = me
-        self._others = others
         self._timing = timing
         self._patience = patience
         self._grace = grace

@@ -9,7 +9,16 @@ from collections.abc import Iterator
 import pytest
 
 from center import mailbox as mailbox_module
-from center.core.events import Event, ServerConnectionClosed, ServerGoodbye, ServerReport, Tick
+from center.core.events import (
+    DialOutcome,
+    DialResult,
+    Event,
+    RepeatedReports,
+    ServerConnectionClosed,
+    ServerGoodbye,
+    ServerReport,
+    Tick,
+)
 from center.core.messages import Report
 from center.mailbox import Mailbox, StatusRequest
 
@@ -131,3 +140,20 @@ def test_nothing_is_lost_between_threads(mailbox: Mailbox) -> None:
     }
     assert len(newest) == 28
     assert all(load > 0.99 for load in newest.values())
+
+
+@pytest.mark.parametrize(
+    ("later", "stays"),
+    [
+        (ServerGoodbye("a:1"), False),
+        (ServerReport(Report("a:1", ())), False),
+        (DialResult("a:1", DialOutcome.REFUSED), False),
+        (DialResult("a:1", DialOutcome.ACCEPTED), True),
+    ],
+)
+def test_a_repeated_report_waits_apart_and_undoes_nothing_later(later, stays):
+    mailbox, repeated = Mailbox(), Report("a:1", ("S",))
+    assert mailbox.offer(ServerReport(repeated, repeated=True))
+    assert mailbox.offer(later)
+    assert mailbox.take() == [later]
+    assert mailbox.take_repeated() == [RepeatedReports((repeated,))] * stays

@@ -102,7 +102,7 @@ class GrpcPeer(Peer):
             self.write(_frame(_SETTINGS, _ACK, 0))
         elif kind == _GOAWAY or (ends_call and stream in self._calls):
             self.move_on()
-        return end
+        return int(end)
 
     def _take_data(self, stream: int, data: bytes) -> None:
         call = self._calls[stream]

@@ -87,7 +87,7 @@ class _Peer(Peer):
             self.move_on()
         else:
             self.answered(meta.correlation_id, data[body:end])
-        return end
+        return int(end)
 
     def answered(self, call_id: int, payload: bytes) -> None:
         """Take a response."""

@@ -11,6 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from center.core.assignment import Assigned, AssignmentKind, AssignmentPolicy, assign, slots_for
+from libevrpc.balancing.slots import slot_ring
 
 AT_ONCE = AssignmentPolicy(moved_share_max=1.0)
 
@@ -172,3 +173,11 @@ def test_any_history_is_total_frugal_and_the_same_on_every_center(
             orphans = sum(owner not in names for owner in grown)
             assert moved(table, after) <= orphans + len(grown) // 50
         table = after
+
+
+@pytest.mark.parametrize("names", ["a", "abcde"])
+def test_the_ring_lists_the_slots_that_rank_a_server_first(names):
+    ring = slot_ring(names, [1.0] * len(names))
+    for member in range(len(names)):
+        expected = [slot for slot in range(1024) if ring.first(slot) == member]
+        assert sorted(ring.ranking_first(member, 1024)) == expected

@@ -164,6 +164,15 @@ def test_a_drained_server_of_a_large_table_gets_its_slots_back(restarts, absent_
     assert (fleet.owners() == before) == (absent_max >= restarts)
 
 
+def test_tables_take_turns_when_a_round_cannot_plan_all(monkeypatch):
+    monkeypatch.setattr(planning, "TABLES_PER_ROUND", 2)
+    fleet = Fleet(6, lambda number: ("abc"[number % 3],))
+    for number, service in enumerate("abc"):
+        fleet.put(number, (service,), state=ServerState.DRAINING)
+    turns = ["".join(each.services[0] for each in fleet.round()[0].tables) for _ in range(3)]
+    assert turns == ["ab", "ac", "bc"]
+
+
 def calls_of(action):
     calls = []
     sys.setprofile(lambda *_: calls.append(1))

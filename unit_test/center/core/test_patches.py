@@ -169,3 +169,14 @@ def test_a_malformed_or_misdirected_message_changes_nothing(to, body):
     cluster.feed(to, Message(1, cluster.node(1).incarnation, body))
     assert cluster.agrees()
     assert (cluster.map_of(1), cluster.seen) == (before, [])
+
+
+def test_the_mark_of_a_commit_may_wait_until_another_write_needs_the_disk():
+    cluster = Cluster()
+    cluster.hosts[1].disk_s = 0.2
+    cluster.register(1)
+    assert cluster.node(1).awaits_write
+    cluster.run(0.2)
+    assert (cluster.hosts[1].record.committed, cluster.node(1).awaits_write) == (False, False)
+    cluster.register(2)
+    assert cluster.node(1).awaits_write

@@ -11,6 +11,7 @@ from center.core.messages import Departure, Report
 from center.core.patience import Grace, Patience
 from center.core.peers import Peers
 from center.core.planning import SlotPlanner
+from center.core.schedule import PlanSchedule
 from unit_test.center.core.pump import voters_of
 
 
@@ -67,5 +68,14 @@ def test_a_change_of_the_servers_is_published_between_the_steps_of_a_round(monke
     assert leader.plan(1.0).in_round
     leader.state.depart(Departure("c:1", goodbye=True), 1.001)
     assert list(leader.plan(1.001).map.state().rows) == ["a:1", "b:1"]
-    assert leader.state.deadline_s() == 1.02
-    assert [leader.plan(now_s).in_round for now_s in (1.02, 1.05, 1.08)] == [True, True, False]
+    assert leader.state.deadline_s() == 1.041
+    assert [leader.plan(now_s).in_round for now_s in (1.05, 1.1, 1.15)] == [True, True, False]
+
+
+def test_a_step_gives_way_to_changes_but_not_for_ever():
+    schedule, steps = PlanSchedule(Timing()), []
+    for tick in range(30):
+        schedule.note_change(tick / 20)
+        if schedule.begin_plan(10, tick / 20):
+            steps.append(tick / 20)
+    assert steps == [0.0, 1.15]

@@ -598,10 +598,8 @@ def assignment_by_chance(before):
 
     def pop(self, donor, taker):
         chosen[0] += 1
-        slots = self._unranked[donor]
-        if slots and not self._by_first[donor]:
-            return slots.pop(chosen[0] % len(slots))
-        return before(self, donor, taker)
+        slots = [slot for slot, owner in enumerate(self._owners) if owner == donor]
+        return slots[chosen[0] % len(slots)]
 
     return pop
 

@@ -8,7 +8,6 @@ from statistics import fmean
 
 import pytest
 
-from center.core import planning
 from center.core.weights import Weights
 from center.traffic.cluster import Cluster
 from center.traffic.results import Tally, compare
@@ -70,7 +69,7 @@ def weights_follow_the_load(monkeypatch):
         for each in group:
             each.speed.value = min(10, max(0.1, each.speed.value / scale))
 
-    monkeypatch.setattr(planning, "rate_group", rate_group)
+    monkeypatch.setattr("center.core.weights.rate_group", rate_group)
 
 
 def quick_errors_count_as_speed(monkeypatch):
