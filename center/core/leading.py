@@ -238,6 +238,8 @@ class LeaderState:
         return min(self.lease.ping_due_s, self._plan_due_s())
 
     def _ping(self, now_s: float) -> list[Action]:
+        if now_s < self.lease.until_s(now_s):
+            self._grace.note_leader(now_s)  # sweeps may be two heartbeats apart
         sequence = self.lease.next_ping(now_s)
         committed = self.publication.committed
         ping = Ping(self.epoch, sequence, committed, self.members.silent(now_s))

@@ -69,7 +69,10 @@ class MessageHandler:
             text = f"sent the epoch, version or round {max(number, round_)}, which is too large"
             return actions + self._log(sender, f"{text}: the message is ignored", now_s)
         actions += self._handle(sender, incarnation, body, now_s)
-        if role.state is State.LEADING or (role.state is State.FOLLOWING and role.leader == sender):
+        follows_sender = role.state is State.FOLLOWING and role.leader == sender
+        # A center without a leader repeats these seconds apart, which is no pause.
+        leads_sender = role.state is State.LEADING and not isinstance(body, Proposal | Inquiry)
+        if follows_sender or leads_sender:
             role.follower.patience.expect(sender, incarnation, now_s)
         return actions
 

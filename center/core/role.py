@@ -483,9 +483,8 @@ class Role:
         follower.promised_to = (asked.epoch, sender, incarnation)
         if self.persistent.durable.accepted_epoch == asked.epoch:
             return actions + self._follow(sender, incarnation, asked, now_s)
-        if self.is_promising(
-            asked.epoch
-        ):  # the candidate waits for a slow disk while it gets answers
+        if self.is_promising(asked.epoch):
+            # The candidate waits for a slow disk while it gets answers.
             return [*actions, Send(sender, Announcement(sender, asked.epoch, self.state))]
         follower.promising = (asked.epoch, sender)
         return actions + self.persistent.promise(

@@ -6,7 +6,7 @@ import pytest
 
 from center.core.events import ServerReport, Timing
 from center.core.messages import State
-from center.core.patience import Patience
+from center.core.patience import Grace, Patience
 from unit_test.center.core.pump import Pump
 from unit_test.center.core.test_failing_disk import addresses, others, report, started
 
@@ -70,6 +70,18 @@ def test_a_leader_that_receives_nothing_stops_pinging_with_its_lease() -> None:
     pump.lose = lambda sender, to, body: sent.append(body)
     pump.run(0.15)
     assert (pump.leader(), sent) == (old, [])
+
+
+def test_the_rare_votes_of_a_center_that_receives_nothing_are_no_pauses() -> None:
+    pump = started()
+    leader = pump.leader()
+    deaf = others(pump, leader)[0]
+    pump.kill(deaf)
+    pump.cut = {(each, deaf) for each in pump.hosts}
+    pump.start(deaf)
+    pump.run(10.0)
+    pump.isolate(leader)
+    assert pump.run_until(lambda: not pump.leaders()) < 0.8
 
 
 def test_a_patient_leader_resigns_with_its_lease_if_its_followers_have_ended() -> None:
@@ -202,3 +214,15 @@ def test_a_dead_server_expires_although_centers_keep_pausing() -> None:
         kept = keeps_silent_server(pump, 0.1)
         pause(pump, "all", 1.0)
     assert not kept
+
+
+def test_a_long_heartbeat_is_no_absence_of_the_leader(monkeypatch) -> None:
+    delays_s = []
+    monkeypatch.setattr(Grace, "allow", lambda self, delay_s, now_s: delays_s.append(delay_s))
+    pump = Pump(timing=Timing(heartbeat_s=0.7, lease_s=3.0, patience_s=5.0))
+    pump.start()
+    leader = pump.settle()
+    for number in range(10):
+        pump.feed(leader, ServerReport(report(number)))
+        pump.run(1.7)
+    assert not delays_s
