@@ -94,6 +94,8 @@ class CenterNode:
     def start(self) -> None:
         """Start the center; return once its client port accepts connections.
 
+        If the center's name is not in DNS yet, this logs a warning and waits up to 60 s for it.
+
         Raises:
             ConfigError: a port or the data folder cannot be used.
             UsageError: the center is running.

@@ -80,7 +80,7 @@ def load_center(
         config: an ini file.
         new_cluster: vote although the disk is empty.
         settings: keys of `CenterSettings`; they override environment and file.
-        pause: used while no line has an address of this machine yet.
+        pause: used to wait until a line has an address of this machine; None: do not wait.
 
     Raises:
         ConfigError: an argument or a file is wrong.
@@ -93,7 +93,7 @@ def load_center(
     own_id = center_id
     if own_id is None:
         hosts = [each.host for each in centers.centers]
-        if not local_hosts(list(filter(is_numeric, hosts))):
+        if pause is not None and not local_hosts(list(filter(is_numeric, hosts))):
             await_own_name(hosts, pause)
         local = local_hosts(hosts)
         own_id = centers.local_id(local.__contains__)

@@ -8,6 +8,7 @@ import pytest
 
 from center import lookup
 from center.embed import CenterNode
+from center.startup import load_center
 from libevrpc.errors import ConfigError
 from unit_test.support.net import free_ports
 from unit_test.support.rpc import WAIT_S
@@ -53,14 +54,21 @@ def node_of(center_id, listed):
 
 
 @pytest.mark.parametrize(
-    ("center_id", "first", "why"),
-    [(1, None, "cannot resolve pod.test"), (None, "203.0.113.1", "pod.test is 203.0.113.1")],
+    ("first", "why"),
+    [(None, "cannot resolve pod.test"), ("203.0.113.1", "pod.test is 203.0.113.1")],
 )
-def test_it_starts_once_its_name_leads_here(listed, answers, caplog, center_id, first, why):
+def test_it_starts_once_its_name_leads_here(listed, answers, caplog, first, why):
     answers[:] = first, first, "127.0.0.1"
-    with node_of(center_id, listed) as node:
+    with node_of(1, listed) as node:
         assert node.status(WAIT_S).id == 1
     assert caplog.text.count(f"to appear in DNS: {why}") == 1
+
+
+def test_only_the_program_waits_to_find_its_id(listed, answers):
+    answers[:] = None, None, "127.0.0.1"
+    with pytest.raises(ConfigError):
+        node_of(None, listed)
+    assert load_center(None, listed, settings={"security": "none"}, pause=lambda _: None).id == 1
 
 
 def test_a_mistyped_name_is_refused_in_the_end(listed, answers, monkeypatch):
