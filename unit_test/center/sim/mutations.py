@@ -26,6 +26,7 @@ from center.core.map_patch import MapPatch
 from center.core.members import Members
 from center.core.message_handler import MessageHandler
 from center.core.messages import Pong, Put, State, Stored
+from center.core.patience import Grace, Patience
 from center.core.peers import Peers
 from center.core.persistent_state import PersistentState
 from center.core.publication import Publication
@@ -631,6 +632,39 @@ def leader_steps_down_for_any_vote(before):
 @planted(17, "I7", "messages of centers with another list count", MessageHandler, "_reject_list")
 def other_lists_count(before):
     return lambda self, sender, digest, now_s: None
+
+
+# Pauses, outages and slow disks -------------------------------------------------------------------
+
+
+@planted(30, "L4", "a pause does not raise the patience", Patience, "note_message")
+def patience_never_grows(before):
+    return lambda self, *given: None
+
+
+@planted(159, "L4", "a leader resigns for its own pause", Lease, "postpone")
+def own_pause_blamed_on_others(before):
+    return lambda self, *given: None
+
+
+@planted(22, "I6", "a leader claims to lead until it resigns", Role, "may_claim")
+def claim_outlasts_lease(before):
+    return lambda self, *given: self.leader_state is not None
+
+
+@planted(371, "L5", "servers get no time to return after an outage", Grace, "note_leader")
+def no_grace_after_outage(before):
+    return lambda self, *given: None
+
+
+@planted(232, "L6", "a leader whose disk hangs does not hand over", LeaderState, "centers_ahead")
+def hung_leader_stays(before):
+    return lambda self, *given: set()
+
+
+@planted(22, "L6", "a candidate gives up while promises are written", Candidacy, "awaits_disks")
+def slow_disks_not_awaited(before):
+    return lambda self, *given: False
 
 
 # Changes of the centers list ----------------------------------------------------------------------
