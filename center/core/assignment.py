@@ -58,12 +58,16 @@ class AssignmentKind(Enum):
 class Assigned:
     """The owner of each slot: two bytes in `owners`, little-endian, that index `addresses`.
 
-    `settled`: it is known that the same weights would move no further slot.
+    Attributes:
+        settled: it is known that the same weights would move no further slot.
+        repaid: the lenders have taken back all that they may. Due loans must end then, or a lender
+            with too many slots would give away and take back the same ones for ever.
     """
 
     addresses: tuple[str, ...]
     owners: bytes
     settled: bool = field(default=False, compare=False)
+    repaid: bool = field(default=True, compare=False)
 
     def slots_by_owner(self) -> dict[str, list[int]]:
         """Return the slots of each server, by its address."""
@@ -148,7 +152,7 @@ def assign(
     slots = slots_for(len(addresses), len(previous.owners) // 2 if previous else 0)
     if kind is AssignmentKind.RING:
         ring = slot_ring(addresses, shares, RING_POINTS)
-        return _packed(addresses, [ring.first(slot) for slot in range(slots)], not loans)
+        return Assigned(addresses, _packed([ring.first(slot) for slot in range(slots)]), not loans)
     owners = _inherited(previous, addresses, slots)
     table = _Table(owners, _quotas(shares, slots))
     band = policy.band if len(set(shares)) > 1 else 0.0
@@ -163,11 +167,12 @@ def assign(
             moves -= 1
     if any(table.outside(band)):
         table.rebalance(slot_ring(addresses, shares), band, moves)
-    return _packed(addresses, table.owners, not loans and not any(table.outside(band)))
+    settled = not loans and not any(table.outside(band))
+    return Assigned(addresses, _packed(table.owners), settled, repaid=moves > 0)
 
 
-def _packed(addresses: tuple[str, ...], owners: Sequence[int], settled: bool) -> Assigned:
-    return Assigned(addresses, struct.pack(f"<{len(owners)}H", *owners), settled)
+def _packed(owners: Sequence[int]) -> bytes:
+    return struct.pack(f"<{len(owners)}H", *owners)
 
 
 _NO_OWNER = -1

@@ -49,6 +49,7 @@ class SlotPlanner:
         self._tables = TablePlanner(self._weights, kind, policy)
         self._round: Iterator[float] | None = None
         self._in_turn: set[str] = set()  # the services that the round has chosen for this step
+        self._due: set[str] = set()  # the services planned since the last published map
         self._had_turn: set[str] = set()  # in the present round
         self._patched: MapState | None = None  # the map that the last plan was meant to replace
         self._is_first = True
@@ -69,6 +70,7 @@ class SlotPlanner:
             self._tables.forget_edits()
         else:
             self._weights.touched = {}
+            self._due = set()
         self._patched = previous
         if self._is_first:
             self._is_first = False
@@ -122,7 +124,8 @@ class SlotPlanner:
             due |= (self._in_turn | reweighted) - self._had_turn
             self._had_turn.update(*(table.services for table in previous.tables_of(due)))
             self._in_turn.clear()
-        tables, edits = self._tables.plan(previous, touched, due)
+        self._due |= due
+        tables, edits = self._tables.plan(previous, touched, self._due)
         head = replace(previous.head, servers=tuple(rows))
         return MapPatch(head, tuple(removed), tuple(tables), tuple(edits))
 

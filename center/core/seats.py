@@ -23,8 +23,6 @@ __all__ = ["Claim", "SeatedTable"]
 
 DRAINED_WEIGHT = 1e-12
 """Stands in for 0, so that drained servers share the slots equally if there are no others."""
-
-
 LENT_MAX = 256
 """Most slots that a server gets back: four times its share in the smallest of these tables."""
 

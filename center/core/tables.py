@@ -81,7 +81,9 @@ class TablePlanner:
             touched: by service, its changed servers, including those that have left it.
             due: the services whose slots may move. They include all whose servers differ.
         """
-        small = {service for service in due if service not in previous.tables}
+        new = {service for service in due if service not in previous.tables}
+        small = set(filter(self._weights.servers_of, new))
+        self.unsettled -= new - small  # a full map has refused their servers
         edits = []
         for old in previous.tables_of(sorted({*touched, *due})):
             large = [service for service in old.services if self._stays_large(service, old)]
@@ -197,7 +199,7 @@ class TablePlanner:
         policy = self._policy_for(servers.values(), max(each.factor_s for each in servers.values()))
         weights = {address: claim.weight for address, claim in claims.items()}
         after = assign(before, weights, policy, self._kind, loans)
-        left = without_repaid(loans) if after == before else loans
+        left = without_repaid(loans) if after.repaid else loans
         # Slots that a loan has held in place may move once it is repaid.
         settled = after.settled or (after == before and len(left) == len(loans))
         self._remember(services, left, settled)

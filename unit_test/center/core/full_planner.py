@@ -240,7 +240,7 @@ class FullPlanner:
             loans = updated_loans(loans, before, known, dict.fromkeys(reduced), starting)
         policy = self._policy_for(list(known.values()), now_s)
         after = assign(before, weights, policy, self._kind, loans)
-        if after == before:
+        if after.repaid:
             loans = without_repaid(loans)
         return (after.owners, loans)
 

@@ -11,7 +11,7 @@ from center.core import planning, seats, tables
 from center.core.assignment import AssignmentKind, assign
 from center.core.events import PlanRequest
 from center.core.map_maker import HEAD_BYTES, SizeBound
-from center.core.map_patch import MapPatch
+from center.core.map_patch import MapPatch, TableEdit
 from center.core.map_state import MapState
 from center.core.planning import SlotPlanner
 from center.core.weights import WeightPolicy
@@ -193,3 +193,22 @@ def test_neither_a_change_nor_a_step_of_a_round_grows_with_the_fleet():
 
     for small, large in zip(calls_beside(500), calls_beside(2000), strict=True):
         assert large < 1.1 * small
+
+
+def test_slots_come_to_rest_when_a_server_resumes_with_more_than_it_has_lent():
+    fleet = Fleet(2)
+    fleet.put(0, state=ServerState.DRAINING)
+    fleet.plan({"s1:80": None})
+    fleet.put(2)
+    fleet.put(0)
+    for _ in range(60):
+        fleet.round()
+    assert all(patch.is_empty for patch in fleet.round())
+    assert set(Counter(fleet.owners()).values()) == {256}
+
+
+def test_a_large_table_ignores_a_server_that_left_before_it_was_published():
+    fleet = Fleet(256)
+    seated = seats.SeatedTable(fleet.state.tables["all"])
+    seated.update({**dict.fromkeys(fleet.state.rows, seats.Claim(1.0)), "new:80": None})
+    assert seated.take_edit(("all",)) == TableEdit(("all",), "all", 256)

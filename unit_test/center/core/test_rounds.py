@@ -2,6 +2,8 @@
 
 from unittest.mock import Mock
 
+import pytest
+
 from center.core import planning
 from center.core.election import Candidacy
 from center.core.events import Plan, Timing
@@ -12,6 +14,7 @@ from center.core.patience import Grace, Patience
 from center.core.peers import Peers
 from center.core.planning import SlotPlanner
 from center.core.schedule import PlanSchedule
+from libevrpc.cluster import clustermap
 from unit_test.center.core.pump import voters_of
 
 
@@ -69,7 +72,7 @@ def test_a_change_of_the_servers_is_published_between_the_steps_of_a_round(monke
     leader.state.depart(Departure("c:1", goodbye=True), 1.001)
     assert list(leader.plan(1.001).map.state().rows) == ["a:1", "b:1"]
     assert leader.state.deadline_s() == 1.041
-    assert [leader.plan(now_s).in_round for now_s in (1.05, 1.1, 1.15)] == [True, True, False]
+    assert not leader.plan(1.05).in_round
 
 
 def test_a_step_gives_way_to_changes_but_not_for_ever():
@@ -79,3 +82,18 @@ def test_a_step_gives_way_to_changes_but_not_for_ever():
         if schedule.begin_plan(10, tick / 20):
             steps.append(tick / 20)
     assert steps == [0.0, 1.15]
+
+
+@pytest.mark.parametrize("step_work", [2, planning.STEP_WORK])
+def test_slots_move_and_come_to_rest_while_a_full_map_refuses_a_server(step_work, monkeypatch):
+    leader = Leader()
+    for address in ("a:1", "b:1"):
+        leader.state.report(Report(address, ("s",), 0.0), 0.0)
+    monkeypatch.setattr(clustermap, "MAP_BYTES_MAX", len(leader.plan(0.0).map.encode()) + 10)
+    monkeypatch.setattr(planning, "STEP_WORK", step_work)
+    leader.state.report(Report("b:1", ("s",), 0.0, draining=True), 10.0)
+    leader.state.report(Report("c:1", ("new",), 0.0, tags=("evrpc-share=5",)), 10.0)
+    made = [leader.plan(second) for second in range(10, 150)]
+    assert "without 1 new servers" in made[-1].error
+    assert not any(leader.state.publication.newest.state().tables["s"].owners)
+    assert not any(each.map for each in made[-10:])
