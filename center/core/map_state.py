@@ -7,7 +7,8 @@ from dataclasses import dataclass, field, replace
 from zlib import crc32
 
 from center.core.layered import LayeredMap
-from center.core.map_patch import OWNER, MapPatch, Table, TableEdit, slots_of
+from center.core.map_patch import OWNER, MapPatch, Table, TableEdit
+from libevrpc.balancing.slots import are_owners_below
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
 from libevrpc.errors import ProtocolError
 
@@ -167,8 +168,8 @@ def _moved(base: Table, edit: TableEdit) -> bytes:
     for slot, seat in edit.moves:
         _require(slot * OWNER.size < len(owners) and seat < edit.size, "a move is out of range")
         OWNER.pack_into(owners, slot * OWNER.size, seat)
-    for seat in range(edit.size, len(base.members)):
-        _require(not list(slots_of(owners, seat)), "a removed seat keeps slots")
+    if edit.size < len(base.members):
+        _require(are_owners_below(bytes(owners), edit.size), "a removed seat keeps slots")
     return bytes(owners)
 
 
