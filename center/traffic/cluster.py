@@ -125,7 +125,11 @@ class Cluster:
     def _round(self) -> None:
         """Publish new weights and slots, which reach each client within SPREAD_S."""
         now_s = self._loop.now_s
-        if not self._plan(PlanRequest({}, now_s, weigh=True)):
+        request = PlanRequest({}, now_s, weigh=True)
+        changed = self._plan(request)
+        while self._planner.in_round:
+            changed |= self._plan(request)
+        if not changed:
             return
         for client in self._clients:
             if client not in self._outdated:
