@@ -6,13 +6,18 @@ python tools/bench/assignment.py [--json]
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import random
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from center.core.assignment import Assigned, assign, slots_for
+from center.core.events import PlanRequest
+from center.core.map_state import MapState
+from center.core.planning import SlotPlanner
+from center.core.weights import WeightPolicy
 from libevrpc.balancing import slots
 from libevrpc.balancing.base import Balancer
 from libevrpc.balancing.endpoints import EndpointSet, parse_endpoint
@@ -39,22 +44,43 @@ def best_ms(run: Callable[[], object], prepare: Callable[[], None], rounds: int 
     return round(best_s * 1000, 2)
 
 
+def planning_ms(count: int) -> dict[str, float]:
+    """Return a leader's CPU time to plan and apply each kind of change to one service."""
+    planner, state = SlotPlanner(weights=WeightPolicy(slow_start_s=0.0)), MapState()
+    times_s = itertools.count(0.0, 10.0)
+
+    def plan_ms(changes: Mapping[str, ServerEntry | None], weigh: bool = False) -> float:
+        nonlocal state
+        slots._ring_of.cache_clear()  # noqa: SLF001 - a leader has more tables than cached rings
+        now_s, start_s = next(times_s), time.process_time()
+        state = state.patched(planner.plan(state, PlanRequest(changes, now_s, weigh)))
+        while planner.in_round:
+            state = state.patched(planner.plan(state, PlanRequest({}, now_s, weigh)))
+        return round((time.process_time() - start_s) * 1000, 2)
+
+    def entries(servers: range, drift: float = 0.0) -> dict[str, ServerEntry]:
+        weights = weights_of(servers, drift).items()
+        return {key: ServerEntry(key, ("echo.EchoService",), weight) for key, weight in weights}
+
+    first_ms = plan_ms(entries(range(count)))
+    plan_ms(entries(range(1)))  # the leader copies a large table when it first touches it
+    return {
+        "first_fill_ms": first_ms,
+        "add_ms": plan_ms(entries(range(count, count + 1))),
+        "remove_ms": plan_ms(dict.fromkeys(entries(range(1)))),
+        "drift_round_ms": plan_ms(entries(range(1, count + 1), 0.15), weigh=True),
+    }
+
+
 def measure(count: int) -> dict[str, float]:
     first = assign(None, weights_of(range(count)))
-    forget = slots._ring_of.cache_clear  # noqa: SLF001 - a cold start is what is measured
-
-    def warm() -> None:
-        assign(first, weights_of(range(count), 0.15))
-
     entries = tuple(ServerEntry(address, ("echo.EchoService",)) for address in first.addresses)
     table = ServiceTable(("echo.EchoService",), tuple(range(count)), first.owners)
+    runs = [planning_ms(count) for _ in range(5)]
     return {
         "servers": count,
         "slots": slots_for(count),
-        "first_fill_ms": best_ms(lambda: assign(None, weights_of(range(count))), forget),
-        "drift_round_ms": best_ms(lambda: assign(first, weights_of(range(count), 0.15)), warm),
-        "add_ms": best_ms(lambda: assign(first, weights_of(range(count + 1))), forget),
-        "remove_ms": best_ms(lambda: assign(first, weights_of(range(1, count))), forget),
+        **{name: min(run[name] for run in runs) for name in runs[0]},
         "lookups_per_s": lookups_per_s(first),
         "map_bytes": len(ClusterMap("c" * 32, 1, 1, entries, (table,)).encode()),
         "peak_to_mean": peak_to_mean(first, first.owners),

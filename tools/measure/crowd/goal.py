@@ -8,7 +8,8 @@ from collections.abc import Iterable
 
 from libevrpc.clock import monotonic_s
 
-GOAL_S = 60.0
+GOAL_S = 150.0
+"""The longest wait is the first: 10,000 clients of etcd take over a minute to connect."""
 
 
 class Goal:

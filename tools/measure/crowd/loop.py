@@ -10,6 +10,7 @@ import select
 import socket
 import threading
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Sequence
 
 from libevrpc.balancing.backoff import Backoff
@@ -17,6 +18,8 @@ from libevrpc.clock import monotonic_s
 from libevrpc.cluster.centers import CENTER_BACKOFF
 
 STARTS_PER_S = 2000
+UNUSED_MAX = 7000
+"""Most connections that stay open after a move, so that 10,000 servers fit 20,000 descriptors."""
 _TICK_S = 0.005
 _RANDOM = random.Random()
 
@@ -28,6 +31,7 @@ class Loop:
         self.starts_per_s = starts_per_s
         self.nodes = [(host, int(port)) for host, port in (each.split(":") for each in nodes)]
         self.peers: dict[int, Peer] = {}
+        self.unused: deque[socket.socket] = deque()
         self.epoll = select.epoll()
         self.lock = threading.Lock()
         self._timers: list[tuple[float, int, Callable[[], object]]] = []
@@ -62,7 +66,6 @@ class Peer(ABC):
     def __init__(self, loop: Loop, number: int) -> None:
         self.loop = loop
         self.sock: socket.socket | None = None
-        self._unused: socket.socket | None = None
         self.spread_s = 0.0
         self.node = number % len(loop.nodes)
         self.backoff = Backoff(CENTER_BACKOFF, _RANDOM)
@@ -94,7 +97,9 @@ class Peer(ABC):
         assert self.sock is not None
         del self.loop.peers[self.sock.fileno()]
         self.loop.epoll.unregister(self.sock)
-        self._unused = self.sock
+        self.loop.unused.append(self.sock)
+        if len(self.loop.unused) > UNUSED_MAX:
+            self.loop.unused.popleft().close()
         self.sock = None
         self.node = node
         self.loop.after(0.0, self._connect)
