@@ -153,6 +153,7 @@ class Router(RouterCore):
         self._clock = clock
         self._open_channel = open_channel
         self._lock = Lock()
+        self._has_slots = False
         self._endpoints: tuple[Endpoint, ...] = ()
         self._cached = False  # the endpoints are from the cache of an earlier process
         self.only, self.uncredited, self.credited_s = None, 0, 0.0
@@ -186,6 +187,7 @@ class Router(RouterCore):
                 return
             self._balancer.update(endpoints)
             self._endpoints = endpoints.endpoints
+            self._has_slots = endpoints.slots is not None
             self._cached = endpoints.remembered
             present = {each.address: each.transport for each in endpoints.endpoints}
             retired = [
@@ -228,7 +230,9 @@ class Router(RouterCore):
             log.warning(text, preferred, self._service, present)
 
     def endpoints(self) -> tuple[Endpoint, ...]:
-        """Return the endpoints that the registry listed last."""
+        """Return the endpoints that the registry listed last; those of centers by address."""
+        if self._has_slots:  # a large table lists its servers by seat, which means nothing to users
+            return tuple(sorted(self._endpoints, key=lambda each: each.address))
         return self._endpoints
 
     def channels(self) -> list[Channel]:

@@ -12,6 +12,7 @@ import math
 import queue
 import random
 import secrets
+import sys
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -65,7 +66,6 @@ from libevrpc.gen import center_pb2
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.registry import at_exit
 from libevrpc.registry.base import Announcement, LoadSample, list_services
 from libevrpc.registry.center_link import AuthErrorText, CenterLink, timeouts_of
 from libevrpc.registry.state_file import StateFile, fixed_address, state_folder
@@ -81,6 +81,8 @@ _FLUSH_S = 1.0
 _HURRY_S, _CHECK_S = 0.1, 0.4
 """A client that ends before its stored map is checked waits so long for the first center, and then
 so long for all of them."""
+STARTS_THREADS_AT_EXIT = not (3, 12) <= sys.version_info < (3, 12, 3)
+"""Those versions start none once the main thread has ended (CPython's gh-113964)."""
 _IDLE_MAX_S = 3600.0
 _COMPARE_BACKOFF = BackoffPolicy(first_s=1.0, max_s=60.0)
 """Delays between the questions to a center of the target whose cluster is unknown."""
@@ -272,9 +274,8 @@ class CenterRegistrar(_CenterThread):
             self._do(self._reporter.goodbye(monotonic_s()))
 
         if self.post(leave):
-            self._left.wait(
-                timeout_s * max(1.0, self._timeouts.answer_s / ReportPolicy().timeout_s)
-            )
+            slowness = max(1.0, self._timeouts.answer_s / ReportPolicy().timeout_s)
+            self._left.wait(timeout_s * slowness)
         return self._goodbye_accepted
 
     def close(self) -> None:
@@ -459,6 +460,7 @@ class CenterResolver(_CenterThread):
         """Set once the centers were asked about the stored map; at once without such a map."""
         if stored is None:
             self._checked.set()
+        self._guard = threading.Thread(target=self._delay_exit, name="libevrpc-exit", daemon=False)
         self._known = KnownEndpoints()
         self._others: tuple[str, ...] = ()
         self._passed_on: tuple[ClusterMap | None, bool] = (None, False)
@@ -468,8 +470,10 @@ class CenterResolver(_CenterThread):
         """See `Resolver.start`: a stored map is passed on at once."""
         self._on_update = on_update
         self._pass_on()
+        needs_check = not self._checked.is_set()
         self.begin()
-        at_exit.jobs.add(self._finish_unclosed)
+        if needs_check:
+            self._guard.start()
 
     @property
     def newest_map(self) -> ClusterMap | None:
@@ -486,15 +490,26 @@ class CenterResolver(_CenterThread):
 
     def close(self) -> None:
         """See `Resolver.close`."""
-        at_exit.jobs.discard(self._finish_unclosed)
         try:
             self._wait_for_check()
         finally:
+            self._checked.set()
             self.end()
         self._flush()
+        if self._guard.is_alive():
+            self._guard.join(_FLUSH_S)
 
-    def _finish_unclosed(self) -> None:
-        self._wait_for_check()
+    def _delay_exit(self) -> None:
+        """Keep a program alive that exits before the check without closing its client.
+
+        Python waits for this thread, also in a forked child of `multiprocessing`, which may skip
+        the functions of `atexit`.
+        """
+        while threading.main_thread().is_alive():
+            if self._checked.wait(_HURRY_S):
+                break
+        if STARTS_THREADS_AT_EXIT:
+            self._wait_for_check()
         self._flush()
 
     def _wait_for_check(self) -> None:

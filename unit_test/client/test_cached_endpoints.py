@@ -7,6 +7,7 @@ import queue
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from libevrpc import ClientController, RpcClient, RpcError, RpcServer, StatusCod
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.settings import ClientSettings
 from libevrpc.registry.base import open_resolver
+from libevrpc.registry.center import STARTS_THREADS_AT_EXIT
 from libevrpc.registry.targets import parse_target
 from unit_test.registry.fake_center import FakeCenter, map_of
 from unit_test.support.net import dead_address
@@ -172,19 +174,29 @@ def test_a_call_that_waits_can_be_given_up_and_ends_with_its_client(
 
 
 JOB = """
-import sys
+import gc, sys, threading
 from libevrpc import RpcClient
 from libevrpc.registry import center
 
 center.unix_s = lambda: 1000
 center._CHECK_S = 10.0
-client = RpcClient(sys.argv[1], state_dir=sys.argv[2])
-print(client.call("Foo.Sum", 1, 2), flush=True)
+
+def run():
+    client = RpcClient(sys.argv[1], state_dir=sys.argv[2])
+    print(client.call("Foo.Sum", 1, 2), flush=True)
+    return client
+"""
+DROPPING = """
+run()
+gc.collect()
+threading.Event().wait(0.02)
 """
 
 
+@pytest.mark.skipif(not STARTS_THREADS_AT_EXIT, reason="needs new threads during the exit")
+@pytest.mark.parametrize("ending", ["kept = run()", DROPPING], ids=["kept", "dropped"])
 def test_clients_that_end_after_one_call_leave_a_lost_cluster(
-    tmp_path, center, dead, serving, monkeypatch
+    tmp_path, center, dead, serving, monkeypatch, ending
 ) -> None:
     fake, address = center
     cache(tmp_path, center, foo_map(7, serving.address))
@@ -201,11 +213,23 @@ def test_clients_that_end_after_one_call_leave_a_lost_cluster(
         return len(updates[0].endpoints)
 
     # The first run never closes its client, and the center answers only after its last line.
-    command = [sys.executable, "-c", JOB, f"center://{address}", str(tmp_path)]
+    command = [sys.executable, "-c", JOB + ending, f"center://{address}", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as job:
         assert job.stdout.readline() == b"3\n"
+        with pytest.raises(subprocess.TimeoutExpired):
+            job.wait(0.3)
         while job.poll() is None:
             with contextlib.suppress(queue.Empty):
                 fake.polls.get(timeout=0.05).reply(fake.answer())
     fake.holds = False
     assert [servers_at(each) for each in (1010, 1031, 1040, 1062, 1063)] == [1, 1, 1, 1, 3]
+
+
+def test_servers_are_listed_by_address_whatever_their_seats(tmp_path, center, dead, serving):
+    fake, address = center
+    listed = sorted([serving.address, *dead])
+    found = foo_map(1, *listed)
+    fake.map = replace(found, servers=found.servers[::-1])
+    with RpcClient(f"center://{address}", state_dir=str(tmp_path)) as client:
+        assert waiting(client) == 3
+        assert [each.address for each in client.endpoints()] == listed
