@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 
 from center.core.messages import Report
 from center.core.record import Stamp, dotted, exceeds
@@ -34,9 +34,11 @@ STANDARD_SERVICES = frozenset(
 )
 """Servers of any kind add these. Opening them by a rule with `*` would leave no one read-only."""
 RECOVERY_S = 3600.0
-"""How long a center believes read-only callers that hold newer maps, from the first such claim."""
+"""How long after its start a center believes read-only callers that hold newer maps."""
 LAG_VERSIONS_MAX = 100
 """A client that is ahead by no more versions may just have come from a faster center."""
+HINTS_MAX = 4096
+"""Most services whose similar rule is cached: when a center fails, thousands register again."""
 _EXAMPLE = "Stock=stock ops"
 
 
@@ -53,14 +55,15 @@ class Access:
         ConfigError: a rule has a wrong form.
     """
 
-    def __init__(self, rules: Sequence[str] = ()) -> None:
+    def __init__(self, rules: Sequence[str] = (), started_s: float = 0.0) -> None:
         read = read_rules("register", rules, _EXAMPLE)
         for rule in rules:
             if mistake := _mistake_in(rule):
                 raise ConfigError(f"register = {rule}: {mistake}")
         self._rules = {pattern: frozenset(names.split()) for pattern, names in read.items()}
         self.writers = frozenset[str]().union(*self._rules.values())
-        self._recovery_ends_s = math.inf
+        self._recovery_ends_s = started_s + RECOVERY_S
+        self._similar_rule = lru_cache(HINTS_MAX)(self._find_similar_rule)
         self._refusals, self._misspellings, self._claims = Throttle(), Throttle(), Throttle()
 
     def check_report(self, caller: ServerController, report: Report) -> None:
@@ -106,12 +109,9 @@ class Access:
         """Return whether the caller's claim to hold a newer map may raise the epoch.
 
         After centers were restored from old disks, clients may be the only ones with the newer
-        map. A restored center has just started, so read-only callers get one period for each start.
+        map. A restored center has just started, so read-only callers are believed only then.
         """
-        if not self._rules or _is_among(caller, self.writers):
-            return True
-        self._recovery_ends_s = min(self._recovery_ends_s, now_s + RECOVERY_S)
-        if now_s < self._recovery_ends_s:
+        if not self._rules or _is_among(caller, self.writers) or now_s < self._recovery_ends_s:
             return True
         if exceeds(held, (own[0], own[1] + LAG_VERSIONS_MAX)) and self._claims.due(now_s):
             log.warning(
@@ -144,7 +144,7 @@ class Access:
     def _rule_for(self, service: str) -> str:
         return next(filter(self._rules.__contains__, patterns_of_service(service)), "")
 
-    def _similar_rule(self, service: str) -> str:
+    def _find_similar_rule(self, service: str) -> str:
         """Return a rule that seems to be meant for a service without one of its own, or ""."""
         if self._rule_for(service) not in ("", ANY) or service in STANDARD_SERVICES:
             return ""

@@ -113,7 +113,7 @@ class CenterService:
         self._polls = polls
         self._node = node
         self._clock = clock
-        self._access = Access(settings.register)
+        self._access = Access(settings.register, clock())
         self._reports = Reports(node, figures, self._access, clock, settings.expiry_s)
 
     def centers(self, request: center_pb2.CentersRequest) -> center_pb2.CentersResponse:

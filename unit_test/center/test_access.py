@@ -118,10 +118,10 @@ def test_a_suspect_yields_its_address_to_a_successor_on_its_host():
 @pytest.mark.parametrize(
     ("rules", "identity", "believed"), [(RULES, "reader", 1), (RULES, "ops", 2), ("", "reader", 2)]
 )
-def test_readers_raise_the_epoch_in_one_period_only(rules, identity, believed, caplog):
+def test_readers_raise_the_epoch_only_after_a_start(rules, identity, believed, caplog):
     center = LoneService(rules)
     for _ in range(2):
-        center.now_s += 2 * RECOVERY_S
+        center.now_s += 0.6 * RECOVERY_S
         request = PullRequest(cluster_id="c", epoch=9, version=9)
         center.service.pull(request, Controller(identity=identity))
     assert center.events == [NewerMapSeen((9, 9))] * believed
