@@ -53,7 +53,8 @@ class Changes:
     def after(self, new: MapState) -> Changes:
         """Return the changes once `new` has replaced the newest map."""
         old = self.newest
-        if old.cluster_id != new.cluster_id:
+        # After disks were restored, a later epoch may use the same versions again.
+        if old.cluster_id != new.cluster_id or new.version <= old.version:
             return Changes(new, 1)
         levels: dict[str, _Level] = {}
         for service, level in _differences(old, new):
@@ -69,7 +70,7 @@ class Changes:
             offered = {name: at for name, at in changed_in.copy().items() if name in new.tables}
             changed_in, forgotten_in = LayeredMap(offered), new.version
         distance = new.version - old.version
-        if new.epoch != old.epoch or not 0 < distance < VERSIONS_KEPT:
+        if new.epoch != old.epoch or distance >= VERSIONS_KEPT:
             return Changes(new, 1, changed_in, forgotten_in)
         served = (self.served << distance | 1) & ((1 << VERSIONS_KEPT) - 1)
         step = old.stamp, tuple(name for name, level in levels.items() if level > _Level.FIGURES)

@@ -82,3 +82,11 @@ def test_services_that_are_gone_are_forgotten_but_count_as_changed():
     assert [changes.is_unchanged(name, (1, 2)) for name in ("A", "B", "gone0")] == [0, 1, 0]
     assert changes.is_urgent("gone0", (1, 2))
     assert changes.is_unchanged("gone0", (1, 3))
+
+
+def test_a_version_that_comes_again_after_restored_disks_is_not_confused():
+    restored = replace(with_a(3, weight=2.0), epoch=2)
+    changes = after(FIRST, with_a(9, weight=2.0), restored)
+    assert changes.is_unchanged("A", (2, 3))
+    later = changes.after(MapState.of(replace(with_a(9), epoch=2)))
+    assert changes.same_since("A") < later.same_since("A")
