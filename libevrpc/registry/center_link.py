@@ -58,11 +58,15 @@ def timeouts_of(settings: ServerSettings | ClientSettings) -> LinkTimeouts:
     # Relative to the default, because the 20 s of every gRPC channel are no sign of a slow network.
     defaults: dict[str, Any] = {each.name: each.default for each in fields(settings)}
     slowness = settings.connect_timeout_s / defaults["connect_timeout_s"]
-    # If a center is frozen, the first call must have time left for the next one.
-    answer_s = min(least.answer_s * slowness, settings.timeout_s / 2)
+    resolve_s, connect_s = settings.resolve_timeout_s, USUAL_CONNECT_S * slowness
+    # If a center is frozen or its host is down, the first call needs time left for the next one.
+    half_s = settings.timeout_s / 2
+    answer_s = min(least.answer_s * slowness, half_s)
+    if slowness <= 1 and resolve_s <= defaults["resolve_timeout_s"]:  # neither was raised
+        resolve_s, connect_s = min(resolve_s, half_s), min(connect_s, half_s)
     return LinkTimeouts(
-        max(least.resolve_s, settings.resolve_timeout_s),
-        max(least.connect_s, USUAL_CONNECT_S * slowness),
+        max(least.resolve_s, resolve_s),
+        max(least.connect_s, connect_s),
         max(least.answer_s, answer_s),
     )
 

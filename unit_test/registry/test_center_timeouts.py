@@ -21,6 +21,8 @@ from unit_test.support.rpc import wait_until
         (ServerSettings(), (1, 0.5, 1)),
         (ServerSettings(report_timeout_s=4.0), (4, 2, 4)),
         (ClientSettings(), (2, 1, 2)),
+        (ClientSettings(timeout_s=1.0), (1, 0.5, 2)),
+        (ClientSettings(timeout_s=1.0, connect_timeout_s=3.0, resolve_timeout_s=3.0), (3, 3, 2)),
         (ClientSettings(connect_timeout_s=0.1, resolve_timeout_s=0.1), (1, 0.5, 2)),
         (ClientSettings(connect_timeout_s=3.0), (2, 3, 2.5)),
         (ClientSettings(connect_timeout_s=3.0, resolve_timeout_s=5.0, timeout_s=30.0), (5, 3, 6)),
