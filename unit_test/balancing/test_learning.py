@@ -147,3 +147,10 @@ def test_servers_that_fail_alike_are_not_set_aside_unlike_one_that_fails_far_mor
 
     assert aside_after([0.6] * 4) == aside_after([1] * 4) == []
     assert aside_after([1, 0.45, 0.45, 0.45]) == [1]
+
+
+def test_the_error_of_a_server_that_has_left_is_ignored():
+    balancer = Client(2).balancer
+    mean_s = balancer.mean_s
+    balancer.finished_as_declined(Endpoint("gone", 1), 0.0, 9.0)
+    assert balancer.mean_s == mean_s

@@ -1,11 +1,18 @@
 """The servers of a large fleet spare the leader."""
 
+import random
+from dataclasses import replace
+
 import pytest
 
 from center.core.messages import State
 from center.core.record import MapRecord
 from center.serving.served_snapshot import ServedSnapshot
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
+from libevrpc.cluster.reporting import Reporter, SendReport, report_answer
+from libevrpc.gen.center_pb2 import PlacesResponse
+from libevrpc.testing import Controller
+from unit_test.center.reporting import ADDRESS, LoneService
 
 
 @pytest.mark.parametrize(
@@ -20,3 +27,30 @@ def test_the_leaders_share_of_the_reports(servers, live, share):
     places = [snapshot.places(each, snapshot.spared_by(each)) for each in addresses]
     assert sum(each[0] == "leader" for each in places) / servers == pytest.approx(share, rel=0.25)
     assert all("leader" in each for each in places)
+
+
+def test_a_reporter_follows_elections_and_keeps_its_pace_beside_an_old_center():
+    center, caller = LoneService(), Controller()
+    center.snapshot = replace(center.snapshot, addresses={1: "1", 2: "2", 3: "3"})
+    others = (ServerEntry(f"s{number}:80") for number in range(1000))
+    center.publish(ServerEntry(ADDRESS, ("Stock",)), *others, centers=(1, 2, 3))
+    owner, second, _ = places = center.snapshot.places(ADDRESS)
+    reporter = Reporter(places, random.Random(1))
+    (asking,) = reporter.start(0.0)
+    actions = reporter.answered(asking.number, report_answer(PlacesResponse(places=places)), 0.0)
+
+    def next_centers(leader, old=""):
+        center.snapshot = replace(center.snapshot, leader=int(leader))
+        for _ in range(3):
+            (sent,) = (each for each in actions if isinstance(each, SendReport))
+            answer = report_answer(center.report(caller))
+            if sent.center == old:
+                answer = replace(answer, places=tuple(places))
+            actions[:] = reporter.answered(sent.number, answer, center.now_s)
+            center.now_s += 1.0
+            actions.extend(reporter.tick(center.now_s))
+            yield sent.center
+
+    assert list(next_centers(leader=owner)) == [owner, second, second]
+    assert list(next_centers(leader=second)) == [second, owner, owner]
+    assert list(next_centers(leader=owner, old=second)) == [owner, second, owner]

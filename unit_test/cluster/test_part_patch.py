@@ -88,3 +88,8 @@ def test_owners_are_checked_as_one_by_one(owners, members):
 def test_a_damaged_stored_map_is_replaced_whatever_its_stamp(columns):
     stored = msgpack.packb([1, msgpack.packb(columns), None, []])
     assert may_replace(stored, msgpack.packb([1, BASE.encode(), None, []]))
+
+
+def test_a_client_gets_the_same_figures_as_the_center_has():
+    made = replace(BASE, servers=(replace(A, weight=1 / 3, load=2 / 3), B))
+    assert pull_answer(PullResponse(map=made.encode())).map == made
