@@ -2,12 +2,11 @@
 
 The thread `center-main` owns the node and every ZeroMQ socket. Slow work is done elsewhere, so that
 no heartbeat is late: `center-disk` decodes whole maps and writes the record, `center-plan` makes
-maps, `center-encode` encodes whole ones for other centers,
- `center-ask` asks silent centers for their list, `center-dial-N` connects to
-servers, `center-lookup-HOST` resolves a name, `center-polls` answers waiting clients,
-`center-overview` collects figures from the other centers, `libevrpc-asyncio` serves xDS clients.
-The loops of an `RpcServer` answer all other requests from a snapshot. These threads reach the node
-by its `Mailbox`.
+maps, `center-encode` encodes whole ones for other centers, `center-ask` asks silent centers for
+their list, `center-dial-N` connects to servers, `center-lookup-HOST` resolves a name,
+`center-polls` answers waiting clients, `center-overview` collects figures from the other centers,
+`libevrpc-asyncio` serves xDS clients. The loops of an `RpcServer` answer all other requests from a
+snapshot. These threads reach the node by its `Mailbox`.
 """
 
 from __future__ import annotations
@@ -99,7 +98,10 @@ ASK_TIMEOUT_S = 1.0
 TURN_S = 0.02
 """How long items of the mailbox are handled before messages of other centers have their turn."""
 COLLECT_S = 0.09
-"""Repeated reports are collected for this long, which is a little less than the usual heartbeat."""
+"""Repeated reports are collected for this long, and at most twice as long. It is a little less than
+the usual heartbeat, which wakes the thread anyway."""
+COLLECTS_PER_EXPIRY_MIN = 20
+"""With a short `expiry_s`, they are collected for a shorter time."""
 MARK_DELAY_S = 0.02
 """The mark of a commit is written this much later, so that clients get the map first."""
 
@@ -614,12 +616,13 @@ class Runner:
         if node.served is not None:
             self._publish(node.served)
         self._carry_out(bus, node.step(Tick(), boottime_s()))
-        collected_s = -math.inf
+        collect_s = min(COLLECT_S, self._settings.expiry_s / COLLECTS_PER_EXPIRY_MIN)
+        collected_s = boottime_s()
         while not self._stopping:
             bus.flush()
             if node.awaits_write or boottime_s() >= self._write_s:
                 self._begin_write()
-            due_s = min(node.next_deadline_s(), self._write_s)
+            due_s = min(node.next_deadline_s(), self._write_s, collected_s + 2 * collect_s)
             self._precedence.busy = False
             woken = bus.wait(0.0 if items else due_s - boottime_s())
             self._precedence.busy = True
@@ -631,7 +634,7 @@ class Runner:
                 self._carry_out(bus, node.step(message, boottime_s()))
             if not items:
                 items.extend(mailbox.take())
-                if boottime_s() >= collected_s + COLLECT_S:
+                if boottime_s() >= collected_s + collect_s:
                     collected_s = boottime_s()
                     items.extend(mailbox.take_repeated())
             self._handle(bus, items)

@@ -22,6 +22,7 @@ from center import runner as runner_module
 from center.core.events import ListAnswer, NodeStatus, ServerReport
 from center.core.map_state import MapState
 from center.core.messages import Report, State
+from center.core.node import Node
 from center.core.record import MapRecord, Record
 from center.mailbox import Item, Mailbox
 from center.runner import Runner, ask_for_list, timing_of
@@ -29,6 +30,7 @@ from center.serving.service import status_message
 from center.startup import load_center
 from center.store import Store
 from libevrpc import ConfigError, RpcClient, RpcError, StatusCode
+from libevrpc.clock import boottime_s
 from libevrpc.config.settings import VOTE_RETRY_MIN_S, CenterSettings, rules_of
 from libevrpc.gen import center_pb2
 from unit_test.interop.clusters import wait_until
@@ -100,6 +102,17 @@ def test_the_status_is_made_on_the_nodes_thread(runner: Runner) -> None:
     status, claims, thread = statuses[0]
     assert (status.id, status.state, claims, thread) == (1, State.LEADING, True, "center-main")
     assert not runner.failed
+
+
+def test_a_repeated_report_waits_for_no_heartbeat(runner, monkeypatch):
+    events = SimpleQueue()
+    monkeypatch.setattr(Node, "next_deadline_s", lambda node: boottime_s() + LONG_S)
+    monkeypatch.setattr(Node, "step", lambda node, event, now_s: events.put(event) or [])
+    runner.start()
+    events.get(timeout=WAIT_S)  # the first tick
+    report = Report(SERVER, ("s.S",))
+    runner.submit(ServerReport(report, repeated=True))
+    assert events.get(timeout=WAIT_S).reports == (report,)
 
 
 def test_probes_ask_for_its_health_over_http(
