@@ -437,7 +437,7 @@ class CenterResolver(_CenterThread):
         self._service = service
         self._client_id = secrets.token_hex(8)
         centers = _addresses(target)
-        folder, identity = state_folder(settings.state_dir), f"{service} {' '.join(centers)}"
+        folder, identity = state_folder(settings.state_dir), _map_identity(target, service)
         self._file = StateFile(folder, "map", identity, may_replace)
         self._rounds_file = None if folder is None else StateFile(folder, "rounds", identity)
         self._cache = MapCache(
@@ -597,6 +597,24 @@ class CenterResolver(_CenterThread):
 
         timeout_s = pull.wait_s + self._timeouts.answer_s
         self._link.ask(pull.center, "Pull", request, center_pb2.PullResponse, timeout_s, take)
+
+
+def stored_services(target: Target, settings: ClientSettings) -> dict[str, str]:
+    """Return the services that have a stored map for `target`, each with the id of its cluster."""
+    folder, clusters = state_folder(settings.state_dir), {}
+    for record in StateFile.read_all(folder, "map"):
+        stored = MapCache(_addresses(target), random.Random(), record=record).usable
+        if stored is None:
+            continue
+        for service in (name for table in stored.tables for name in table.services):
+            # Only the file's name, a hash, shows which target a record belongs to.
+            if StateFile(folder, "map", _map_identity(target, service)).read() == record:
+                clusters[service] = stored.cluster_id
+    return clusters
+
+
+def _map_identity(target: Target, service: str) -> str:
+    return f"{service} {' '.join(_addresses(target))}"
 
 
 def _pull_answer(pull: Pull, response: center_pb2.PullResponse | None, error: str) -> Answer:

@@ -88,6 +88,17 @@ class StateFile:
         except OSError:
             return False
 
+    @staticmethod
+    def read_all(folder: Path | None, kind: str) -> Iterator[bytes]:
+        """Yield the readable records of this kind in a folder."""
+        paths: list[Path] = []
+        with contextlib.suppress(OSError):
+            paths += folder.glob(f"{kind}-*") if folder else ()
+        for path in paths:
+            with contextlib.suppress(OSError):
+                if not path.suffix and path.stat().st_size <= RECORD_BYTES_MAX:
+                    yield path.read_bytes()
+
     def read(self) -> bytes | None:
         """Return the record; None if there is none or it cannot be read."""
         try:
