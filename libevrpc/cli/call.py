@@ -28,7 +28,7 @@ from libevrpc.cli.descriptions import (
     takes_stream,
     unknown_method,
 )
-from libevrpc.cli.lookup import FoundService, find_service
+from libevrpc.cli.lookup import FoundService, find_servers, find_service
 from libevrpc.cli.output import ExitStatus, print_json, print_line
 from libevrpc.client import outgoing
 from libevrpc.client.method import MethodSpec, split_method
@@ -38,7 +38,8 @@ from libevrpc.config.textfile import decode_text, read_text
 from libevrpc.encoding.objects import BASE64_KEY
 from libevrpc.encoding.protobufs import ContentType, check_parsed, message_class
 from libevrpc.errors import Errno, RpcError, UsageError, with_article
-from libevrpc.gen.internal_pb2 import MethodDescription, ServiceDescription
+from libevrpc.gen.internal_pb2 import DescribeResponse, MethodDescription, ServiceDescription
+from libevrpc.registry.targets import parse_target
 
 _OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type", "result")
 """Keywords that `RpcClient.call` takes for itself, so that no plain object can rely on them."""
@@ -201,14 +202,7 @@ def prepare(
     if given.proto is not None:
         compiled = compiled_service(given.proto, given.method, given.include or ())
         return _protobuf_call(method_of(compiled, method), data)
-    same = found.servers == found.target
-    with nullcontext(client) if same else open_client(found.servers, given) as asked:
-        try:
-            response = describe(asked, service)
-        except RpcError as exc:
-            if exc.errno == Errno.NO_SERVICE:
-                refuse_service(given.method, [each.name for each in describe(asked).services])
-            raise
+    response = _ask_description(client, found, given)
     if len(response.services) != 1:
         text = f"the server described {len(response.services)} services instead of {service}"
         raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
@@ -219,6 +213,29 @@ def prepare(
             raise unknown_method(described.name, method, known)
         return _object_call(described, described.methods[known.index(method)], data)
     return _protobuf_call(method_of(described_service(response), method), data)
+
+
+def _ask_description(
+    client: RpcClient, found: FoundService, given: argparse.Namespace
+) -> DescribeResponse:
+    """Return a server's description of the service. See `prepare`."""
+    service, _ = split_method(given.method)
+    target = parse_target(found.target)
+    same = found.servers == found.target
+    with nullcontext(client) if same else open_client(found.servers, given) as asked:
+        try:
+            return describe(asked, service)
+        except RpcError as exc:
+            if exc.errno != Errno.NO_SERVICE:
+                raise
+            refuse_service(given.method, [each.name for each in describe(asked).services])
+            if target.scheme != "center":
+                raise
+    # An address of the stored map may have another service by now. The call itself then tries
+    # other servers, or fails with the reason why the map is old.
+    listed = find_servers(target, target.service, given)
+    with open_client(f"list://{','.join(listed)}", given) as asked:
+        return describe(asked, service)
 
 
 def _protobuf_call(method: MethodDescriptor, data: Any) -> ProtobufCall:

@@ -14,6 +14,7 @@ from libevrpc.client.method import split_method
 from libevrpc.errors import ConfigError, RpcError
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.registry.base import look_up
+from libevrpc.registry.center import stored_services
 from libevrpc.registry.targets import Target, parse_target
 
 LOOKUP_S = 2.0
@@ -45,13 +46,10 @@ def find_service(given: argparse.Namespace) -> FoundService:
     target = parse_target(given.target)
     addresses: list[str] = []
     if target.scheme == "center" and not target.service:
-        try:
-            names = services_of(ask_map(target, given))
-        except RpcError:  # the client may still have a map on disk, so the call may succeed
-            names = [service]
-        service = _full_name(target, given.method, names)
+        service = _full_name(target, given.method, _names_at_centers(target, service, given))
     elif _lists_services(target) and not target.service:
-        wait_s, names = min(LOOKUP_S, given.timeout or LOOKUP_S), []
+        wait_s = min(LOOKUP_S, given.timeout or LOOKUP_S)
+        names: list[str] = []
         with suppress(RpcError):
             addresses, names = _ask_registry(target, service, given, wait_s)
         if names:
@@ -88,6 +86,23 @@ def find_servers(target: Target, service: str, given: argparse.Namespace) -> lis
     if not addresses:
         raise unknown_service(target, service, names if service else [])
     return list(dict.fromkeys(addresses))
+
+
+def _names_at_centers(target: Target, service: str, given: argparse.Namespace) -> list[str]:
+    """Return the full names among which to look for `service`.
+
+    A client uses its stored map while the centers are away, and for a time after they have formed
+    another cluster. The call may then succeed although they do not list the service.
+    """
+    try:
+        cluster = ask_map(target, given)
+    except RpcError:
+        return named(service, stored_services(target, client_settings(given))) or [service]
+    names = services_of(cluster)
+    if named(service, names):
+        return names
+    stored = stored_services(target, client_settings(given))
+    return [each for each in named(service, stored) if stored[each] != cluster.cluster_id] or names
 
 
 def _lists_services(target: Target) -> bool:
