@@ -39,6 +39,8 @@ LAG_VERSIONS_MAX = 100
 """A client that is ahead by no more versions may just have come from a faster center."""
 HINTS_MAX = 4096
 """Most services whose similar rule is cached: when a center fails, thousands register again."""
+REFUSALS_LOGGED_MAX = 50
+"""Most refusals that are logged in 10 s. A repeated one is logged once in that time."""
 _EXAMPLE = "Stock=stock ops"
 
 
@@ -59,25 +61,26 @@ class Access:
         read = read_rules("register", rules, _EXAMPLE)
         for rule in rules:
             if mistake := _mistake_in(rule):
-                raise ConfigError(f"register = {rule}: {mistake}")
+                raise ConfigError(f"register: {rule}: {mistake}")
         self._rules = {pattern: frozenset(names.split()) for pattern, names in read.items()}
         self.writers = frozenset[str]().union(*self._rules.values())
         self._recovery_ends_s = started_s + RECOVERY_S
         self._similar_rule = lru_cache(HINTS_MAX)(self._find_similar_rule)
         self._refusals, self._misspellings, self._claims = Throttle(), Throttle(), Throttle()
+        self._logged_refusals: set[tuple[str, str]] = set()
 
     def check_report(self, caller: ServerController, report: Report) -> None:
         """Raise PERMISSION_DENIED unless the caller may register the services of `report`."""
         if not self._rules:
             return
-        self._check_writer(caller, f"register {report.address}")
+        self._check_writer(caller, report.address, f"register {report.address}")
         services = services_of(report)
         if (service := self._first_denied(caller, services)) is not None:
             rule = self._rule_for(service)
             reason = f"the rule for {rule} does not name it" if rule else "no rule covers it"
             if similar := self._similar_rule(service):
                 reason += f"; is the rule for {similar} misspelt?"
-            raise self._refusal(caller, f"register the service {service}", reason)
+            raise self._refusal(caller, report.address, f"register the service {service}", reason)
         for service in services:
             if (similar := self._similar_rule(service)) and self._misspellings.due(monotonic_s()):
                 text = "register: %s is left to the rule for *; is the rule for %s misspelt?"
@@ -98,12 +101,13 @@ class Access:
         """Raise PERMISSION_DENIED unless the caller may withdraw the server, which has `row`."""
         if not self._rules:
             return
-        self._check_writer(caller, "withdraw a server")
+        address = "unknown" if row is None else row.address
+        self._check_writer(caller, address, "withdraw a server")
         if row is not None:
             self._check_owner(caller, "withdraw", row)
         elif not session:  # the leader may have the server already, and only it knows its session
             reason = "the map lacks it, and the request has no session"
-            raise self._refusal(caller, "withdraw this server", reason)
+            raise self._refusal(caller, address, "withdraw this server", reason)
 
     def believes(self, caller: ServerController, held: Stamp, own: Stamp, now_s: float) -> bool:
         """Return whether the caller's claim to hold a newer map may raise the epoch.
@@ -123,14 +127,14 @@ class Access:
             )
         return False
 
-    def _check_writer(self, caller: ServerController, action: str) -> None:
+    def _check_writer(self, caller: ServerController, address: str, action: str) -> None:
         if not _is_among(caller, self.writers):
-            raise self._refusal(caller, action, "no rule names it, so it is read-only")
+            raise self._refusal(caller, address, action, "no rule names it, so it is read-only")
 
     def _check_owner(self, caller: ServerController, verb: str, row: ServerEntry) -> None:
         if (service := self._first_denied(caller, services_of(row))) is not None:
             reason = f"it may not register that server's service {service}"
-            raise self._refusal(caller, f"{verb} the server at {row.address}", reason)
+            raise self._refusal(caller, row.address, f"{verb} the server at {row.address}", reason)
 
     def _first_denied(self, caller: ServerController, services: Iterable[str]) -> str | None:
         for service in services:
@@ -158,11 +162,17 @@ class Access:
         close = get_close_matches(short.lower(), spelled, n=1, cutoff=SIMILARITY_MIN)
         return spelled[close[0]] if close else ""
 
-    def _refusal(self, caller: ServerController, action: str, reason: str) -> RpcError:
+    def _refusal(
+        self, caller: ServerController, address: str, action: str, reason: str
+    ) -> RpcError:
         name = " alias ".join(dict.fromkeys(caller.identities)) or "a caller without an identity"
         text = f"{name} may not {action}: {reason} (the centers' setting register)"
-        if count := self._refusals.due(monotonic_s()):
-            log.warning("refused peer=%s count=%d: %.500s", caller.peer, count, text)
+        logged = self._logged_refusals
+        if self._refusals.due(monotonic_s()):
+            logged.clear()
+        if (address, text) not in logged and len(logged) < REFUSALS_LOGGED_MAX:
+            logged.add((address, text))
+            log.warning("refused peer=%s address=%s: %.500s", caller.peer, address, text)
         return RpcError(StatusCode.PERMISSION_DENIED, text)
 
 

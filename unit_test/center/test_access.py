@@ -10,7 +10,7 @@ import trustme
 from center.__main__ import main
 from center.core.events import NewerMapSeen, ServerGoodbye
 from center.embed import CENTER, CenterNode
-from center.serving.access import RECOVERY_S
+from center.serving.access import RECOVERY_S, REFUSALS_LOGGED_MAX
 from center.startup import load_center
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.balancing.tags import NOT_READY
@@ -76,6 +76,18 @@ def test_a_refused_report_has_no_effect(rules, identity, fields, reason, caplog)
     caller.disconnect()
     assert (center.events, center.reporters, center.figures.of(ADDRESS)) == ([], {}, None)
     assert caplog.text.count("refused peer=") == 1
+
+
+def test_each_refused_server_is_logged_up_to_a_limit(caplog, monkeypatch):
+    center = LoneService(RULES)
+    monkeypatch.setattr("center.serving.access.monotonic_s", lambda: center.now_s)
+    for period in (1, 2):
+        for port in (1, 1, *range(2, REFUSALS_LOGGED_MAX + 9)):
+            with denied("rule for Stock"):
+                center.report(Controller(identity="ops"), address=f"127.7.7.7:{port}")
+        assert caplog.text.count("address=127.7.7.7:1:") == period
+        assert caplog.text.count("refused peer=") == period * REFUSALS_LOGGED_MAX
+        center.now_s += 11
 
 
 def test_a_misspelt_rule_that_leaves_a_service_open_is_logged(caplog):
@@ -145,7 +157,7 @@ def folder(tmp_path, monkeypatch):
     [
         ("Stock=stock", "", "need identities"),
         ("Stock=stock", "bare", "need identities"),
-        ("Stock=stock, ops", "all", "commas only between rules"),
+        ("Stock=stock, ops", "all", "'ops' is not one rule.*commas only between rules"),
         ("Stock=stock ; *=ops", "all", "begins a comment"),
         ("Stock=stock, Stock=ops", "all", "two rules"),
         ("Sto*=stock", "all", "a pattern"),
