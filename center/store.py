@@ -239,7 +239,12 @@ class Store:
         Raises:
             OSError: the write failed; the disk may have the old record or this one.
         """
-        self._journal.write(record)
+        try:
+            self._journal.write(record)
+        except OSError as exc:
+            if exc.filename:  # the log and the status show only `strerror`
+                exc.strerror = f"{exc.strerror}: {exc.filename}"
+            raise
 
 
 class _RealFiles:

@@ -166,8 +166,12 @@ def test_a_stop_on_a_failing_disk_keeps_the_record(store, path, copies, monkeypa
 def test_a_deleted_folder_fails_the_write(store, path):
     store.write(FIRST)
     shutil.rmtree(path.parent)
-    with pytest.raises(FileNotFoundError):
+    with pytest.raises(FileNotFoundError) as caught:
         store.write(LAST)
+    assert str(path.parent) in caught.value.strerror
+    path.parent.mkdir()
+    store.write(LAST)
+    assert path.exists()
 
 
 @pytest.mark.parametrize("how", ["deleted", "replaced", "overwritten"])
