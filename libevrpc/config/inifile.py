@@ -38,6 +38,8 @@ class IniFile:
     path: str
     sections: dict[str, dict[str, IniValue]] = field(default_factory=dict)
     section_lines: dict[str, int] = field(default_factory=dict)
+    hints: dict[int, str] = field(default_factory=dict)
+    """By line: what to add to an error about its key."""
 
     def require_known(self, known: Mapping[str, Iterable[str]]) -> None:
         """Check that every section and key is known.
@@ -54,7 +56,7 @@ class IniFile:
             keys = list(known[section])
             for key, value in values.items():
                 if key not in keys:
-                    hint = nearest(key, keys)
+                    hint = self.hints.get(value.line, "") + nearest(key, keys)
                     raise ConfigError(
                         f"{self.path}:{value.line}: unknown key {key!r} in [{section}]{hint}"
                     )
@@ -91,6 +93,7 @@ def parse_ini(text: str, path: str) -> IniFile:
     """
     ini = IniFile(path)
     values: dict[str, IniValue] | None = None
+    previous = ""
     for number, raw_line in enumerate(text.splitlines(), start=1):
         line = raw_line.strip()
         if not line or line[0] in "#;":
@@ -100,7 +103,10 @@ def parse_ini(text: str, path: str) -> IniFile:
         elif values is None:
             raise ConfigError(f"{path}:{number}: a key before the first [section]: {line!r}")
         else:
+            if values and _seems_to_continue(previous, raw_line):
+                ini.hints[number] = "; a value cannot continue on the next line"
             _add_value(ini, values, line, number)
+        previous = raw_line
     return ini
 
 
@@ -123,6 +129,11 @@ def unquoted(text: str) -> str:
     return text
 
 
+def _seems_to_continue(previous: str, line: str) -> bool:
+    is_deeper = len(line) - len(line.lstrip()) > len(previous) - len(previous.lstrip())
+    return is_deeper or plain_value(previous).endswith(",")
+
+
 def _open_section(ini: IniFile, line: str, number: int) -> dict[str, IniValue]:
     line = plain_value(line)
     name = line[1:-1].strip().lower()
@@ -139,7 +150,8 @@ def _add_value(ini: IniFile, values: dict[str, IniValue], line: str, number: int
     key, *text = re.split("[=:]", line, maxsplit=1)
     key = key.strip().lower()
     if not text or not key:
-        raise ConfigError(f"{ini.path}:{number}: a line reads key = value, not {line!r}")
+        hint = ini.hints.get(number, "")
+        raise ConfigError(f"{ini.path}:{number}: a line reads key = value, not {line!r}{hint}")
     if key in values:
         raise ConfigError(f"{ini.path}:{number}: {key!r} is on line {values[key].line} already")
     values[key] = IniValue(text[0].strip(), number)

@@ -43,8 +43,8 @@ def read_rules(name: str, items: Iterable[str], example: str) -> dict[str, str]:
             raise ConfigError(f"{name}: {pattern} has two rules; write one, such as {example}")
         if not (mark and pattern) or "=" in value:
             raise ConfigError(
-                f"{name} = {item}: write one rule for each {subject}, such as {example},"
-                " with commas only between rules"
+                f"{name}: {item!r} is not one rule; write one rule for each {subject}, such as"
+                f" {example}, with commas only between rules"
             )
         rules[pattern] = value.strip()
         if names_callers:

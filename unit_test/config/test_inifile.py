@@ -87,6 +87,17 @@ def test_an_unknown_key_names_the_nearest() -> None:
     assert str(caught.value) == "f.ini:3: unknown key 'threds' in [server]; did you mean 'threads'?"
 
 
+@pytest.mark.parametrize("value", ["A=a,\nB=b", "A=a, # c\n\nB=b", "\n  B=b", "A=a\n\tb"])
+def test_a_continued_value_gets_a_hint(value: str) -> None:
+    with pytest.raises(ConfigError, match="cannot continue"):
+        parse_ini(f"[s]\nallow = {value}\n", "f.ini").require_known({"s": ["allow"]})
+
+
+def test_indented_keys_are_not_continued_values() -> None:
+    with pytest.raises(ConfigError, match=r"did you mean 'allow'\?$"):
+        parse_ini("[s]\n  a = 1\n  alow = 2\n", "f.ini").require_known({"s": ["a", "allow"]})
+
+
 def test_known_names_are_accepted() -> None:
     parse_ini("[server]\nthreads = 2\n", "f.ini").require_known({"server": ["threads"]})
 
