@@ -58,10 +58,11 @@ class Exchange:
     ) -> Iterator[tuple[int, center_pb2.FiguresResponse]]:
         """Yield each center's id and answer on arrival, so that a silent one delays no other.
 
-        Only failures of the `live` centers are logged, since no server reports to the others.
+        Only the `live` centers are asked. No server reports to the others, and each attempt to
+        reach one would resolve its name.
         """
         futures, missing = {}, {}
-        for center in self._others:
+        for center in (each for each in self._others if each in live):
             within_s = now_s - self._answered_s.get(center, -math.inf)
             request = center_pb2.FiguresRequest(departed_within_s=within_s + 2 * EXCHANGE_S)
             try:
@@ -81,8 +82,7 @@ class Exchange:
         for center, reason in missing.items():
             if self._tls_optional:
                 self._switched ^= {center}
-            if center in live:
-                self._count_failure(center, reason)
+            self._count_failure(center, reason)
         self.missing = missing
 
     def _count_failure(self, center: int, reason: str) -> None:

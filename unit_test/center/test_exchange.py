@@ -59,10 +59,15 @@ def test_a_frozen_center_delays_no_other(center, monkeypatch):
     monkeypatch.setattr(exchange, "ASK_S", WAIT_S)
     thaw = threading.Event()
     with closing(Exchange({1: center(lambda: thaw.wait(WAIT_S)), 2: center()}, {}, False)) as both:
-        answers = both.ask(0.0, ())
+        answers = both.ask(0.0, (1, 2))
         assert next(answers)[0] == 2
         thaw.set()
         assert [each for each, _ in answers] == [1]
+
+
+def test_a_center_that_is_not_live_is_not_asked(center):
+    with closing(Exchange({1: center(), 2: center()}, {}, False)) as both:
+        assert dict(both.ask(0.0, (2, 3))).keys() == {2}
 
 
 def test_a_lasting_failure_is_logged_once_and_so_is_its_end(center, caplog):
@@ -89,7 +94,7 @@ def test_a_lasting_failure_is_logged_once_and_so_is_its_end(center, caplog):
 def test_while_tls_is_introduced_centers_with_and_without_it_are_reached(center, secured):
     others = {1: center(), 2: center(**secured["mutual"])}
     with closing(Exchange(others, {**secured["mutual"], "tls": "off"}, True)) as both:
-        wait_until(lambda: dict(both.ask(0.0, ())).keys() == {1, 2})
+        wait_until(lambda: dict(both.ask(0.0, (1, 2))).keys() == {1, 2})
 
 
 @pytest.fixture
