@@ -59,10 +59,9 @@ class MessageHandler:
         """
         role = self._role
         role.peers.note_message(sender, incarnation, now_s, host)
-        role.follower.patience.note_message(sender, incarnation, now_s)
-        actions: list[Action] = []
+        actions = role.follower.patience.note_message(sender, incarnation, now_s)
         if role.peers.is_two_processes(sender, now_s):
-            actions = self._log(sender, "is two processes: give each its own id", now_s)
+            actions += self._log(sender, "is two processes: give each its own id", now_s)
         number, round_ = _largest_number(body), getattr(body, "round", 0)
         number_max = role.largest_number + LEAP_MAX
         if number > number_max or round_ > role.election.round + LEAP_MAX:

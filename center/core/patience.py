@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from center.core.events import Timing
+from center.core.events import Action, Log, LogLevel, LogLimiter, Timing
 from libevrpc.cluster.centers import CENTER_BACKOFF
 
 __all__ = ["PATIENCE_MAX_S", "Grace", "Patience"]
@@ -14,6 +14,8 @@ PATIENCE_MAX_S = 2.5
 PATIENCE_OVER_PAUSE = 2.0
 HALF_LIFE_S = 120.0
 """A raised patience halves within this span."""
+RAISE_LOG_S = 10.0
+"""Shortest time between two log lines about a raised patience."""
 ABSENCE_MIN_S = 0.3
 """After a shorter time without a leader, servers report again well within their usual expiry."""
 RETURNS_PER_S = 1000
@@ -33,6 +35,7 @@ class Patience:
         self._raised_to_s = 0.0
         self._raised_at_s = -math.inf
         self._expected: dict[int, tuple[int, float]] = {}
+        self._logged = LogLimiter(RAISE_LOG_S)
 
     def span_s(self, now_s: float) -> float:
         """Return the present patience, at least `patience_s`."""
@@ -43,15 +46,18 @@ class Patience:
         """Note that this process of `peer` should send again within a heartbeat."""
         self._expected[peer] = (incarnation, now_s)
 
-    def note_message(self, peer: int, incarnation: int, now_s: float) -> None:
-        """Raise the patience if an expected message arrives after a pause."""
+    def note_message(self, peer: int, incarnation: int, now_s: float) -> list[Action]:
+        """Raise the patience if an expected message arrives after a pause, and log that."""
         expected, since_s = self._expected.pop(peer, (None, now_s))
         pause_s = now_s - since_s
         if expected != incarnation or not self._timing.lease_s < pause_s <= PATIENCE_MAX_S:
-            return
+            return []
         wanted_s = min(PATIENCE_OVER_PAUSE * pause_s, PATIENCE_MAX_S)
-        if wanted_s > self.span_s(now_s):
-            self._raised_to_s, self._raised_at_s = wanted_s, now_s
+        if wanted_s <= self.span_s(now_s):
+            return []
+        self._raised_to_s, self._raised_at_s = wanted_s, now_s
+        text = f"patience raised to {wanted_s:.1f} s: center {peer} was silent for {pause_s:.1f} s"
+        return [Log(LogLevel.INFO, text)] if self._logged.count("", now_s) else []
 
 
 class Grace:

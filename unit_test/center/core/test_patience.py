@@ -99,7 +99,9 @@ def test_a_patient_leader_resigns_with_its_lease_if_its_followers_have_ended() -
 def test_patience_grows_by_pauses_alone_and_fades(incarnation, pause_s, span_s) -> None:
     patience = Patience(Timing())
     patience.expect(2, 7, 0.0)
-    patience.note_message(2, incarnation, pause_s)
+    logged = [each.text for each in patience.note_message(2, incarnation, pause_s)]
+    line = f"patience raised to {span_s} s: center 2 was silent for {pause_s} s"
+    assert logged == ([line] if span_s > 0.5 else [])
     assert (patience.span_s(pause_s), patience.span_s(300.0)) == (span_s, 0.5)
 
 
