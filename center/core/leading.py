@@ -108,7 +108,7 @@ class LeaderState:
         self.lease = Lease(me, voters, timing, now_s)
         self.members = Members(timing)
         self.members.take_over(adopted, ages_s, now_s)
-        grace.allow_moves(len(self.members), now_s)
+        grace.allow_backlog(len(self.members), now_s)
         self.ended = False
         self._followers = candidacy.accepted - {me}
         for peer in self._followers:
@@ -224,8 +224,9 @@ class LeaderState:
             silent = len(self._others) + 1 - len(answering)
             timeouts_s = silent * self._timing.round_s
             self._grace.allow(max(self._patience.span_s(now_s), timeouts_s), now_s)
-            self._grace.allow_moves(len(self.members), now_s)
+            self._grace.allow_backlog(len(self.members), now_s)
         self._answering = answering
+        self._grace.note_irregular(self.members.take_irregular(), len(self.members), now_s)
         return self._grace.span_s(now_s)
 
     def postpone(self, lag_s: float, now_s: float) -> None:

@@ -40,6 +40,8 @@ SILENT_AFTER_S = 1.5
 """The leader's pings list the servers that have been silent for longer."""
 SILENT_MAX = 64
 """Most servers listed in one ping, the longest silent ones."""
+LATE_SHARE = 0.25
+"""A report is late after this share of the time from when it is due until its server expires."""
 MASS_MIN = 3
 """Fewer servers that fall silent at once are removed, however large their share is: of three
 servers, a single frozen one is more than the usual `suspect_ratio`."""
@@ -175,6 +177,8 @@ class Members:
         self._changed: dict[str, None] = {}  # since the last plan
         self._drifted: list[str] = []  # their loads wait to be renewed
         self._lag_s = 0.0
+        self._late_s = timing.round_s + LATE_SHARE * (timing.expire_s - timing.round_s)
+        self._irregular = 0
         self._ended: dict[str, tuple[str, float]] = {}
         self._last_departure: Departure | None = None  # of the only server: the map keeps it
         self._full = LogLimiter(timing.round_s)
@@ -238,8 +242,11 @@ class Members:
         return known.digest == digest
 
     def _note_life(self, known: Member, load: float, now_s: float) -> None:
+        clock_s = now_s - self._lag_s
+        if clock_s - known.reported_s > self._late_s:
+            self._irregular += 1
         known.load = load
-        known.reported_s = now_s - self._lag_s
+        known.reported_s = clock_s
         self._members.move_to_end(known.report.address)
 
     def _enter(self, report: Report, now_s: float) -> None:
@@ -249,6 +256,12 @@ class Members:
         self._members.pop(report.address, None)
         self._members[report.address] = member
         self._changed[report.address] = None
+        self._irregular += 1
+
+    def take_irregular(self) -> int:
+        """Return the number of registrations and late reports since the last call."""
+        count, self._irregular = self._irregular, 0
+        return count
 
     def _remove(self, address: str) -> None:
         del self._members[address]

@@ -21,6 +21,8 @@ ABSENCE_MIN_S = 0.3
 RETURNS_PER_S = 1000
 """Servers for which a second is allowed after a center has failed. The other centers then accept
 its servers and clients, and a new leader needs all registrations again."""
+OVERLOAD_REPORTS = 300
+"""So many new or late servers within one expiry are a sign that centers fall behind in reading."""
 
 
 class Patience:
@@ -73,6 +75,8 @@ class Grace:
         self._led_s = -math.inf if restarted else math.inf
         self._span_s = 0.0
         self._until_s = -math.inf
+        self._irregular = 0
+        self._counts_until_s = -math.inf
 
     def span_s(self, now_s: float) -> float:
         """Return the present grace.
@@ -95,8 +99,22 @@ class Grace:
         if absent_s >= ABSENCE_MIN_S:
             self.allow(min(absent_s, CENTER_BACKOFF.max_s), now_s)
 
-    def allow_moves(self, servers: int, now_s: float) -> None:
-        """Allow for the time that a large fleet takes to get over the failure of a center."""
+    def note_irregular(self, reports: int, servers: int, now_s: float) -> None:
+        """Count the reports of new and of late servers, and allow for a backlog if they are many.
+
+        An overloaded center still answers pings while reports wait in its sockets for seconds.
+        Dead servers send nothing, so they never cause this grace.
+        """
+        if now_s >= self._counts_until_s:
+            self._irregular = 0
+            self._counts_until_s = now_s + self._timing.expire_s
+        self._irregular += reports
+        if self._irregular >= OVERLOAD_REPORTS:
+            self._irregular = 0
+            self.allow_backlog(servers, now_s)
+
+    def allow_backlog(self, servers: int, now_s: float) -> None:
+        """Allow for the time that centers take to catch up with the reports of a large fleet."""
         if servers >= ABSENCE_MIN_S * RETURNS_PER_S:
             self.allow(servers / RETURNS_PER_S, now_s)
 

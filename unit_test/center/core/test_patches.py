@@ -151,6 +151,28 @@ def test_a_large_fleet_has_time_to_move_after_a_center_is_killed(killed, monkeyp
         assert [each.state for each in cluster.map_of(2).servers] == [state] * 5
 
 
+@pytest.mark.parametrize(
+    ("calm_s", "gap_s", "stays"),
+    [(0, 1.0, True), (20, 2.0, True), (20, 1.0, False)],
+    ids=["the others are new", "the others are late", "the others are punctual"],
+)
+def test_a_silent_server_gets_more_time_under_overload(calm_s, gap_s, stays, monkeypatch):
+    def is_listed_after(span_s, every_s, numbers):
+        for _ in range(round(span_s / every_s)):
+            cluster.feed(1, RepeatedReports(tuple(map(report, numbers))))
+            cluster.run(every_s)
+        return report(0).address in [each.address for each in cluster.map_of(2).servers]
+
+    monkeypatch.setattr(patience, "RETURNS_PER_S", 1)
+    monkeypatch.setattr(patience, "OVERLOAD_REPORTS", 4)
+    cluster = Cluster()
+    cluster.register(*range(5), at=1)
+    is_listed_after(calm_s, 1.0, range(5))
+    cluster.feed(1, RepeatedReports((report(0),)))
+    assert is_listed_after(6.0, gap_s, range(1, 5)) == stays
+    assert not is_listed_after(4.0, gap_s, range(1, 5))
+
+
 def test_a_new_leader_gets_registrations_without_asking():
     cluster = Cluster()
     cluster.register(1, at=1)
