@@ -49,6 +49,7 @@ class _Registration:
         peer: of its connection; empty once that has closed.
         reported_s: when it was last repeated.
         places: where the server should report with these `live` centers and this `spared` leader.
+        was_listed: a map has had the address since this registration.
     """
 
     report: Report
@@ -58,6 +59,7 @@ class _Registration:
     live: tuple[int, ...] = ()
     spared: int | None = None
     places: tuple[str, ...] = ()
+    was_listed: bool = False
 
     def is_repeated_by(self, request: ReportRequest, caller: ServerController) -> bool:
         """Return whether the same caller sends it again, and only valid figures differ."""
@@ -134,12 +136,15 @@ class Reports:
             is_published = row is not None and known.is_published_as(row)
             if row is not None and not is_published:  # another server may have the address by now
                 self._access.check_replacement(caller, row)
+            # Registering a waiting server again would only delay a busy leader further.
+            is_waiting = row is None and not known.was_listed
             # After a gap, the server may have sent another weight to another center.
-            repeated = is_published and now_s - known.reported_s < self._expiry_s
+            repeated = (is_published or is_waiting) and now_s - known.reported_s < self._expiry_s
             self._submit(ServerReport(known.with_load(request.load), repeated))
             known.reported_s = now_s
         else:
             known = self._register(request, caller, row, now_s)
+        known.was_listed |= row is not None
         self._figures.keep(known.report.address, request)
         if now_s >= self._sweep_s:
             self._sweep(now_s)

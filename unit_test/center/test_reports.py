@@ -60,9 +60,16 @@ def test_a_change_is_passed_on_even_after_a_full_mailbox(center, caller, name, v
     [{"address": "a:1"}, {"services": ()}, {"tags": ("a",)}, {"state": ServerState.SUSPECT}],
 )
 def test_a_report_is_not_repeated_while_the_map_disagrees(center, caller, other):
+    center.report(caller)
     center.publish(replace(ROW, **other))
     center.report(caller)
     assert not center.events[-1].repeated
+
+
+def test_a_server_that_waits_for_its_first_map_is_registered_once(center, caller):
+    for repeated in (False, True, True):
+        center.report(caller, address="127.7.7.8:1")
+        assert center.events[-1].repeated == repeated
 
 
 def test_a_report_after_a_gap_is_not_repeated(center, caller):
