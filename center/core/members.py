@@ -64,6 +64,8 @@ LOADS_PER_MAP = 200
 def error_in(report: Report) -> str:
     """Return why `report` cannot be registered, "" if it can."""
     if not is_canonical_ipv4(report.address):
+        if len(report.address) > TEXT_CHARS_MAX:  # the zone of an IPv6 address has no limit
+            return f"an address of over {TEXT_CHARS_MAX} characters"
         try:
             endpoint = parse_endpoint(report.address)
         except ConfigError as exc:

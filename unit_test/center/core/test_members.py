@@ -54,6 +54,7 @@ def states(of: Members, now_s: float) -> list[ServerState]:
     [
         (replace(report(), address="nonsense"), "has no port"),
         (replace(report(), address="HOST:80"), "must be written as"),
+        (replace(report(), address=f"[::1%{'x' * codec.TEXT_CHARS_MAX}]:80"), "address of over"),
         (replace(report(), services=("s",) * 1025), "over 1024 names"),
         (replace(report(), tags=("x" * 2048,) * 4), "8192 bytes"),
         (replace(report(), tags=("\U0001f600" * 2048,)), "8192 bytes"),
