@@ -215,7 +215,7 @@ class LeaderState:
         return actions
 
     def _grace_s(self, now_s: float) -> float:
-        """Return how much later servers expire now, because centers are or were away."""
+        """Return how much later servers expire now, because centers were away or overloaded."""
         self._grace.note_leader(now_s)
         answering = set(self.lease.live_centers(now_s, self._timing.patience_s))
         if self._answering - answering:
