@@ -30,7 +30,7 @@ from center.sim.invariants import (
     SlotOwners,
     routes_of,
 )
-from center.sim.scenario import LIST_LEARNT_S, ListChange, ServerLeave
+from center.sim.scenario import LIST_LEARNT_S, RESTART_MIN_S, ListChange, ServerLeave
 from center.sim.servers_and_clients import AccessNetwork, ClientHost, ServerHost
 from center.sim.stalls import Stalls
 from center.sim.versions import ReadableMessages
@@ -217,7 +217,11 @@ class Cluster:
     def start(self, center: int) -> None:
         """Start a center's process if it is down and should run."""
         host = self.centers[center]
-        if host.node is None and host.right_list is not None and host.start():
+        # The restart after an earlier crash may fall due just after a later crash.
+        soonest_s = host.ended_s + (0.0 if self.world.scenario.may_overlap else RESTART_MIN_S)
+        if self.world.now_s < soonest_s:
+            self.world.scheduler.at(soonest_s, self.start, center)
+        elif host.node is None and host.right_list is not None and host.start():
             self.connections.center_started(center)
             self.check_reach()
 

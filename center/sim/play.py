@@ -19,7 +19,6 @@ from center.sim.checker import Violation
 from center.sim.cluster import Cluster
 from center.sim.generator import draw_scenario
 from center.sim.scenario import (
-    RESTART_MIN_S,
     AccessCut,
     ClientCrash,
     ConnectionEvents,
@@ -287,9 +286,8 @@ class FaultInjector:
             if host.paused:
                 host.resume()
         cluster.connections.mended(pairs)
-        down_min_s = 0.0 if self._world.scenario.may_overlap else RESTART_MIN_S
-        for center, host in cluster.centers.items():
-            self._scheduler.at(host.ended_s + down_min_s, cluster.start, center)
+        for center in cluster.centers:
+            self._scheduler.after(0.0, cluster.start, center)
         for process in (*cluster.servers.values(), *cluster.clients.values()):
             process.start()
         cluster.check_reach()
