@@ -65,6 +65,10 @@ FAILED_ONCE = {
     "inherited weight": 1123,
     # followers join a leader again whose last pings were lost, and which had stopped sending more
     "joined without a lease": 2487,
+    # the leader dies while a follower freezes, whose servers need a time-out to move
+    "frozen at the failover": 6291,
+    # the simulator restarted a follower within its lease, by the timer of an earlier crash
+    "timer of an earlier crash": 9923,
 }
 
 
