@@ -15,6 +15,7 @@ from launch.xds.clients import SERVICE, named_server
 from launch.xds.stream import AdsStream, StreamEndedError
 
 from center import memory, precedence
+from center.core.map_state import MapState
 from center.embed import CenterNode
 from center.monitoring import overview
 from center.monitoring.figures import Figures
@@ -98,7 +99,7 @@ def test_a_center_that_is_down_leaves_no_cycles(garbage, monkeypatch):
 
     def snapshot():
         exchanges.append(None)
-        return ServedSnapshot({})
+        return ServedSnapshot({}, map=MapState(centers=(2,)))
 
     view = overview.Overview(snapshot, Figures(3.0), {2: closed_address(0)}, {})
     garbage.begin()
