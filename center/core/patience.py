@@ -58,7 +58,7 @@ class Patience:
         if wanted_s <= self.span_s(now_s):
             return []
         self._raised_to_s, self._raised_at_s = wanted_s, now_s
-        text = f"patience raised to {wanted_s:.1f} s: center {peer} was silent for {pause_s:.1f} s"
+        text = f"patience raised to {wanted_s:.1f} s after {pause_s:.1f} s without center {peer}"
         return [Log(LogLevel.INFO, text)] if self._logged.count("", now_s) else []
 
 

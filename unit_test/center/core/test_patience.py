@@ -100,7 +100,7 @@ def test_patience_grows_by_pauses_alone_and_fades(incarnation, pause_s, span_s) 
     patience = Patience(Timing())
     patience.expect(2, 7, 0.0)
     logged = [each.text for each in patience.note_message(2, incarnation, pause_s)]
-    line = f"patience raised to {span_s} s: center 2 was silent for {pause_s} s"
+    line = f"patience raised to {span_s} s after {pause_s} s without center 2"
     assert logged == ([line] if span_s > 0.5 else [])
     assert (patience.span_s(pause_s), patience.span_s(300.0)) == (span_s, 0.5)
 
