@@ -44,25 +44,33 @@ class Exchange:
         self._credentials = credentials
         self._tls_optional = tls_optional
         self._switched: set[int] = set()  # called with TLS although it is optional here
-        self._clients = ExitStack()
+        self._clients = {center: ExitStack() for center in others}
         self._calls: dict[tuple[int, bool], Any] = {}
         self._answered_s: dict[int, float] = {}
         self._failures: Counter[int] = Counter()
 
     def close(self) -> None:
         """Close the connections."""
-        self._clients.close()
+        for center in self._others:
+            self._disconnect(center)
+
+    def _disconnect(self, center: int) -> None:
+        self._clients[center].close()
+        self._calls = {key: call for key, call in self._calls.items() if key[0] != center}
 
     def ask(
         self, now_s: float, live: Container[int]
     ) -> Iterator[tuple[int, center_pb2.FiguresResponse]]:
         """Yield each center's id and answer on arrival, so that a silent one delays no other.
 
-        Only the `live` centers are asked. No server reports to the others, and each attempt to
-        reach one would resolve its name.
+        Only the `live` centers are asked. No server reports to the others, and a client that stayed
+        open would keep resolving their names.
         """
         futures, missing = {}, {}
-        for center in (each for each in self._others if each in live):
+        for center in self._others:
+            if center not in live:
+                self._disconnect(center)
+                continue
             within_s = now_s - self._answered_s.get(center, -math.inf)
             request = center_pb2.FiguresRequest(departed_within_s=within_s + 2 * EXCHANGE_S)
             try:
@@ -105,6 +113,6 @@ class Exchange:
                 keep_freed_bytes=0,
                 **own,
             )
-            self._clients.enter_context(client)
+            self._clients[center].enter_context(client)
             self._calls[center, switched] = client.stub(OVERVIEW).Figures
         return self._calls[center, switched]

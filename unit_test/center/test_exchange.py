@@ -65,9 +65,15 @@ def test_a_frozen_center_delays_no_other(center, monkeypatch):
         assert [each for each, _ in answers] == [1]
 
 
-def test_a_center_that_is_not_live_is_not_asked(center):
-    with closing(Exchange({1: center(), 2: center()}, {}, False)) as both:
-        assert dict(both.ask(0.0, (2, 3))).keys() == {2}
+def test_a_center_has_a_connection_only_while_it_is_live(rpc_serve):
+    server = rpc_serve(Foo()).server
+    server.add_service({"Figures": lambda request: FiguresResponse()}, OVERVIEW)
+    with closing(Exchange({2: server.address}, {}, False)) as other:
+        assert dict(other.ask(0.0, (2, 3))).keys() == {2}
+        connected = server.statistics().connections
+        assert not dict(other.ask(0.0, (3,)))
+        wait_until(lambda: server.statistics().connections < connected)
+        assert dict(other.ask(0.0, (2,))).keys() == {2}
 
 
 def test_a_lasting_failure_is_logged_once_and_so_is_its_end(center, caplog):

@@ -24,8 +24,8 @@ MOVED = "192.0.2.103"
 WATCHED_S = 3.0
 QUESTIONS_MAX = 20
 """In that time, for two centers that each ask for two kinds of address once a second."""
-LIST_QUESTIONS = 4
-"""Whole centers resolve the name once more, when they ask the silent center for its list."""
+SETTLED_S = 4.0
+"""Until then, centers also resolve the name to ask the dead center for its list and its figures."""
 STALLED_MAX = 0.25
 
 PINGS = """
@@ -119,12 +119,14 @@ def test_a_majority_keeps_its_leader_until_the_name_of_the_third_resolves(
     names = stage.names
     names.silent, names.delay_s, names.zone = silent, 0.03, {}
     leader = stage.leader()
-    questions, since_s = names.questions, monotonic_s()
-    wait_until(lambda: monotonic_s() > since_s + WATCHED_S)
+    since_s = monotonic_s()
+    wait_until(lambda: monotonic_s() > since_s + SETTLED_S)
+    questions = names.questions
+    wait_until(lambda: monotonic_s() > since_s + SETTLED_S + WATCHED_S)
     claims = [each for each in stage.history().between(since_s).claims if each.leads]
     ((source, epoch),) = {(each.source, each.epoch) for each in claims}
     assert source == str(leader)
-    assert names.questions - questions < QUESTIONS_MAX + LIST_QUESTIONS
+    assert names.questions - questions < QUESTIONS_MAX
     names.silent, names.delay_s, names.zone = False, 0.0, {NAME: [NOT_THERE, MOVED]}
     stage.move(3, MOVED)
     stage.restart(3)
