@@ -34,6 +34,7 @@ class FollowerState:
     def __init__(self, timing: Timing, rng: RandomSource, now_s: float) -> None:
         self._timing = timing
         self._rng = rng
+        self._waits_since_s = now_s
         self.patience = Patience(timing)
         self.committed: Stamp = NO_STAMP
         self.silent: tuple[SilentServer, ...] = ()
@@ -58,6 +59,12 @@ class FollowerState:
         jitter = 1 + timing.patience_jitter * self._rng.random()
         patience_s = self.patience.span_s(now_s)
         self.timeout_s = now_s + jitter * max(patience_s, PATIENCE_OVER_LEASE * self.lease_s)
+        self._waits_since_s = now_s
+
+    def is_overdue(self, now_s: float) -> bool:
+        """Return whether the leader has been silent for longer than the configured patience."""
+        timing = self._timing
+        return now_s - self._waits_since_s > timing.patience_s * (1 + timing.patience_jitter)
 
     def note_ping(self, committed: Stamp, silent: tuple[SilentServer, ...]) -> None:
         """Keep what a ping says about the map and the servers."""

@@ -59,7 +59,8 @@ class MessageHandler:
         """
         role = self._role
         role.peers.note_message(sender, incarnation, now_s, host)
-        actions = role.follower.patience.note_message(sender, incarnation, now_s)
+        is_pong = isinstance(body, Pong)
+        actions = role.follower.patience.note_message(sender, incarnation, now_s, is_pong=is_pong)
         if role.peers.is_two_processes(sender, now_s):
             actions += self._log(sender, "is two processes: give each its own id", now_s)
         number, round_ = _largest_number(body), getattr(body, "round", 0)
@@ -68,11 +69,10 @@ class MessageHandler:
             text = f"sent the epoch, version or round {max(number, round_)}, which is too large"
             return actions + self._log(sender, f"{text}: the message is ignored", now_s)
         actions += self._handle(sender, incarnation, body, now_s)
-        follows_sender = role.state is State.FOLLOWING and role.leader == sender
-        # A center without a leader repeats these seconds apart, which is no pause.
-        leads_sender = role.state is State.LEADING and not isinstance(body, Proposal | Inquiry)
-        if follows_sender or leads_sender:
+        if role.state is State.FOLLOWING and role.leader == sender:
             role.follower.patience.expect(sender, incarnation, now_s)
+        elif role.state is State.LEADING and isinstance(body, Pong | Acceptance):
+            role.follower.patience.expect(sender, incarnation, now_s, pong=True)
         return actions
 
     def _handle(self, sender: int, incarnation: int, body: Body, now_s: float) -> list[Action]:
@@ -412,8 +412,10 @@ class MessageHandler:
     def _on_relay(self, relay: Relay, now_s: float) -> list[Action]:
         """Store and serve a committed map, unless this center has a leader to send it one."""
         role = self._role
-        has_leader = role.state is State.FOLLOWING or role.leader_state is not None
-        if has_leader or not role.voting_right.granted:
+        if role.leader_state is not None or not role.voting_right.granted:
+            return []
+        is_missed = role.follower.is_overdue(now_s) and relay.map.epoch == role.epoch
+        if role.state is State.FOLLOWING and not is_missed:
             return []
         if self._is_other_cluster(relay.cluster_id):
             return []

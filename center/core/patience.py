@@ -36,7 +36,7 @@ class Patience:
         self._timing = timing
         self._raised_to_s = 0.0
         self._raised_at_s = -math.inf
-        self._expected: dict[int, tuple[int, float]] = {}
+        self._expected: dict[int, tuple[int, float, bool]] = {}
         self._logged = LogLimiter(RAISE_LOG_S)
 
     def span_s(self, now_s: float) -> float:
@@ -44,13 +44,22 @@ class Patience:
         share = math.exp2((self._raised_at_s - now_s) / HALF_LIFE_S)
         return max(self._timing.patience_s, share * self._raised_to_s)
 
-    def expect(self, peer: int, incarnation: int, now_s: float) -> None:
-        """Note that this process of `peer` should send again within a heartbeat."""
-        self._expected[peer] = (incarnation, now_s)
+    def expect(self, peer: int, incarnation: int, now_s: float, *, pong: bool = False) -> None:
+        """Note that this process of `peer` should send again within a heartbeat.
 
-    def note_message(self, peer: int, incarnation: int, now_s: float) -> list[Action]:
+        Of a follower, only a `pong` counts. Its other messages are far apart if it gets no pings,
+        which is no pause.
+        """
+        self._expected[peer] = (incarnation, now_s, pong)
+
+    def note_message(
+        self, peer: int, incarnation: int, now_s: float, *, is_pong: bool = False
+    ) -> list[Action]:
         """Raise the patience if an expected message arrives after a pause, and log that."""
-        expected, since_s = self._expected.pop(peer, (None, now_s))
+        expected, since_s, needs_pong = self._expected.get(peer, (None, now_s, False))
+        if needs_pong and not is_pong:
+            return []
+        self._expected.pop(peer, None)
         pause_s = now_s - since_s
         if expected != incarnation or not self._timing.lease_s < pause_s <= PATIENCE_MAX_S:
             return []

@@ -45,7 +45,7 @@ from libevrpc.errors import ProtocolError
 __all__ = ["REASON_CHARS_MAX", "Role"]
 
 FETCH_S = 0.25
-"""A center without a leader asks for the committed map this often."""
+"""A center whose leader is missing or overdue asks for the committed map this often."""
 FIRST_FETCH_S = 0.05
 """It asks first this long after it lost its leader: by then others have announced theirs."""
 SILENCE_OVER_RETRY = 1.5
@@ -541,14 +541,18 @@ class Role:
                 actions += self._send_vote_again(now_s)
         elif now_s >= self.follower.timeout_s:
             actions += self.start_election(now_s, f"center {self.leader} is silent")
-        if self.state in (State.LOOKING, State.OBSERVING) and now_s >= self._fetch_s:
+        is_supplied = self.state is State.FOLLOWING and not self.follower.is_overdue(now_s)
+        if not is_supplied and now_s >= self._fetch_s:
             actions += self._fetch_map(now_s)
         return actions
 
     def _fetch_map(self, now_s: float) -> list[Action]:
         """Ask one of the centers that have a leader for the committed map, in turn."""
         self._fetch_s = now_s + FETCH_S
-        peers = self.peers.with_leader(now_s - self.timing.patience_s)
+        if self.state is State.FOLLOWING:  # followers send each other nothing unasked
+            peers = [each for each in self.peers.with_leader(self._began_s) if each != self.leader]
+        else:
+            peers = self.peers.with_leader(now_s - self.timing.patience_s)
         if not peers or not self.voting_right.granted:
             return []
         self._fetches += 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from center.core.events import ServerReport, Timing
-from center.core.messages import State
+from center.core.messages import Report, State
 from center.core.patience import Grace, Patience
 from unit_test.center.core.pump import Pump
 from unit_test.center.core.test_failing_disk import addresses, others, report, started
@@ -82,6 +82,29 @@ def test_the_rare_votes_of_a_center_that_receives_nothing_are_no_pauses() -> Non
     pump.run(10.0)
     pump.isolate(leader)
     assert pump.run_until(lambda: not pump.leaders()) < 0.8
+
+
+def test_leaders_that_reach_no_center_raise_no_patience() -> None:
+    pump = started()
+    for _ in range(5):
+        old = pump.leader()
+        pump.cut = {(old, each) for each in others(pump, old)}
+        assert replacement_s(pump, old) < 0.8
+        pump.run(3.0)
+        pump.cut = set()
+        pump.run(3.0)
+
+
+def test_a_patient_follower_gets_its_maps_from_another_follower_meanwhile() -> None:
+    pump = started()
+    pause(pump, "all", 2.0)
+    leader = pump.leader()
+    victim = others(pump, leader)[0]
+    pump.cut = {(leader, victim), (victim, leader)}
+    pump.feed(leader, ServerReport(Report("10.0.0.9:80", ("s.S",))))
+    pump.run(0.9)
+    assert "10.0.0.9:80" in [each.address for each in pump.map_of(victim).servers]
+    assert pump.node(victim).snapshot(pump.now_s).leader == leader
 
 
 def test_a_patient_leader_resigns_with_its_lease_if_its_followers_have_ended() -> None:

@@ -639,7 +639,7 @@ def other_lists_count(before):
 
 @planted(30, "L4", "a pause does not raise the patience", Patience, "note_message")
 def patience_never_grows(before):
-    return lambda self, *given: []
+    return lambda self, *given, **named: []
 
 
 @planted(159, "L4", "a leader resigns for its own pause", Lease, "postpone")
