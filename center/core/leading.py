@@ -82,9 +82,7 @@ class LeaderState:
         self._timing = timing
         self._patience = patience
         self._grace = grace
-        # A follower may have frozen just when the last leader failed, so it never answers this one.
         self._answering = set(adopted.centers).intersection(self._others) - peers.down
-        self._first_answers_s = now_s + timing.lease_s
         self._stored: dict[int, Stamp] = {}
         self._persistent = persistent
         self._refused: dict[int, Stamp] = {}
@@ -220,7 +218,8 @@ class LeaderState:
         """Return how much later servers expire now, because centers were away or overloaded."""
         self._grace.note_leader(now_s)
         answering = set(self.lease.live_centers(now_s, self._timing.patience_s))
-        if now_s < self._first_answers_s:
+        # The followers of the last leader are expected too, since one may have frozen just then.
+        if self.lease.is_new(now_s):
             answering |= self._answering
         if self._answering - answering:
             # A follower that is cut off accepts reports until its patience ends. At frozen ones,

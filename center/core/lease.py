@@ -77,6 +77,10 @@ class Lease:
                 peer: min(now_s, at_s + lapse_s) for peer, at_s in self._heard_s.items()
             }
 
+    def is_new(self, now_s: float) -> bool:
+        """Return whether the first answers of followers may still be on their way."""
+        return now_s < self._began_s + self._timing.lease_s
+
     def until_s(self, now_s: float) -> float:
         """Return the end of the lease."""
         contacts = sorted([now_s, *self._contact_s.values()], reverse=True)
