@@ -10,8 +10,10 @@ from collections.abc import Callable
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8
 """Constants of <malloc.h>."""
-LARGE_BYTES = 128 * 1024
-"""Larger blocks are mapped separately, so that they can be returned to the system."""
+LARGE_BYTES = 260 * 1024
+"""Larger blocks are mapped separately, so that they can be returned to the system. Each call of
+`msgpack.packb` takes 256 KiB (`buf_size`, since version 1.1), and mapping those would make a short
+message ten times as expensive."""
 BLOCKS_PER_CONNECTION = 100
 """Python's memory blocks for a waiting client or a reporting server; about 70 were measured.
 An xDS client has about 180, and counts twice."""

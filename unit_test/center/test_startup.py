@@ -11,6 +11,7 @@ import threading
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
 
 from center.__main__ import main
@@ -152,3 +153,21 @@ def test_the_threads_of_a_center_share_one_heap(tmp_path: Path) -> None:
         subprocess.run([sys.executable, "-c", HEAPS, how, str(told)], check=True)
         heaps[how] = told.read_text().count("<heap nr=")
     assert heaps["one"] == 1 < heaps["usual"]
+
+
+PAGE_FAULTS = """
+import msgpack, resource
+from center.memory import keep_one_heap
+keep_one_heap()
+held = [bytearray(100_000) for _ in range(100)]  # they fill the free parts of the heap
+before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+for _ in range(1000):
+    msgpack.packb([1, 2])
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+
+
+@pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_info"), reason="glibc alone")
+@pytest.mark.skipif(msgpack.version < (1, 1), reason="earlier versions take 1 MiB for each call")
+def test_a_center_maps_no_memory_for_a_short_message() -> None:
+    assert int(subprocess.check_output([sys.executable, "-c", PAGE_FAULTS])) < 100
