@@ -27,9 +27,9 @@ log = get_logger(__name__)
 
 RECORD_BYTES_MAX = 64 << 20
 """Length of the largest file that is read."""
-ROOM_BYTES_MIN = 256 << 10
-"""Changes may take as much room as their snapshot, and at least this much: a snapshot costs two
-syncs however small it is."""
+CHANGES_BYTES_MAX = 4 << 20
+"""Most bytes after one snapshot, as many as the largest map has. All centers reach this limit at
+about the same map, and a change then waits for their snapshots, so that must be rare."""
 REPLAYED_MAX = 2000
 """Most patches after one snapshot, which limits the time of a start after a crash."""
 
@@ -133,7 +133,7 @@ class Journal:
             content = record_format.encode_journal(self._center_id, record)
             self._replace(content)
             self._length, self._patches = len(content), 0
-            self._length_max = len(content) + max(len(content), ROOM_BYTES_MIN)
+            self._length_max = len(content) + CHANGES_BYTES_MAX
         self._may_append = True
 
     def finish(self) -> None:

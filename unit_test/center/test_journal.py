@@ -89,10 +89,10 @@ def test_other_changes_are_snapshots(store, path, copies, change):
     assert path.read_bytes() == encode_journal(1, record)
 
 
-def test_changes_never_outgrow_their_snapshot(store, path, monkeypatch):
-    monkeypatch.setattr(store_module, "ROOM_BYTES_MIN", 0)
+def test_changes_take_limited_room(store, path, monkeypatch):
+    monkeypatch.setattr(store_module, "CHANGES_BYTES_MAX", 200)
     sizes = [store.write(LAST) or path.stat().st_size for _ in range(30)]
-    assert 1.5 * sizes[0] < max(sizes) <= 2 * sizes[0]
+    assert 100 < max(sizes) - sizes[0] <= 200
 
 
 def test_few_patches_are_left_to_replay(path, monkeypatch):
