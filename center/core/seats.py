@@ -9,15 +9,15 @@ That figure does not depend on the other servers, so it can be kept in a heap.
 from __future__ import annotations
 
 import heapq
-import struct
-from collections import Counter
+from array import array
+from bisect import insort
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from center.core.assignment import AssignmentPolicy
 from center.core.loans import ABSENT_MAX
-from center.core.map_patch import OWNER, Table, TableEdit, slots_of
+from center.core.map_patch import OWNER, Table, TableEdit
 
 __all__ = ["Claim", "SeatedTable"]
 
@@ -37,17 +37,17 @@ class Claim(NamedTuple):
 @dataclass(slots=True)
 class _Member:
     seat: int
-    slots: int = 0
+    slots: array[int] = field(default_factory=lambda: array("H"))  # ascending
     weight: float = 1.0
     lends: bool = False
 
 
 def _rank_as_taker(member: _Member) -> float:
-    return (member.slots + 0.5) / member.weight
+    return (len(member.slots) + 0.5) / member.weight
 
 
 def _rank_as_donor(member: _Member) -> float:
-    return -(member.slots - 0.5) / member.weight
+    return -(len(member.slots) - 0.5) / member.weight
 
 
 class _Ranking:
@@ -77,10 +77,11 @@ class SeatedTable:
 
     def __init__(self, table: Table) -> None:
         """Copy the table. The first `update` must name all of its members."""
-        counts = Counter(struct.unpack(f"<{len(table.owners) // OWNER.size}H", table.owners))
         self._addresses = list(table.members)
         self._owners = bytearray(table.owners)
-        self._members = {key: _Member(seat, counts[seat]) for seat, key in enumerate(table.members)}
+        self._members = {key: _Member(seat) for seat, key in enumerate(table.members)}
+        for slot, (seat,) in enumerate(OWNER.iter_unpack(table.owners)):
+            self._members[table.members[seat]].slots.append(slot)
         self._takers = _Ranking(self._members, _rank_as_taker)
         self._donors = _Ranking(self._members, _rank_as_donor)
         self._lent: dict[str, list[int]] = {}
@@ -95,10 +96,10 @@ class SeatedTable:
             if claim is not None:
                 self._set_claim(address, claim)
             elif address in self._members:
-                leaving.append(self._members.pop(address).seat)
+                leaving.append(self._members.pop(address))
                 self._note_absent(address)
-        for seat in sorted(leaving, reverse=True):
-            self._vacate(seat)
+        for member in sorted(leaving, key=lambda each: each.seat, reverse=True):
+            self._vacate(member)
 
     def _set_claim(self, address: str, claim: Claim) -> None:
         member = self._members.get(address)
@@ -109,7 +110,7 @@ class SeatedTable:
             self._absent_lenders.pop(address, None)
         member.weight = claim.weight or DRAINED_WEIGHT
         member.lends = claim.lends
-        self._count(address, 0)
+        self._rank(address)
 
     def _note_absent(self, address: str) -> None:
         """Keep the loan of a server that leaves: a drained one often restarts before it resumes."""
@@ -119,9 +120,10 @@ class SeatedTable:
             oldest = next(iter(self._absent_lenders))
             del self._absent_lenders[oldest], self._lent[oldest]
 
-    def _vacate(self, seat: int) -> None:
-        """Pass on the slots of a seat, and give the seat to the last member."""
-        for slot in slots_of(self._owners, seat):
+    def _vacate(self, leaving: _Member) -> None:
+        """Pass on the slots of a member, and give its seat to the last member."""
+        seat = leaving.seat
+        for slot in leaving.slots:
             self._give(slot, self._takers.first())
         address = self._addresses.pop()
         last = len(self._addresses)
@@ -129,7 +131,7 @@ class SeatedTable:
         if seat != last:
             self._addresses[seat] = self._seats[seat] = address
             self._members[address].seat = seat
-            for slot in slots_of(self._owners, last):
+            for slot in self._members[address].slots:
                 self._set_owner(slot, seat)
 
     def rebalance(self, policy: AssignmentPolicy) -> None:
@@ -145,11 +147,10 @@ class SeatedTable:
             if lent:
                 slot = lent.pop()
             else:
-                slot = next(slots_of(self._owners, donor.seat))
+                slot = donor.slots[0]
                 if donor.lends:
                     self._lend(self._addresses[donor.seat], slot)
-            (owner,) = OWNER.unpack_from(self._owners, slot * OWNER.size)
-            self._count(self._addresses[owner], -1)
+            self._release(slot)
             self._give(slot, address)
 
     def _lend(self, address: str, slot: int) -> None:
@@ -157,16 +158,23 @@ class SeatedTable:
         lent.append(slot)
         del lent[:-LENT_MAX]
 
+    def _release(self, slot: int) -> None:
+        (seat,) = OWNER.unpack_from(self._owners, slot * OWNER.size)
+        address = self._addresses[seat]
+        self._members[address].slots.remove(slot)
+        self._rank(address)
+
     def _give(self, slot: int, address: str) -> None:
-        self._set_owner(slot, self._members[address].seat)
-        self._count(address, 1)
+        member = self._members[address]
+        self._set_owner(slot, member.seat)
+        insort(member.slots, slot)
+        self._rank(address)
 
     def _set_owner(self, slot: int, seat: int) -> None:
         OWNER.pack_into(self._owners, slot * OWNER.size, seat)
         self._moves[slot] = seat
 
-    def _count(self, address: str, slots: int) -> None:
-        self._members[address].slots += slots
+    def _rank(self, address: str) -> None:
         self._takers.note(address)
         self._donors.note(address)
 
