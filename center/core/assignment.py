@@ -90,8 +90,10 @@ class Loan:
     table_size: int
     due: bool = False
 
-    def slots_in(self, table_size: int) -> list[int]:
+    def slots_in(self, table_size: int) -> Sequence[int]:
         """Return the slots of the same keys in a table that may have grown."""
+        if table_size == self.table_size:
+            return self.slots
         starts = range(0, table_size, self.table_size)
         return [start + slot for start in starts for slot in self.slots]
 
