@@ -138,6 +138,8 @@ def _round(
     As a method it would form a cycle with its planner, and centers rarely collect garbage.
     """
     groups = yield from weights.rate()
+    flagged = yield from weights.explain()
+    tables.unsettled |= flagged
     for group in groups:
         weights.publish(group)
         yield TABLE_WORK

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from dataclasses import dataclass, field
 from statistics import median_high
 
@@ -218,14 +218,11 @@ class Weights:
             self._count(known, -1)
             known.used = weight
             self._count(known, 1)
-            self._note_reweighted(known)
-
-    def _note_reweighted(self, known: ServerWeight) -> None:
-        self.touched[known.entry.address] = known.entry
-        self._reweighted.update(known.entry.services)
+            self.touched[known.entry.address] = known.entry
+            self._reweighted.update(known.entry.services)
 
     def take_reweighted(self) -> set[str]:
-        """Return the services in which a claim to slots has changed since the last call."""
+        """Return the services in which a weight has changed since the last call."""
         services = self._reweighted
         self._reweighted = set()
         return services
@@ -367,7 +364,6 @@ class Weights:
             if self._is_due(group):
                 due.append(group)
             yield RATING_WORK * len(group)
-        yield from self._explain()
         return self._in_turn(due, rated)
 
     def _rank_as_group(self, service: str) -> tuple[bool, int, str]:
@@ -431,14 +427,19 @@ class Weights:
             known.used_s = self.now_s
             known.differs_s = math.inf
 
-    def _explain(self) -> Iterator[float]:
-        """Renew `reasons` and the flags on which loans of slots depend; yield the work."""
+    def explain(self) -> Generator[float, None, set[str]]:
+        """Renew `reasons` and the flags on which loans of slots depend; yield the work.
+
+        It returns the services in which a flag has changed.
+        """
         reasons = {}
+        flagged: set[str] = set()
         for known in filter(None, map(self.known.get, self._unusual())):
             flags = known.rating.factor < 1.0, self.is_starting(known)
             if flags != (known.lends, known.starts):
                 known.lends, known.starts = flags
-                self._note_reweighted(known)
+                self.touched[known.entry.address] = known.entry
+                flagged.update(known.entry.services)
             reason = known.rating.reason
             if known.starts:
                 left_s = math.ceil(known.since_s + self._policy.slow_start_s - self.now_s)
@@ -447,6 +448,7 @@ class Weights:
                 reasons[known.entry.address] = reason
             yield REASON_WORK
         self.reasons = reasons
+        return flagged
 
     def _unusual(self) -> list[str]:
         """Return the servers that have a reason now, or that had a flag in the last round."""

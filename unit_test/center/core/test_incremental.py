@@ -173,6 +173,18 @@ def test_tables_take_turns_when_a_round_cannot_plan_all(monkeypatch):
     assert turns == ["ab", "ac", "bc"]
 
 
+def test_a_step_plans_few_tables_although_many_slow_starts_begin():
+    fleet = Fleet()
+    fleet.planner = SlotPlanner()
+    for first in (0, 40):
+        fleet.now_s += 60
+        for number in range(40):
+            fleet.put(first + number, (f"service{number}",))
+    planned = [len(patch.tables) for patch in fleet.round()]
+    assert sum(planned) == 40
+    assert max(planned) <= planning.STEP_WORK / planning.TABLE_WORK + 1
+
+
 def calls_of(action):
     calls = []
     sys.setprofile(lambda *_: calls.append(1))
