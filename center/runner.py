@@ -102,8 +102,9 @@ COLLECT_S = 0.09
 the usual heartbeat, which wakes the thread anyway."""
 COLLECTS_PER_EXPIRY_MIN = 20
 """With a short `expiry_s`, they are collected for a shorter time."""
-MARK_DELAY_S = 0.02
-"""The mark of a commit is written this much later, so that clients get the map first."""
+MARK_DELAY_S = 0.05
+"""The mark of a commit is written this much later, so that clients get the map first. A map that
+follows within this time is written instead, and does not wait for the disk twice."""
 
 STATUS_S = 0.1
 """Requests for the status within this span get the same one."""
@@ -332,8 +333,7 @@ class Runner:
         self._encodings = JobThread("center-encode", self._mailbox.put)
         self._asks = JobThread("center-ask", self._mailbox.put)
         self._resolving = False
-        self._unwritten: Persist | None = None
-        self._write_s = math.inf  # when to begin that write at the latest
+        self._write_s = math.inf  # when to begin the requested write at the latest
         self._encoding_for: set[int] = set()  # the centers whose message waits for its map
         self._dials = Dials(self._mailbox.put)
         self._main = threading.Thread(target=self._run, name="center-main", daemon=True)
@@ -646,9 +646,9 @@ class Runner:
         self._begin_write()
 
     def _begin_write(self) -> None:
-        if self._unwritten is not None:
-            self._disk.put(partial(write_record, self._store, self._unwritten, self._snapshot.map))
-        self._unwritten = None
+        if self._write_s < math.inf:
+            persist = self._node.extend_write()
+            self._disk.put(partial(write_record, self._store, persist, self._snapshot.map))
         self._write_s = math.inf
 
     def _handle(self, bus: Bus, items: deque[Item]) -> None:
@@ -685,7 +685,6 @@ class Runner:
                 case Send():
                     self._send(bus, action)
                 case Persist():
-                    self._unwritten = action
                     self._write_s = boottime_s() + MARK_DELAY_S
                 case Plan():
                     self._plans.put(partial(plan_map, action))

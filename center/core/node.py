@@ -38,6 +38,7 @@ from center.core.events import (
     Message,
     NewerMapSeen,
     NodeStatus,
+    Persist,
     Persisted,
     PersistFailed,
     Planned,
@@ -160,6 +161,10 @@ class Node:
     def awaits_write(self) -> bool:
         """Whether more than the mark of a commit depends on the requested `Persist`."""
         return self._persistent.is_awaited
+
+    def extend_write(self) -> Persist:
+        """Return the requested `Persist` with all changes since. Only before its write begins."""
+        return self._persistent.extend_write()
 
     def next_deadline_s(self) -> float:
         """Return when to feed the next `Tick`, at the latest."""

@@ -160,6 +160,16 @@ class PersistentState:
         self._token += 1
         return Persist(self._token, record)
 
+    def extend_write(self) -> Persist:
+        """Add the waiting changes to the requested write, which must not have begun; return it."""
+        write = self._writing
+        assert write is not None
+        if self._waiting is not None:
+            write.record = self._waiting.record
+            write.on_durable += self._waiting.on_durable
+            self._waiting = None
+        return Persist(self._token, write.record)
+
     def on_persisted(self, token: int, now_s: float) -> list[Action]:
         """Take over the written record, start the next write, and run what waited for this one."""
         done = self._writing

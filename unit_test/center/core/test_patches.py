@@ -202,3 +202,5 @@ def test_the_mark_of_a_commit_may_wait_until_another_write_needs_the_disk():
     assert (cluster.hosts[1].record.committed, cluster.node(1).awaits_write) == (False, False)
     cluster.register(2)
     assert cluster.node(1).awaits_write
+    write = cluster.node(1).extend_write()
+    assert (write.record.map.parent, write.record.committed) == (cluster.map_of(1).stamp, False)

@@ -38,6 +38,22 @@ def test_changes_during_a_write_share_the_next_one_in_order() -> None:
     assert ledger.durable == second.record
 
 
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_write_that_has_not_begun_takes_the_later_changes_along(fails):
+    ledger, done = PersistentState(None, VOTERS), []
+    (requested,) = ledger.promise(2, saying("accept", done))
+    assert ledger.extend_write() == requested
+    ledger.store_map("c", NEW, False, saying("store", done))
+    write = ledger.extend_write()
+    assert (write.record, done) == (Record("c", 2, NEW, False, "d", 1), [])
+    if fails:
+        ledger.on_failed(write.token, "no space left", 0.0)
+        assert (ledger.newest, done) == (Record(), [])
+    else:
+        assert ledger.on_persisted(write.token, 0.0) == []
+        assert (ledger.durable, done) == (write.record, ["accept", "store"])
+
+
 def test_a_promise_never_goes_back() -> None:
     ledger = PersistentState(Record(accepted_epoch=9), VOTERS)
     (write,) = ledger.promise(3, lambda now_s: [])
