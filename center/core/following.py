@@ -61,6 +61,11 @@ class FollowerState:
         self.timeout_s = now_s + jitter * max(patience_s, PATIENCE_OVER_LEASE * self.lease_s)
         self._waits_since_s = now_s
 
+    def postpone(self, lag_s: float) -> None:
+        """Exclude the time that this process ran late from the silence of the leader."""
+        self.timeout_s += lag_s
+        self._waits_since_s += lag_s
+
     def is_overdue(self, now_s: float) -> bool:
         """Return whether the leader has been silent for longer than the configured patience."""
         timing = self._timing

@@ -550,7 +550,8 @@ class Role:
         """Ask one of the centers that have a leader for the committed map, in turn."""
         self._fetch_s = now_s + FETCH_S
         if self.state is State.FOLLOWING:  # followers send each other nothing unasked
-            peers = [each for each in self.peers.with_leader(self._began_s) if each != self.leader]
+            silent = {self.leader, *self.peers.down}
+            peers = [each for each in self.peers.with_leader(self._began_s) if each not in silent]
         else:
             peers = self.peers.with_leader(now_s - self.timing.patience_s)
         if not peers or not self.voting_right.granted:
@@ -560,7 +561,7 @@ class Role:
 
     def postpone(self, lag_s: float, now_s: float) -> None:
         """Move every deadline by the time that this process ran late, except that of the lease."""
-        self.follower.timeout_s += lag_s
+        self.follower.postpone(lag_s)
         self.election.postpone(lag_s)
         self.persistent.postpone(lag_s)
         if self.candidacy is not None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from center.core.events import ServerReport, Timing
-from center.core.messages import Report, State
+from center.core.events import ServerReport, Tick, Timing
+from center.core.messages import Fetch, Report, State
 from center.core.patience import Grace, Patience
 from unit_test.center.core.pump import Pump
 from unit_test.center.core.test_failing_disk import addresses, others, report, started
@@ -105,6 +105,34 @@ def test_a_patient_follower_gets_its_maps_from_another_follower_meanwhile() -> N
     pump.run(0.9)
     assert "10.0.0.9:80" in [each.address for each in pump.map_of(victim).servers]
     assert pump.node(victim).snapshot(pump.now_s).leader == leader
+
+
+def watch_fetches(pump: Pump) -> set[int]:
+    """Return a set that collects the centers that are asked for their map."""
+    asked = set()
+    pump.lose = lambda sender, to, body: isinstance(body, Fetch) and asked.add(to)
+    return asked
+
+
+def test_a_follower_fetches_no_map_because_of_its_own_pause() -> None:
+    pump = started()
+    asked = watch_fetches(pump)
+    paused = others(pump, pump.leader())[0]
+    pump.freeze(paused, 1.0)
+    pump.feed(paused, Tick())  # it comes before the pings that wait
+    pump.run(2.0)
+    assert not asked
+
+
+def test_a_patient_follower_fetches_from_no_center_that_has_ended() -> None:
+    pump = started(5)
+    pause(pump, "all", 2.0)
+    victim, ended, *running = others(pump, pump.leader())
+    pump.kill(ended)
+    pump.cut = {(pump.leader(), victim)}
+    asked = watch_fetches(pump)
+    pump.run(2.0)
+    assert asked == set(running)
 
 
 def test_a_patient_leader_resigns_with_its_lease_if_its_followers_have_ended() -> None:
@@ -230,6 +258,20 @@ def test_servers_get_time_to_find_a_center(event: str, kept_s: float, gone_s: fl
         pump.settle()
     assert keeps_silent_server(pump, kept_s)
     assert not keeps_silent_server(pump, gone_s - kept_s)
+
+
+@pytest.mark.parametrize("freezes", [False, True])
+def test_a_failover_gives_servers_time_only_if_a_follower_freezes(freezes: bool) -> None:
+    pump = started(5)
+    old = pump.leader()
+    pump.feed(old, ServerReport(report(2)))
+    assert keeps_silent_server(pump, 1.0)
+    if freezes:
+        pump.freeze(others(pump, old)[0], 100.0)
+    pump.kill(old)
+    replacement_s(pump, old)
+    assert keeps_silent_server(pump, 3.0) == freezes
+    assert not keeps_silent_server(pump, 3.0)
 
 
 def test_a_dead_server_expires_although_centers_keep_pausing() -> None:
