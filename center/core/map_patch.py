@@ -8,7 +8,6 @@ encoded `ClusterMap` of the changed rows.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,7 +16,7 @@ import msgpack
 from libevrpc.cluster.clustermap import ClusterMap, names_in, pack_indexes, unpack_owners
 from libevrpc.errors import ProtocolError
 
-__all__ = ["OWNER", "MapPatch", "Table", "TableEdit", "slots_of"]
+__all__ = ["OWNER", "MapPatch", "Table", "TableEdit"]
 
 OWNER = struct.Struct("<H")
 """The seat that owns a slot."""
@@ -109,16 +108,6 @@ class MapPatch:
             )
         except (ValueError, TypeError) as exc:
             raise ProtocolError(f"not a patch of a map: {exc}") from exc
-
-
-def slots_of(owners: bytes | bytearray, seat: int) -> Iterator[int]:
-    """Yield the slots of a seat. Searching bytes is far quicker than looking at each owner."""
-    wanted = OWNER.pack(seat)
-    at = owners.find(wanted)
-    while at >= 0:
-        if at % OWNER.size == 0:
-            yield at // OWNER.size
-        at = owners.find(wanted, at + 1)
 
 
 def _table_of(services: Any, members: Any, owners: Any) -> Table:

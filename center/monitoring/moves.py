@@ -8,7 +8,7 @@ from itertools import islice
 from operator import ne
 from sys import byteorder
 
-from center.core.map_patch import OWNER, Table, slots_of
+from center.core.map_patch import OWNER, Table
 
 SEATS_SEARCHED_MAX = 16
 """If more seats have another member, looking at each slot is quicker than searching for theirs."""
@@ -35,6 +35,16 @@ def moved_share(was: Table, now: Table) -> float:
     owners = map(was.members.__getitem__, old), map(now.members.__getitem__, new)
     moved: int = sum(map(ne, *owners))
     return moved / size
+
+
+def slots_of(owners: bytes, seat: int) -> Iterator[int]:
+    """Yield the slots of a seat. Searching bytes is far quicker than looking at each owner."""
+    wanted = OWNER.pack(seat)
+    at = owners.find(wanted)
+    while at >= 0:
+        if at % OWNER.size == 0:
+            yield at // OWNER.size
+        at = owners.find(wanted, at + 1)
 
 
 def _seats_of(table: Table, size: int) -> Sequence[int]:

@@ -16,7 +16,7 @@ from center.core.map_state import MapState
 from center.monitoring import charts, departures, figures, history, overview, pacing, recent
 from center.monitoring.charts import POINTS, Charts
 from center.monitoring.figures import Figures
-from center.monitoring.moves import moved_share
+from center.monitoring.moves import moved_share, slots_of
 from center.monitoring.rows import changed_rows
 from center.serving.served_snapshot import ServedSnapshot
 from libevrpc.cluster.clustermap import ServerEntry, ServerState
@@ -183,3 +183,7 @@ def test_long_work_pauses_and_short_work_does_not(monkeypatch):
     for count in (10, 2 * pacing.ITEMS_AT_ONCE + 1):
         assert list(pacing.paced(range(count))) == list(range(count))
     assert len(pauses) == 2
+
+
+def test_bytes_of_two_neighbouring_slots_are_no_owner():
+    assert list(slots_of(b"\0\1\0\0\1\0", 1)) == [2]

@@ -9,7 +9,7 @@ import pytest
 
 from center.core import layered, record
 from center.core.layered import LayeredMap
-from center.core.map_patch import MapPatch, Table, TableEdit, slots_of
+from center.core.map_patch import MapPatch, Table, TableEdit
 from center.core.map_state import MapState
 from center.core.record import MapRecord, Patch
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
@@ -34,10 +34,6 @@ def test_a_layered_map_behaves_like_a_copied_dict(monkeypatch):
         versions.append((held, plain))
     with pytest.raises(KeyError):
         held["z"]
-
-
-def test_bytes_of_two_neighbouring_slots_are_no_owner():
-    assert list(slots_of(b"\0\1\0\0\1\0", 1)) == [2]
 
 
 @pytest.mark.parametrize(
