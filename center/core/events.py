@@ -357,7 +357,8 @@ class Send:
 class Persist:
     """Write `record` durably, then feed `Persisted(token)` or `PersistFailed(token, text)`.
 
-    Until then the node requests no other write, and continues with everything else.
+    Until then the node requests no other write, and continues with everything else. A caller that
+    begins the write later may get a newer record for it from `Node.extend_write`.
     """
 
     token: int

@@ -206,6 +206,36 @@ def test_a_folder_is_in_use_while_a_write_hangs(
     wait_until(freed)
 
 
+@pytest.fixture
+def written(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, bool]]:
+    """Collect the version and the mark of each written map."""
+    usual, maps = Store.write, []
+
+    def write(store: Store, record: Record) -> None:
+        usual(store, record)
+        if record.map is not None:
+            maps.append((record.map.version, record.committed))
+
+    monkeypatch.setattr(Store, "write", write)
+    return maps
+
+
+def test_the_mark_of_a_commit_is_written_although_no_map_follows(runner, written):
+    runner.start()
+    wait_until(lambda: written == [(1, False), (1, True)])
+
+
+def test_a_waiting_mark_gives_way_to_a_map_and_is_written_at_the_stop(runner, written, monkeypatch):
+    monkeypatch.setattr(runner_module, "MARK_DELAY_S", LONG_S)
+    runner.start()
+    wait_until(lambda: leads(runner))
+    with RpcClient(runner.address) as client:
+        request = center_pb2.ReportRequest(address=SERVER, services=["x.Y"])
+        wait_until(lambda: client.stub(CENTER).Report(request).in_map)
+        runner.stop()
+    assert written == [(1, False), (2, False), (2, True)]
+
+
 def test_the_response_to_a_report_shows_when_the_map_has_the_server(runner: Runner) -> None:
     runner.start()
     wait_until(lambda: leads(runner))
