@@ -36,7 +36,7 @@ def run_cluster(host: str, folder: str, servers: int, orders: Connection) -> Non
     """Run a center. Each order is the number of a server that leaves, or joins if it has left."""
     Path(folder, "list").write_text(f"1 {host} {PEER_PORT} {CLIENT_PORT}\n")
     settings: dict[str, Any] = {"expiry_s": 600.0, "suspect_max_s": 700.0}  # one report is enough
-    logging.disable(logging.INFO)  # each registration would be logged
+    settings["log_level"] = "warning"  # each registration would be logged
     node = CenterNode(1, f"{folder}/list", data_dir=f"{folder}/center", **settings)
     with node, RpcClient(f"{host}:{CLIENT_PORT}") as client:
         center = client.stub(center_pb2.DESCRIPTOR.services_by_name["Center"])
