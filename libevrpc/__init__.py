@@ -52,11 +52,11 @@ if TYPE_CHECKING:
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
     from libevrpc.server.calls.call import current_controller
     from libevrpc.server.calls.controller import Deferred, ServerController
-    from libevrpc.server.calls.handler_times import MethodStatistics
-    from libevrpc.server.calls.services import inline, service_base
     from libevrpc.server.http_registry import HttpRegistry
     from libevrpc.server.monitoring.statistics import ServerStatistics
     from libevrpc.server.server import RpcServer
+    from libevrpc.server.services.handler_times import MethodStatistics
+    from libevrpc.server.services.services import inline, service_base
 
 __all__ = [
     "Balancer",
@@ -116,7 +116,7 @@ _MODULES = {
     "HttpRegistry": "server.http_registry",
     "HttpReply": "protocols.http.messages",
     "HttpRequest": "protocols.http.messages",
-    "MethodStatistics": "server.calls.handler_times",
+    "MethodStatistics": "server.services.handler_times",
     "RpcClient": "client.client",
     "RpcServer": "server.server",
     "ServerController": "server.calls.controller",
@@ -129,12 +129,12 @@ _MODULES = {
     "as_blocking": "client.proxy",
     "current_controller": "server.calls.call",
     "detached": "call.scope",
-    "inline": "server.calls.services",
+    "inline": "server.services.services",
     "on_start": "call.hooks",
     "on_stop": "call.hooks",
     "register_type": "encoding.typed.own_types",
     "service": "call.service",
-    "service_base": "server.calls.services",
+    "service_base": "server.services.services",
 }
 """Modules of the public names, which are imported at first use: a server or a center never imports
 the client, and a client never the server."""

@@ -49,8 +49,8 @@ from libevrpc.config.textfile import cannot_read, decode_text
 from libevrpc.encoding.protobufs import message_class
 from libevrpc.errors import ConfigError, Errno, EvrpcError, RpcError, UsageError, with_article
 from libevrpc.registry.targets import parse_targets
-from libevrpc.server.calls.services import service_base
 from libevrpc.server.server import RpcServer
+from libevrpc.server.services.services import service_base
 
 __all__ = [
     "MprpcApplication",

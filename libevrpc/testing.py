@@ -21,10 +21,10 @@ from libevrpc.protocols.events import Head, Request
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.controller import EndHooks, ServerController
-from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.server import RpcServer
+from libevrpc.server.services.methods import MethodEntry
 
 __all__ = ["Controller", "Faults", "Served", "serve"]
 

@@ -26,9 +26,9 @@ from libevrpc.errors import ConfigError, RpcError, StatusCode, UsageError
 from libevrpc.gen.health_pb2 import HealthCheckResponse
 from libevrpc.net.dialer import DialOptions, dial
 from libevrpc.registry.targets import parse_targets
+from libevrpc.server.membership.readiness import CheckFailedError, Readiness
+from libevrpc.server.membership.registration import Registration, Standing, advertised_address
 from libevrpc.server.processes.signals import StopSignals
-from libevrpc.server.readiness import CheckFailedError, Readiness
-from libevrpc.server.registration import Registration, Standing, advertised_address
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 from libevrpc.gen import internal_pb2
 from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
 from libevrpc.registry.targets import parse_target
-from libevrpc.server.steering import wait_until_idle
+from libevrpc.server.membership.steering import wait_until_idle
 
 WAIT_S = 60.0
 ANSWER_MIN_S = 15.0

@@ -21,9 +21,9 @@ from libevrpc.grpc.server_options import beneath, translate
 from libevrpc.grpc.server_ports import AddedPorts
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.server.calls.limiter import Limiter
-from libevrpc.server.calls.methods import MethodEntry
-from libevrpc.server.calls.offers import Offer
 from libevrpc.server.server import RpcServer
+from libevrpc.server.services.methods import MethodEntry
+from libevrpc.server.services.offers import Offer
 
 log = logging.getLogger(__name__)
 

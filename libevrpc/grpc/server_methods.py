@@ -20,8 +20,8 @@ from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.metadata import Metadatum
 from libevrpc.server.calls.call import call_of
 from libevrpc.server.calls.controller import ServerController
-from libevrpc.server.calls.methods import FALLBACK, FALLBACK_STREAMS, MethodEntry
-from libevrpc.server.calls.offers import ObjectOffer, Offer
+from libevrpc.server.services.methods import FALLBACK, FALLBACK_STREAMS, MethodEntry
+from libevrpc.server.services.offers import ObjectOffer, Offer
 
 log = get_logger(__name__)
 

@@ -1,4 +1,4 @@
-/* SessionCore of server/session.py, TableCore of server/calls/table.py, CallCore of call.py there. */
+/* SessionCore of server/connection/session.py, TableCore of server/calls/table.py, CallCore of call.py there. */
 #include "native.h"
 
 #include <math.h>

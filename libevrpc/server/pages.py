@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from libevrpc.config.settings import ServerSettings
 from libevrpc.protocols.http.pages import MethodPage
 from libevrpc.server.calls.internal import types_of
-from libevrpc.server.calls.offers import ObjectOffer, Offer
 from libevrpc.server.monitoring.statistics import ServerStatistics
+from libevrpc.server.services.offers import ObjectOffer, Offer
 
 __all__ = ["MethodPage", "services_text"]
 

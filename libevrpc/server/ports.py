@@ -10,7 +10,7 @@ from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.net.listener import bind_endpoints, is_loopback
 from libevrpc.protocols.detection import ProtocolAdapter
-from libevrpc.server.adapters import prepare_listener
+from libevrpc.server.connection.adapters import prepare_listener
 
 _PORT_MAX = 65535
 

@@ -30,25 +30,25 @@ from libevrpc.net.listener import is_loopback, port_of, unbind
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.http.pages import Pages
-from libevrpc.server.adapters import open_adapters
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import running_call
 from libevrpc.server.calls.internal import internal_entries
-from libevrpc.server.calls.methods import MethodEntry, MethodTable
-from libevrpc.server.calls.offers import Offer
 from libevrpc.server.calls.policy import CallPolicy
-from libevrpc.server.calls.services import object_services, service_entries
+from libevrpc.server.connection.adapters import open_adapters
 from libevrpc.server.dispatch_thread import SharedPort
 from libevrpc.server.hooks import IN_STOP_HOOK, Hook, Hooks, StartInterrupted
+from libevrpc.server.membership.readiness import Readiness, ReadyCheck
+from libevrpc.server.membership.registration import Registration, Standing
+from libevrpc.server.membership.steering import Overrides, SteeredServer, Steering, wait_until_idle
 from libevrpc.server.monitoring.own_pages import ChildPlace, OwnPages
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.monitoring.totals import read_totals
 from libevrpc.server.pages import services_text
 from libevrpc.server.ports import Ports, Sockets, bound_addresses, bound_host
 from libevrpc.server.processes.signals import InterruptibleEvent, StopSignals
-from libevrpc.server.readiness import Readiness, ReadyCheck
-from libevrpc.server.registration import Registration, Standing
-from libevrpc.server.steering import Overrides, SteeredServer, Steering, wait_until_idle
+from libevrpc.server.services.methods import MethodEntry, MethodTable
+from libevrpc.server.services.offers import Offer
+from libevrpc.server.services.services import object_services, service_entries
 from libevrpc.server.threads import ServerThreads
 
 if TYPE_CHECKING:

@@ -17,10 +17,10 @@ from libevrpc.protocols.detection import AdapterContext, NotAcceptingError, Prot
 from libevrpc.protocols.engine import ServerEngine
 from libevrpc.server.calls.call import call_of
 from libevrpc.server.calls.controller import ServerController
-from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.table import CallTable
+from libevrpc.server.connection.session import Session
 from libevrpc.server.server import RpcServer
-from libevrpc.server.session import Session
+from libevrpc.server.services.methods import MethodEntry
 
 CONNECTION_AGE_S = 1800.0
 """A subscriber's connection gets a GOAWAY this long after its first call. The next call needs a new

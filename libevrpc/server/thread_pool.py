@@ -15,15 +15,15 @@ from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.history import CallHistory
-from libevrpc.server.calls.methods import MethodTable
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.table import CallHost
+from libevrpc.server.connection.revocation import TokenWatch
+from libevrpc.server.connection.session import Session, SessionHost
+from libevrpc.server.connection.tls_check import TlsCheck
 from libevrpc.server.connection_timers import TimerLimits
 from libevrpc.server.executors.executors import Executors
 from libevrpc.server.executors.workers import WorkerPool
-from libevrpc.server.revocation import TokenWatch
-from libevrpc.server.session import Session, SessionHost
-from libevrpc.server.tls_check import TlsCheck
+from libevrpc.server.services.methods import MethodTable
 
 if TYPE_CHECKING:
     from libevrpc.net.tls import ServerTls

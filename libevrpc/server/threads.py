@@ -14,7 +14,6 @@ from libevrpc.errors import UsageError
 from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import ServerCall, running_call
-from libevrpc.server.calls.methods import MethodTable
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
 from libevrpc.server.executors.executors import calls_of
@@ -22,6 +21,7 @@ from libevrpc.server.executors.forecast import Forecast
 from libevrpc.server.executors.workers import WorkerPool
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.ports import Sockets
+from libevrpc.server.services.methods import MethodTable
 from libevrpc.server.thread_pool import PoolThread
 
 if TYPE_CHECKING:

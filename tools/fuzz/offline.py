@@ -9,7 +9,7 @@ from libevrpc.errors import ProtocolError
 from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.protocols.engine import Outcome, ServerEngine
 from libevrpc.protocols.events import Broken, Close, Event, Later, Request, Switch
-from libevrpc.server.engines import Engines
+from libevrpc.server.connection.engines import Engines
 
 __all__ = ["OfflineConnection"]
 

@@ -15,8 +15,8 @@ from libevrpc.protocols.engine import MissingMethod, Outcome, ServerEngine
 from libevrpc.protocols.events import Event, Later, MessageLimits, PageRequest, Rejected, Request
 from libevrpc.protocols.http.messages import HttpReply
 from libevrpc.protocols.http.pages import Pages
-from libevrpc.server.adapters import ADAPTERS, AdapterEntry, open_adapters
-from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.connection.adapters import ADAPTERS, AdapterEntry, open_adapters
+from libevrpc.server.services.methods import MethodEntry
 
 __all__ = ["LIMITS", "Readers"]
 

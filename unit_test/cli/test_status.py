@@ -12,7 +12,7 @@ from launch.process import Process
 
 from libevrpc import RpcServer
 from libevrpc.gen import center_pb2
-from libevrpc.server.calls.services import service_base
+from libevrpc.server.services.services import service_base
 from unit_test.interop.clusters import Cluster, wait_until
 from unit_test.support.net import dead_address
 

@@ -30,7 +30,7 @@ CALLERS = 16
 @pytest.fixture
 def busy_interpreter(monkeypatch) -> Iterator[None]:
     """Switch threads as often as the interpreter can; let late handlers lose the loop."""
-    monkeypatch.setattr("libevrpc.server.calls.methods.FAST_HANDLER_S", 0.5)
+    monkeypatch.setattr("libevrpc.server.services.methods.FAST_HANDLER_S", 0.5)
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield

@@ -35,7 +35,7 @@ from libevrpc.net.tls import TlsSocket
 from libevrpc.protocols.events import Head, MessageLimits, Reply, Request
 from libevrpc.protocols.prpc import codec
 from libevrpc.server.calls.table import CallTable
-from libevrpc.server.session import Session
+from libevrpc.server.connection.session import Session
 from unit_test.support.rpc import ECHO, WAIT_S, Raw, body, echo_pb2, request, wait_until
 
 pytestmark = pytest.mark.live
@@ -342,7 +342,7 @@ def passing(call):
 def test_a_feature_does_not_leave_the_fast_path(
     serve, detours, tmp_path, monkeypatch, inline, feature
 ):
-    monkeypatch.setattr("libevrpc.server.calls.methods.FAST_HANDLER_S", WAIT_S)
+    monkeypatch.setattr("libevrpc.server.services.methods.FAST_HANDLER_S", WAIT_S)
     monkeypatch.setattr("libevrpc.server.executors.executors.TAKEOVER_S", WAIT_S)
     of_server, of_client, path = {"slow_call_s": WAIT_S}, {}, tmp_path / "secret"
     if feature == "interceptor":

@@ -62,7 +62,7 @@ def test_traceback_of_a_handler(rpc_serve, caplog, method):
         "center.peers.bus",
         "libevrpc.client.future",
         "libevrpc.registry.http",
-        "libevrpc.server.session",
+        "libevrpc.server.connection.session",
     ],
 )
 def test_message_with_text_of_a_peer(caplog, name):

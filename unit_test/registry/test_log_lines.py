@@ -13,7 +13,7 @@ from libevrpc.gen import center_pb2
 from libevrpc.protocols.http.messages import HttpReply
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.watcher import SessionResolver
-from libevrpc.server.calls.services import service_base
+from libevrpc.server.services.services import service_base
 from unit_test.support.rpc import wait_until
 
 pytestmark = pytest.mark.live

@@ -15,7 +15,7 @@ from libevrpc.errors import ProtocolError, RpcError
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import Features
 from libevrpc.protocols.events import Broken, Close, Handshake, Head, Later, Request, Switch
-from libevrpc.server import adapters
+from libevrpc.server.connection import adapters
 from unit_test.support.contexts import ToyEngine
 
 

@@ -18,9 +18,9 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.events import MessageLimits, Reply
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD, PrpcDecoder
-from libevrpc.server import adapters
+from libevrpc.server.connection import adapters
+from libevrpc.server.connection.session import HELD_BYTES_MAX
 from libevrpc.server.connection_timers import ConnectionTimers
-from libevrpc.server.session import HELD_BYTES_MAX
 from unit_test.server.line_protocol import CallEngine, lines
 from unit_test.support.contexts import context_of
 from unit_test.support.rpc import WAIT_S, Raw, Serving, body, wait_until

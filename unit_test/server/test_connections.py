@@ -15,7 +15,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.gen.internal_pb2 import CancelRequest, CancelResponse
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.protocols.prpc.extensions import HELLO_FIELD, ONEWAY_FIELD
-from libevrpc.server.session import Session
+from libevrpc.server.connection.session import Session
 from unit_test.support.rpc import WAIT_S, Raw, Serving, body, wait_until
 
 pytestmark = pytest.mark.live

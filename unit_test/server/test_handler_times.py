@@ -10,8 +10,8 @@ from http.client import HTTPConnection
 import pytest
 
 from libevrpc import MethodStatistics
-from libevrpc.server.calls.handler_times import HandlerTimes, advised_workers
 from libevrpc.server.monitoring.statistics import summed, totals_of
+from libevrpc.server.services.handler_times import HandlerTimes, advised_workers
 
 QUERY = MethodStatistics("S/query", False, 100, cpu_s=0.001, wait_s=0.049)
 COMPUTE = MethodStatistics("S/compute", False, 300, cpu_s=0.002, wait_s=0.0)

@@ -24,7 +24,7 @@ from libevrpc import (
     inline,
     service_base,
 )
-from libevrpc.server.calls.services import shown_signature
+from libevrpc.server.services.services import shown_signature
 from unit_test.support.rpc import ECHO, WAIT_S, Foo, Serving, echo_pb2, request, wait_until
 
 pytestmark = pytest.mark.live

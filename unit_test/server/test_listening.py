@@ -14,7 +14,7 @@ from libevrpc import ConfigError, RpcClient, RpcServer, ServerController
 from libevrpc.balancing.endpoints import Endpoint, format_address
 from libevrpc.net.listener import bind_endpoints
 from libevrpc.registry.targets import parse_target
-from libevrpc.server.registration import advertised_address
+from libevrpc.server.membership.registration import advertised_address
 from unit_test.support.net import free_port
 
 pytestmark = pytest.mark.live

@@ -10,7 +10,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from libevrpc import RpcServer, UsageError
 from libevrpc.cli.main import main
-from libevrpc.server import readiness
+from libevrpc.server.membership import readiness
 from unit_test.support.pages import get
 from unit_test.support.rpc import WAIT_S, Foo, wait_until
 

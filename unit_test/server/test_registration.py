@@ -12,8 +12,8 @@ from libevrpc import ConfigError, RpcServer
 from libevrpc.config.settings import ServerSettings
 from libevrpc.registry.base import Announcement, LoadSample
 from libevrpc.registry.targets import Target, parse_target
-from libevrpc.server import registration
-from libevrpc.server.registration import advertised_address
+from libevrpc.server.membership import registration
+from libevrpc.server.membership.registration import advertised_address
 
 pytestmark = pytest.mark.live
 WAIT_S = 10.0

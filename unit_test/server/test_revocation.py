@@ -140,7 +140,7 @@ def test_connections_move_as_soon_as_their_token_is_no_longer_first(serve, write
 def test_a_grpc_call_with_the_removed_token_of_its_connection_may_be_repeated(
     serve, write, monkeypatch
 ):
-    monkeypatch.setattr("libevrpc.server.revocation.CHECK_EVERY_S", 3600)
+    monkeypatch.setattr("libevrpc.server.connection.revocation.CHECK_EVERY_S", 3600)
     serving = serve(token_file=write("server", OLD))
     echo = serving.echo(wire="grpc", token_file=write("client", OLD), retries_max=0)
     echo(request("hi"))
@@ -153,7 +153,7 @@ def test_a_grpc_call_with_the_removed_token_of_its_connection_may_be_repeated(
 def test_a_grpc_call_with_the_removed_token_may_be_repeated_beside_one_with_the_new(
     serve, write, monkeypatch
 ):
-    monkeypatch.setattr("libevrpc.server.revocation.CHECK_EVERY_S", 3600)
+    monkeypatch.setattr("libevrpc.server.connection.revocation.CHECK_EVERY_S", 3600)
     serving = serve(token_file=write("server", OLD))
     peer = Peer(serving.raw().sock)
     peer.state_machine.process_input = lambda _: []  # h2 would take nothing after a GOAWAY
@@ -174,7 +174,7 @@ def test_a_grpc_call_with_the_removed_token_may_be_repeated_beside_one_with_the_
 
 
 def test_a_stream_of_reflection_ends_with_its_token(serve, write, monkeypatch):
-    monkeypatch.setattr("libevrpc.server.revocation.CHECK_EVERY_S", 3600)
+    monkeypatch.setattr("libevrpc.server.connection.revocation.CHECK_EVERY_S", 3600)
     peer = Peer(serve(token_file=write("server", OLD)).raw().sock)
     path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
     peer.call(EMPTY, {":path": path, "authorization": f"Bearer {OLD}"}, end=False)

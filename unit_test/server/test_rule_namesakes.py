@@ -8,7 +8,7 @@ from libevrpc import ConfigError, RpcClient, RpcServer, StatusCode
 from libevrpc.cli.main import main
 from libevrpc.config.settings import ServerSettings
 from libevrpc.server.calls.policy import CallPolicy
-from libevrpc.server.calls.services import object_services
+from libevrpc.server.services.services import object_services
 
 pytestmark = pytest.mark.live
 

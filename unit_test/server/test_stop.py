@@ -18,10 +18,11 @@ from libevrpc.clock import monotonic_s
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.mprpc.codec import encode_request as encode_mprpc
 from libevrpc.protocols.prpc.extensions import HELLO_FIELD, ONEWAY_FIELD, hello_field
-from libevrpc.server import lifetime, threads
+from libevrpc.server import threads
 from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.lifetime import Lifetime
-from libevrpc.server.session import Session
+from libevrpc.server.connection import lifetime
+from libevrpc.server.connection.lifetime import Lifetime
+from libevrpc.server.connection.session import Session
 from libevrpc.server.thread_pool import PoolThread
 from unit_test.support.net import free_ports
 from unit_test.support.rpc import ECHO, WAIT_S, Serving, body, pool_of, request, wait_until

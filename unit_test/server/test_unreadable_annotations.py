@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from libevrpc import RpcClient, RpcServer, UsageError, service
-from libevrpc.server.calls.services import shown_signature
+from libevrpc.server.services.services import shown_signature
 from samples.echo import echo_pb2
 
 pytestmark = pytest.mark.live

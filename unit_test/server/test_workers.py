@@ -20,9 +20,9 @@ from libevrpc.net.eventloop import EventLoop, on_any_loop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.executors import executors
 from libevrpc.server.executors.workers import WorkerPool
+from libevrpc.server.services.methods import MethodEntry
 from unit_test.support.rpc import WAIT_S, Raw, pool_of, wait_until
 
 pytestmark = pytest.mark.live

@@ -14,7 +14,7 @@ from libevrpc import RpcError, RpcServer, StatusCode
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry
 from libevrpc.gen import center_pb2
-from libevrpc.server.calls.services import service_base
+from libevrpc.server.services.services import service_base
 from unit_test.support.rpc import wait_until
 
 Base: Any = service_base(center_pb2.DESCRIPTOR.services_by_name["Center"])

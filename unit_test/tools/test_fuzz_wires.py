@@ -19,7 +19,7 @@ from libevrpc import native
 from libevrpc.protocols.detection import Probe, ProtocolAdapter
 from libevrpc.protocols.engine import ServerEngine
 from libevrpc.protocols.prpc.codec import PrpcDecoder
-from libevrpc.server import adapters
+from libevrpc.server.connection import adapters
 
 pytestmark = pytest.mark.live
 

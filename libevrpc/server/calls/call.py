@@ -26,9 +26,9 @@ from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.engine import EXPIRED, Callee, Outcome, ServerEngine
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls.controller import EndHooks, ServerController
-from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.processes.forks import end_child
+from libevrpc.server.services.methods import MethodEntry
 
 log = get_logger(__name__)
 

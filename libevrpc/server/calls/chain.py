@@ -17,8 +17,8 @@ from libevrpc.server.calls.call import DEFERRED, ServerCall, call_of
 from libevrpc.server.calls.check_points import CheckPoints
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.intercepted import InterceptedCall
-from libevrpc.server.calls.methods import END_OF_STREAM, MethodEntry
 from libevrpc.server.calls.stream import ServerStream
+from libevrpc.server.services.methods import END_OF_STREAM, MethodEntry
 
 _Dump = Callable[[Any], Any] | None
 

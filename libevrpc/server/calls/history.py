@@ -8,7 +8,7 @@ from time import monotonic
 from typing import Literal, NamedTuple
 
 from libevrpc.errors import RpcError
-from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.services.methods import MethodEntry
 
 KEPT = 50
 TEXT_CHARS_MAX = 300

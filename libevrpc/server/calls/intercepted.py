@@ -11,8 +11,8 @@ from libevrpc.errors import Errno, RpcError
 from libevrpc.protocols.engine import Outcome
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.check_points import CheckPoints
-from libevrpc.server.calls.methods import END_OF_STREAM, MethodEntry
 from libevrpc.server.calls.snapshot import Snapshot
+from libevrpc.server.services.methods import END_OF_STREAM, MethodEntry
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _EXHAUSTED = "the response has changed after its iterator was already consumed; return a list"

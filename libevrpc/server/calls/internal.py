@@ -12,9 +12,9 @@ from libevrpc.gen import internal_pb2
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
-from libevrpc.server.calls.methods import MethodEntry
-from libevrpc.server.calls.offers import ObjectOffer, Offer
-from libevrpc.server.calls.services import service_entries
+from libevrpc.server.services.methods import MethodEntry
+from libevrpc.server.services.offers import ObjectOffer, Offer
+from libevrpc.server.services.services import service_entries
 
 if TYPE_CHECKING:
     from libevrpc.server.calls.authentication import PeerCredentials

@@ -21,8 +21,8 @@ from libevrpc.protocols.events import UNARY, Request, Streams
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
-from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.calls.stop_notice import StopNotice
+from libevrpc.server.services.methods import MethodEntry
 
 log = logging.getLogger(__name__)
 

@@ -32,11 +32,11 @@ from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import EndHooks
 from libevrpc.server.calls.history import CallHistory, Ending
 from libevrpc.server.calls.internal import check_internal
-from libevrpc.server.calls.methods import MethodEntry, MethodTable
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.executors.executors import Executors, runs_inline
+from libevrpc.server.services.methods import MethodEntry, MethodTable
 
 log = get_logger(__name__)
 

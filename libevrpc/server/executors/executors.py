@@ -15,8 +15,8 @@ from libevrpc.net.transport import Transport
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls.call import CallOwner, ServerCall
-from libevrpc.server.calls.methods import MethodEntry
 from libevrpc.server.executors.workers import Job, WorkerPool
+from libevrpc.server.services.methods import MethodEntry
 
 log = get_logger(__name__)
 

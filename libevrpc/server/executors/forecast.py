@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from statistics import fmean
 
 from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.calls.methods import MethodEntry
+from libevrpc.server.services.methods import MethodEntry
 
 _SLOW_RUN = 1.5
 """A call stays if the rest of the drain allows for a run of this many times the mean."""

@@ -8,8 +8,8 @@ from dataclasses import astuple, dataclass, field, replace
 from typing import Any, NamedTuple
 
 from libevrpc.observe.metrics import Family, Histogram
-from libevrpc.server.calls.handler_times import MethodStatistics
 from libevrpc.server.monitoring.statistics import ServerStatistics, summed, totals_of
+from libevrpc.server.services.handler_times import MethodStatistics
 
 STATES = ("SERVING", "DRAINING", "NOT_READY", "STOPPING", "STARTING", "UNREACHABLE")
 """Of a process. Several together have the first one that any of them has."""

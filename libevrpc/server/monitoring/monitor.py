@@ -15,10 +15,10 @@ from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Pages
 from libevrpc.protocols.http.report import Report, Table, render
 from libevrpc.server.calls.history import PastCall
+from libevrpc.server.membership.registration import Standing
 from libevrpc.server.monitoring.figures import Figures, MethodFigures, ProcessRow
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.monitoring.totals import bucket_bound_s
-from libevrpc.server.registration import Standing
 from libevrpc.server.thread_pool import PoolThread
 
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from libevrpc.config.settings import ServerSettings
 from libevrpc.observe.metrics import Family, families_of
 from libevrpc.protocols.http.pages import MonitorPage, Pages
-from libevrpc.server.calls.offers import Offer
+from libevrpc.server.membership.registration import Standing
 from libevrpc.server.monitoring.figures import Figures
 from libevrpc.server.monitoring.statistics import ServerStatistics
-from libevrpc.server.registration import Standing
+from libevrpc.server.services.offers import Offer
 from libevrpc.server.thread_pool import PoolThread
 
 if TYPE_CHECKING:
@@ -80,6 +80,6 @@ class OwnPages:
         return monitor.page(request, self.pages, Whole(address, child.gather))
 
     def _openapi(self, request: HttpRequest) -> HttpReply:
-        from libevrpc.server.openapi import openapi_page
+        from libevrpc.server.monitoring.openapi import openapi_page
 
         return openapi_page(self._offers().values(), self._needs_token)

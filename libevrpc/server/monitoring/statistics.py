@@ -22,8 +22,8 @@ from typing import Any
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.usage import Usage, UsageMeter
 from libevrpc.registry.base import LoadSample
-from libevrpc.server.calls.handler_times import MethodStatistics, advised_workers, merged
 from libevrpc.server.monitoring.totals import ServiceMeter, Totals
+from libevrpc.server.services.handler_times import MethodStatistics, advised_workers, merged
 
 SPAN_MIN_S = 0.1
 """Shortest time that a load is measured over: processor times come in steps of 10 ms."""

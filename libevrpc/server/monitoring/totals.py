@@ -11,7 +11,7 @@ from time import monotonic
 
 from libevrpc.cluster.usage import RECENT_S, RecentCalls
 from libevrpc.observe.metrics import BUCKETS_S, Histogram
-from libevrpc.server.calls.methods import MethodTable
+from libevrpc.server.services.methods import MethodTable
 from libevrpc.server.thread_pool import PoolThread
 
 _STEP_S = 10.0

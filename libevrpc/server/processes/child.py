@@ -30,9 +30,9 @@ from libevrpc.observe.exporters import flush_providers
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.metrics import Family
 from libevrpc.server.hooks import StartInterrupted
+from libevrpc.server.membership.steering import Steering
 from libevrpc.server.monitoring.figures import Figures
 from libevrpc.server.processes.forks import reset_signals_in_children
-from libevrpc.server.steering import Steering
 
 log = get_logger(__name__)
 

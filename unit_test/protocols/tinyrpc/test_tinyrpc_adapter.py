@@ -18,7 +18,7 @@ from libevrpc.encoding.gob.stream import Walk
 from libevrpc.errors import UsageError
 from libevrpc.protocols.tinyrpc.bodies import CODECS, GOB, JSON
 from libevrpc.protocols.tinyrpc.codec import STOPPING, Dialect, Option
-from libevrpc.server import lifetime
+from libevrpc.server.connection import lifetime
 from unit_test.support.rpc import WAIT_S, Serving, pool_of, wait_until
 from unit_test.support.tiny import Args, Caller, Everything, Foo, Point
 

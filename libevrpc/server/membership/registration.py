@@ -15,9 +15,9 @@ from libevrpc.errors import ConfigError
 from libevrpc.net.dialer import resolve
 from libevrpc.registry.base import Announcement, LoadSample, Registrar, open_registrar
 from libevrpc.registry.targets import Target, parse_targets
-from libevrpc.server.calls.offers import Offer
 from libevrpc.server.monitoring.statistics import LoadSampler, ServerStatistics
 from libevrpc.server.monitoring.totals import Totals
+from libevrpc.server.services.offers import Offer
 
 log = logging.getLogger(__name__)
 

@@ -13,8 +13,8 @@ from libevrpc.observe.failures import Throttle
 from libevrpc.observe.metrics import Histogram
 from libevrpc.protocols.engine import ANY_METHOD, MissingMethod, ObjectShape
 from libevrpc.protocols.events import UNARY, Streams
-from libevrpc.server.calls.handler_times import HandlerTimes, MethodStatistics
 from libevrpc.server.calls.limiter import Limiter
+from libevrpc.server.services.handler_times import HandlerTimes, MethodStatistics
 
 END_OF_STREAM = object()
 """The result of a call whose responses were streamed; it is encoded as nothing."""

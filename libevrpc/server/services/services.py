@@ -28,15 +28,15 @@ from libevrpc.encoding.protobufs import (
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode, UsageError, with_article
 from libevrpc.protocols.engine import ObjectShape
 from libevrpc.server.calls.chain import is_non_blocking, start_non_blocking
-from libevrpc.server.calls.decorated import INLINE_MARK, is_inline
-from libevrpc.server.calls.handlers import (
+from libevrpc.server.services.decorated import INLINE_MARK, is_inline
+from libevrpc.server.services.handlers import (
     protobuf_handler,
     public_methods,
     signatures_behind,
     with_controller,
 )
-from libevrpc.server.calls.methods import MethodEntry
-from libevrpc.server.calls.offers import ObjectOffer
+from libevrpc.server.services.methods import MethodEntry
+from libevrpc.server.services.offers import ObjectOffer
 
 log = logging.getLogger(__name__)
 
@@ -185,7 +185,7 @@ def object_services(
         assert not isinstance(name, type)
         return [_plain_service(target, name, inline, methods)]
     from libevrpc.call.contract import contract_of  # loads msgspec
-    from libevrpc.server.calls.typed_services import typed_service
+    from libevrpc.server.services.typed_services import typed_service
 
     contracts = list(map(contract_of, kinds))
     names = " and ".join(each.name for each in contracts)

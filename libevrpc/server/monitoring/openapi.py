@@ -14,7 +14,7 @@ from libevrpc.encoding.typed.json_schemas import schemas_of
 from libevrpc.errors import StatusCode, errno_of
 from libevrpc.protocols.http.call_mapping import status_of_error
 from libevrpc.protocols.http.messages import HttpReply
-from libevrpc.server.calls.offers import ObjectOffer, Offer
+from libevrpc.server.services.offers import ObjectOffer, Offer
 
 _ERROR = "libevrpc.Error"
 _ERROR_SCHEMA = {

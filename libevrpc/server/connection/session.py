@@ -36,9 +36,9 @@ from libevrpc.protocols.events import (
 from libevrpc.server.calls.authentication import Authenticator, PeerCredentials
 from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.calls.table import CallHost, CallTable
+from libevrpc.server.connection.engines import Engines
+from libevrpc.server.connection.lifetime import Lifetime
 from libevrpc.server.connection_timers import ConnectionTimers, TimerLimits
-from libevrpc.server.engines import Engines
-from libevrpc.server.lifetime import Lifetime
 
 log = get_logger(__name__)
 

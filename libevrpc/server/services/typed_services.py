@@ -15,10 +15,10 @@ from libevrpc.encoding.hints import hint_or, shown, signature_of
 from libevrpc.encoding.typed.definitions import definition, definitions_in, example_of
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.protocols.engine import ObjectShape
-from libevrpc.server.calls.decorated import Function, is_inline, served_method
-from libevrpc.server.calls.handlers import has_no_body
-from libevrpc.server.calls.methods import MethodEntry
-from libevrpc.server.calls.offers import ObjectOffer
+from libevrpc.server.services.decorated import Function, is_inline, served_method
+from libevrpc.server.services.handlers import has_no_body
+from libevrpc.server.services.methods import MethodEntry
+from libevrpc.server.services.offers import ObjectOffer
 
 log = logging.getLogger(__name__)
 

@@ -15,8 +15,8 @@ from libevrpc.protocols import engine
 from libevrpc.protocols.engine import IDLE
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.table import STOPPING, CallTable, Interruption
+from libevrpc.server.connection.engines import Engines
 from libevrpc.server.connection_timers import TIMEOUT_NOTICE_S, ConnectionTimers, TimerLimits
-from libevrpc.server.engines import Engines
 
 log = logging.getLogger(__name__)
 

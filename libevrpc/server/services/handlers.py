@@ -21,7 +21,7 @@ from libevrpc.call.hooks import hook_kind
 from libevrpc.config.inifile import nearest
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import UsageError, with_article
-from libevrpc.server.calls.decorated import DECORATORS_MAX, Function, served_method
+from libevrpc.server.services.decorated import DECORATORS_MAX, Function, served_method
 
 log = logging.getLogger(__name__)
 

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.protocols.prpc.server import connection_refusal
-from libevrpc.server.session import Session
+from libevrpc.server.connection.session import Session
 
 if TYPE_CHECKING:
     from libevrpc.net.tls import AcceptedSocket, ServerTls

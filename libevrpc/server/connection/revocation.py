@@ -12,8 +12,8 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.server.calls.authentication import REVOKED, Authenticator
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.table import Interruption
-from libevrpc.server.lifetime import STOP_NOTICE_S
-from libevrpc.server.session import Session
+from libevrpc.server.connection.lifetime import STOP_NOTICE_S
+from libevrpc.server.connection.session import Session
 
 log = logging.getLogger(__name__)
 

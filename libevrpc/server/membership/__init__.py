@@ -1,0 +1,1 @@
+"""A server as a member of a cluster: its registration, readiness and steering."""
