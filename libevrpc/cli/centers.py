@@ -14,7 +14,7 @@ from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.settings import registry_tls_mode
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.gen import center_pb2
-from libevrpc.registry.center_link import hint_of
+from libevrpc.registry.backends.center.link import hint_of
 from libevrpc.registry.targets import Target
 
 OTHERS_S = 1.0

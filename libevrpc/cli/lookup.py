@@ -13,8 +13,8 @@ from libevrpc.cli.descriptions import named, refuse_service
 from libevrpc.client.method import split_method
 from libevrpc.errors import ConfigError, RpcError
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
+from libevrpc.registry.backends.center.adapter import stored_services
 from libevrpc.registry.base import look_up
-from libevrpc.registry.center import stored_services
 from libevrpc.registry.targets import Target, parse_target
 
 LOOKUP_S = 2.0

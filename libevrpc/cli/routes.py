@@ -17,7 +17,7 @@ from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import RoutesSettings, rules_of
 from libevrpc.errors import UsageError
 from libevrpc.protocols.lars import codec
-from libevrpc.protocols.lars.client import LarsClient
+from libevrpc.registry.backends.lars.client import LarsClient
 
 if TYPE_CHECKING:
     from libevrpc.lars.database import Database, Row

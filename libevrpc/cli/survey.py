@@ -15,7 +15,7 @@ from libevrpc.client.broadcast import AT_ONCE_MAX
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import tls_mode
 from libevrpc.errors import RpcError
-from libevrpc.registry.dns import identity_of
+from libevrpc.registry.backends.dns import identity_of
 from libevrpc.registry.targets import parse_target
 
 Answer = TypeVar("Answer")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from libevrpc.lars.agent import Agent
 from libevrpc.lars.reactor import Connection, Peer, TcpClient, TcpServer, UdpServer
-from libevrpc.protocols.lars.client import LarsClient
+from libevrpc.registry.backends.lars.client import LarsClient
 
 if TYPE_CHECKING:
     from libevrpc.lars.reporter import Reporter

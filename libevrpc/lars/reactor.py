@@ -29,8 +29,8 @@ from libevrpc.net.poller import READ
 from libevrpc.net.transport import Transport
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.lars import codec
-from libevrpc.protocols.lars.client import udp_address
 from libevrpc.protocols.lars.codec import BODY_BYTES_MAX, HEADER_BYTES, pack_header, unpack_header
+from libevrpc.registry.backends.lars.client import udp_address
 from libevrpc.server.dispatch_thread import DispatchThread
 
 log = get_logger(__name__)

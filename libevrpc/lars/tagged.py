@@ -15,8 +15,8 @@ from libevrpc.lars.service import Counters
 from libevrpc.net.dialer import resolve
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import Module, Route
+from libevrpc.registry.backends.center.adapter import CenterResolver
 from libevrpc.registry.base import ANNOUNCING, Resolver, open_resolver, require_adapter
-from libevrpc.registry.center import CenterResolver
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver
 

@@ -29,20 +29,20 @@ if TYPE_CHECKING:
     from libevrpc.balancing.balancers import Balancer
     from libevrpc.balancing.breaker import BreakerPolicy
 
-_PACKAGE = "libevrpc.registry."
+_PACKAGE = "libevrpc.registry.backends."
 _ADAPTERS: Mapping[str, str] = MappingProxyType(
     {
-        "center": "center",
-        "zk": "zookeeper",
-        "etcd": "etcd",
+        "center": "center.adapter",
+        "zk": "zookeeper.adapter",
+        "etcd": "etcd.adapter",
         "consul": "consul",
-        "http": "http",
+        "http": "http.adapter",
         "dns": "dns",
         "file": "file",
-        "lars": "lars",
+        "lars": "lars.adapter",
     }
 )
-"""Scheme -> module of this package."""
+"""Scheme -> module in `backends`."""
 _LISTS = ("direct", "list")
 """Schemes that need no registry."""
 _WITHOUT_PLAINTEXT = ("center", "file", "dns")

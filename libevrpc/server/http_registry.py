@@ -17,7 +17,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, RpcError, UsageError
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
-from libevrpc.registry.http_table import (
+from libevrpc.registry.backends.http.table import (
     DIALECTS,
     EXPIRY_HEADER,
     SEQUENCE_HEADER,

@@ -34,7 +34,7 @@ from launch.zookeeper import ZooKeeperCluster
 from libevrpc import RpcServer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.config.settings import ClientSettings
-from libevrpc.registry import dns
+from libevrpc.registry.backends import dns
 from libevrpc.registry.base import open_resolver
 from libevrpc.registry.targets import parse_target
 

@@ -17,7 +17,7 @@ from libevrpc.config.credentials import write_secret
 from libevrpc.gen import center_pb2
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.codec import encode_reply
-from libevrpc.registry.center_link import CenterLink
+from libevrpc.registry.backends.center.link import CenterLink
 from unit_test.support.channel import Fake
 from unit_test.support.peers import Peers
 from unit_test.support.rpc import WAIT_S, wait_until

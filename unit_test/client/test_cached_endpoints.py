@@ -16,8 +16,8 @@ import pytest
 from libevrpc import ClientController, RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.settings import ClientSettings
+from libevrpc.registry.backends.center.adapter import STARTS_THREADS_AT_EXIT
 from libevrpc.registry.base import open_resolver
-from libevrpc.registry.center import STARTS_THREADS_AT_EXIT
 from libevrpc.registry.targets import parse_target
 from unit_test.registry.fake_center import FakeCenter, map_of
 from unit_test.support.net import dead_address
@@ -115,7 +115,7 @@ def test_a_cached_server_that_still_runs_is_called_without_the_center(
     cache(tmp_path, center, foo_map(1, *dead, serving.address))
     fake.holds = True
     for wait in ("_HURRY_S", "_CHECK_S"):
-        monkeypatch.setattr(f"libevrpc.registry.center.{wait}", 0.0)
+        monkeypatch.setattr(f"libevrpc.registry.backends.center.adapter.{wait}", 0.0)
     for _ in range(5):
         with client_at(tmp_path, address) as client:
             assert way(client) == 3
@@ -176,7 +176,7 @@ def test_a_call_that_waits_can_be_given_up_and_ends_with_its_client(
 JOB = """
 import gc, sys, threading
 from libevrpc import RpcClient
-from libevrpc.registry import center
+from libevrpc.registry.backends.center import adapter as center
 
 center.unix_s = lambda: 1000
 center._CHECK_S = 10.0
@@ -201,10 +201,10 @@ def test_clients_that_end_after_one_call_leave_a_lost_cluster(
     fake, address = center
     cache(tmp_path, center, foo_map(7, serving.address))
     fake.map, fake.holds = foo_map(1, serving.address, *dead, cluster="made anew"), True
-    monkeypatch.setattr("libevrpc.registry.center._CHECK_S", WAIT_S)
+    monkeypatch.setattr("libevrpc.registry.backends.center.adapter._CHECK_S", WAIT_S)
 
     def servers_at(unix_s: int) -> int:
-        monkeypatch.setattr("libevrpc.registry.center.unix_s", lambda: unix_s)
+        monkeypatch.setattr("libevrpc.registry.backends.center.adapter.unix_s", lambda: unix_s)
         updates: list[Any] = []
         settings = ClientSettings(state_dir=str(tmp_path))
         resolver = open_resolver(parse_target(f"center://{address}"), "Foo", settings)

@@ -29,7 +29,7 @@ from libevrpc.encoding.gob import (
     Uint,
 )
 from libevrpc.protocols.tinyrpc.codec import Dialect
-from libevrpc.registry.http_table import DIALECTS as REGISTRIES
+from libevrpc.registry.backends.http.table import DIALECTS as REGISTRIES
 from unit_test.support.rpc import WAIT_S
 from unit_test.support.services import require
 from unit_test.support.tiny import Args, Everything, Foo, Point

@@ -179,7 +179,7 @@ def start_hosts(site, count):
 
 
 def test_a_failing_server_gets_only_probes_from_every_client(site, monkeypatch):
-    monkeypatch.setattr("libevrpc.registry.lars.ANSWER_S", WAIT_S)
+    monkeypatch.setattr("libevrpc.registry.backends.lars.adapter.ANSWER_S", WAIT_S)
     bad, *_ = start_hosts(site, 3)
     agent, shares = site.agent(idle_timeout_s=3600, overload_timeout_s=3600), []
     for calls, bad.failing in ((200, True), (110, True), (110, False), (90, False)):

@@ -120,7 +120,7 @@ def test_servers_join_through_zookeeper(site, zookeeper):
 
 
 def test_servers_join_through_etcd_with_many_keys(site, etcd, monkeypatch):
-    monkeypatch.setattr("libevrpc.registry.etcd.OTHERS_MAX", 1)
+    monkeypatch.setattr("libevrpc.registry.backends.etcd.adapter.OTHERS_MAX", 1)
     registry = f"etcd://{etcd.hosts()}?root=/lars"
     first = RpcServer("127.0.0.1:0", registry=registry)
     first.add_object(Plain(), name="First")

@@ -12,7 +12,7 @@ from center.runner import ask_for_list
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer
 from libevrpc.cli.main import main
 from libevrpc.protocols.http2.hpack import HeaderDecoder
-from libevrpc.registry import dns
+from libevrpc.registry.backends import dns
 from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live

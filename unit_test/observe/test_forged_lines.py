@@ -61,7 +61,7 @@ def test_traceback_of_a_handler(rpc_serve, caplog, method):
     [
         "center.peers.bus",
         "libevrpc.client.future",
-        "libevrpc.registry.http",
+        "libevrpc.registry.backends.http.adapter",
         "libevrpc.server.connection.session",
     ],
 )

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from libevrpc.registry import center, watcher
+from libevrpc.registry import watcher
+from libevrpc.registry.backends.center import adapter as center
 
 
 @pytest.fixture(autouse=True)

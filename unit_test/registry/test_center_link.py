@@ -11,8 +11,8 @@ import pytest
 from libevrpc.gen import center_pb2
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.codec import encode_reply
-from libevrpc.registry import center_link as module
-from libevrpc.registry.center_link import CenterLink
+from libevrpc.registry.backends.center import link as module
+from libevrpc.registry.backends.center.link import CenterLink
 from unit_test.support.channel import Fake
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import WAIT_S, Serving

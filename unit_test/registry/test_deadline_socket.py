@@ -13,9 +13,10 @@ from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.net import dialer
 from libevrpc.protocols.http.http1 import HttpAnswerReader
-from libevrpc.registry import etcd_gateway, http
-from libevrpc.registry.etcd import options_of
-from libevrpc.registry.etcd_gateway import EtcdGateway
+from libevrpc.registry.backends.etcd import gateway as etcd_gateway
+from libevrpc.registry.backends.etcd.adapter import options_of
+from libevrpc.registry.backends.etcd.gateway import EtcdGateway
+from libevrpc.registry.backends.http import adapter as http
 from libevrpc.registry.session import DeadlineSocket, RegistryError, dial_by
 from unit_test.registry.etcd.relay import target_for
 from unit_test.support.peers import Peers

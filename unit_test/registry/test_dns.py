@@ -13,9 +13,9 @@ import pytest
 from libevrpc import RpcClient, RpcServer
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.config.settings import ClientSettings
-from libevrpc.registry import dns
+from libevrpc.registry.backends import dns
+from libevrpc.registry.backends.dns import DnsWatchSession, addresses_of
 from libevrpc.registry.base import open_resolver
-from libevrpc.registry.dns import DnsWatchSession, addresses_of
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import parse_target
 from unit_test.support.net import free_port

@@ -17,7 +17,7 @@ from libevrpc.cluster.mapcache import (
     PullPolicy,
 )
 from libevrpc.errors import RpcError, StatusCode
-from libevrpc.registry.center import error_state_of
+from libevrpc.registry.backends.center.adapter import error_state_of
 
 REFUSED = Failed("c1:1: cannot connect: Connection refused")
 

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.config.settings import ClientSettings
-from libevrpc.registry import file
+from libevrpc.registry.backends import file
+from libevrpc.registry.backends.file import FileWatchSession, parse_servers
 from libevrpc.registry.base import open_resolver
-from libevrpc.registry.file import FileWatchSession, parse_servers
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import parse_target
 

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from libevrpc.errors import ProtocolError, RpcError
-from libevrpc.registry.http_table import (
+from libevrpc.registry.backends.http.table import (
     DIALECTS,
     RECORD_BYTES_MAX,
     ListedServer,

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from libevrpc.errors import ConfigError, Errno, RpcError
-from libevrpc.registry import http_table
-from libevrpc.registry.http_table import ADDRESS_BYTES_MAX, ServerTable
+from libevrpc.registry.backends.http import table as http_table
+from libevrpc.registry.backends.http.table import ADDRESS_BYTES_MAX, ServerTable
 
 
 def addresses(table: ServerTable) -> list[str]:

@@ -10,7 +10,7 @@ import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer
 from libevrpc.clock import monotonic_s
-from libevrpc.registry import dns
+from libevrpc.registry.backends import dns
 from unit_test.registry.http.fake_tinyrpc import FakeRegistry
 from unit_test.support.rpc import WAIT_S, wait_until
 

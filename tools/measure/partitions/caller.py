@@ -73,7 +73,7 @@ class Caller(threading.Thread):
 def main() -> None:
     path, _, target, rate, state_dir = sys.argv[1:]
     held = MapWatch()
-    watched = logging.getLogger("libevrpc.registry.center")
+    watched = logging.getLogger("libevrpc.registry.backends.center.adapter")
     watched.setLevel(logging.DEBUG)
     watched.addHandler(held)
     with (

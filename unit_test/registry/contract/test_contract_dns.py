@@ -13,7 +13,7 @@ import pytest
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError
-from libevrpc.registry import dns
+from libevrpc.registry.backends import dns
 from libevrpc.registry.base import Announcement, LoadSample, Resolver, open_registrar, open_resolver
 from libevrpc.registry.targets import parse_target
 from unit_test.registry.contract.harness import Harness

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from launch.etcd import EtcdCluster
 
-from libevrpc.registry import etcd as etcd_module
+from libevrpc.registry.backends.etcd import adapter as etcd_module
 from unit_test.registry.call_load import CallLoad, call_load
 from unit_test.registry.contract.harness import new_service
 

@@ -8,8 +8,13 @@ from collections.abc import Iterator
 
 import pytest
 
-from libevrpc.registry import etcd, etcd_gateway
-from libevrpc.registry.etcd import OLD_LEASES_MAX, EtcdAnnounceSession, EtcdWatchSession
+from libevrpc.registry.backends.etcd import adapter as etcd
+from libevrpc.registry.backends.etcd import gateway as etcd_gateway
+from libevrpc.registry.backends.etcd.adapter import (
+    OLD_LEASES_MAX,
+    EtcdAnnounceSession,
+    EtcdWatchSession,
+)
 from libevrpc.registry.session import RegistryError, SessionLost
 from unit_test.registry.etcd.relay import target_for
 from unit_test.registry.interrupted import fails_when_woken

@@ -4,8 +4,7 @@ import pytest
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError
-from libevrpc.registry.base import Announcement
-from libevrpc.registry.etcd import (
+from libevrpc.registry.backends.etcd.adapter import (
     KEYS_MAX,
     OwnLayout,
     TinyRpcLayout,
@@ -13,7 +12,8 @@ from libevrpc.registry.etcd import (
     options_of,
     registrar,
 )
-from libevrpc.registry.etcd_gateway import credentials_of
+from libevrpc.registry.backends.etcd.gateway import credentials_of
+from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import parse_target
 

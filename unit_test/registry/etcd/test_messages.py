@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from libevrpc.errors import ProtocolError
-from libevrpc.registry import etcd_gateway
-from libevrpc.registry.etcd_gateway import (
+from libevrpc.registry.backends.etcd import gateway as etcd_gateway
+from libevrpc.registry.backends.etcd.gateway import (
     Change,
     StreamDecoder,
     WatchMessage,

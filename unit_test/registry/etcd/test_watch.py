@@ -8,8 +8,8 @@ from contextlib import closing
 import pytest
 from launch.etcd import EtcdCluster
 
-from libevrpc.registry import etcd as etcd_module
-from libevrpc.registry.etcd import EtcdWatchSession
+from libevrpc.registry.backends.etcd import adapter as etcd_module
+from libevrpc.registry.backends.etcd.adapter import EtcdWatchSession
 from libevrpc.registry.session import RegistryError
 from unit_test.registry.contract.harness import new_service
 from unit_test.registry.etcd.plain import compact, delete, put

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from libevrpc.clock import monotonic_s
-from libevrpc.registry.http_table import DIALECTS
+from libevrpc.registry.backends.http.table import DIALECTS
 
 GO_HEAD = "HTTP/1.1 {}\r\n{}Date: Sat, 21 Nov 2026 13:00:00 GMT\r\nContent-Length: 0\r\n{}\r\n"
 

@@ -17,8 +17,8 @@ from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.cli.main import main
 from libevrpc.config.credentials import write_secret
 from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.registry.backends.http.adapter import HttpAnnounceSession, HttpLink, HttpWatchSession
 from libevrpc.registry.base import Announcement, open_registrar, open_resolver
-from libevrpc.registry.http import HttpAnnounceSession, HttpLink, HttpWatchSession
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import parse_target
 from unit_test.registry.contract.harness import Watched, load
@@ -126,7 +126,7 @@ def test_an_empty_list_after_a_restart_is_refused_at_first(fake: Fake, tmp_path:
 def test_an_empty_list_that_stays_empty_is_taken(
     fake: Fake, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("libevrpc.registry.http._settle_s", lambda every_s: 0.0)
+    monkeypatch.setattr("libevrpc.registry.backends.http.adapter._settle_s", lambda every_s: 0.0)
     registry = fake()
     registry.servers = {"tcp@10.0.0.1:1": 1e12}
     watching = session(registry.target)

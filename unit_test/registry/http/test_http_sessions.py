@@ -13,9 +13,14 @@ import pytest
 from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.protocols.http.messages import HttpAnswer
-from libevrpc.registry import http
+from libevrpc.registry.backends.http import adapter as http
+from libevrpc.registry.backends.http.adapter import (
+    ASK_S,
+    HttpAnnounceSession,
+    HttpLink,
+    HttpWatchSession,
+)
 from libevrpc.registry.base import Announcement
-from libevrpc.registry.http import ASK_S, HttpAnnounceSession, HttpLink, HttpWatchSession
 from libevrpc.registry.session import RegistryError, RetryDelay
 from libevrpc.registry.targets import parse_target
 from unit_test.registry.http.conftest import Registry
@@ -244,7 +249,7 @@ def test_a_registry_that_does_not_wait_is_not_asked_without_a_pause(
     registry: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("libevrpc.server.http_registry.WAITERS_MAX", 0)
-    monkeypatch.setattr("libevrpc.registry.http.RETRY_S", 3600.0)
+    monkeypatch.setattr("libevrpc.registry.backends.http.adapter.RETRY_S", 3600.0)
     started = registry()
     session = watching(started.target())
     session.fetch()

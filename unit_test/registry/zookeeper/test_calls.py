@@ -163,7 +163,7 @@ def test_closing_does_not_wait_for_a_dead_zookeeper(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The connection attempt is given up, or this test would last for two minutes."""
-    monkeypatch.setattr("libevrpc.registry.zookeeper_session.GRACE_MAX_S", 3600.0)
+    monkeypatch.setattr("libevrpc.registry.backends.zookeeper.session.GRACE_MAX_S", 3600.0)
     target = f"zk://{dead_address()}?expiry=120"
     with RpcClient(target, state_dir=str(tmp_path)) as client, pytest.raises(RpcError):
         client.stub(ECHO).Echo(request("x"), timeout_s=0.05)

@@ -11,10 +11,7 @@ from hypothesis import strategies as st
 
 from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.errors import ConfigError
-from libevrpc.registry.base import Announcement
-from libevrpc.registry.session import RegistryError
-from libevrpc.registry.targets import parse_target
-from libevrpc.registry.zookeeper import (
+from libevrpc.registry.backends.zookeeper.adapter import (
     NODES_MAX,
     Location,
     MprpcLayout,
@@ -23,6 +20,9 @@ from libevrpc.registry.zookeeper import (
     layout_of,
     options_of,
 )
+from libevrpc.registry.base import Announcement
+from libevrpc.registry.session import RegistryError
+from libevrpc.registry.targets import parse_target
 
 ECHO = Announcement("10.0.0.7:9998", ("echo.EchoService", "echo.Other"), 2.0, ("red",), 5)
 USER = Announcement(

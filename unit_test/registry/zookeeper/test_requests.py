@@ -11,11 +11,15 @@ from kazoo.client import KazooClient
 from kazoo.security import CREATOR_ALL_ACL, READ_ACL_UNSAFE
 from launch.zookeeper import ZooKeeperCluster
 
-from libevrpc.registry import zookeeper_session
+from libevrpc.registry.backends.zookeeper import session as zookeeper_session
+from libevrpc.registry.backends.zookeeper.adapter import options_of
+from libevrpc.registry.backends.zookeeper.session import (
+    SharedSession,
+    acquire_session,
+    release_session,
+)
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError
-from libevrpc.registry.zookeeper import options_of
-from libevrpc.registry.zookeeper_session import SharedSession, acquire_session, release_session
 from unit_test.registry.zookeeper.tree import (
     SHORT_S,
     addresses,

@@ -15,15 +15,15 @@ from launch.zookeeper import ZooKeeperCluster
 
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
-from libevrpc.registry.base import Announcement
-from libevrpc.registry.session import RegistryError
-from libevrpc.registry.zookeeper import (
+from libevrpc.registry.backends.zookeeper.adapter import (
     ZooKeeperAnnounceSession,
     ZooKeeperWatchSession,
     registrar,
     resolver,
 )
-from libevrpc.registry.zookeeper_session import SharedSession
+from libevrpc.registry.backends.zookeeper.session import SharedSession
+from libevrpc.registry.base import Announcement
+from libevrpc.registry.session import RegistryError
 from unit_test.registry.zookeeper.tree import (
     SHORT_S,
     PassedOn,

@@ -16,10 +16,18 @@ from kazoo.client import KazooClient
 
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.clock import monotonic_s
+from libevrpc.registry.backends.zookeeper.adapter import (
+    ZooKeeperAnnounceSession,
+    ZooKeeperWatchSession,
+    options_of,
+)
+from libevrpc.registry.backends.zookeeper.session import (
+    SharedSession,
+    acquire_session,
+    release_session,
+)
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.targets import Target, parse_target
-from libevrpc.registry.zookeeper import ZooKeeperAnnounceSession, ZooKeeperWatchSession, options_of
-from libevrpc.registry.zookeeper_session import SharedSession, acquire_session, release_session
 from unit_test.support.peers import read_to_end
 from unit_test.support.rpc import WAIT_S, wait_until
 

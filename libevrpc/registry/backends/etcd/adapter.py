@@ -39,8 +39,7 @@ from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, ProtocolError
 from libevrpc.observe.failures import get_logger
 from libevrpc.registry.announcer import SessionRegistrar
-from libevrpc.registry.base import Announcement
-from libevrpc.registry.etcd_gateway import (
+from libevrpc.registry.backends.etcd.gateway import (
     NOT_FOUND,
     PERMISSION_DENIED,
     Change,
@@ -58,6 +57,7 @@ from libevrpc.registry.etcd_gateway import (
     range_of,
     revision_of,
 )
+from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
 from libevrpc.registry.session import (
     EntryRefusedError,

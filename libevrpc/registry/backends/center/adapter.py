@@ -66,8 +66,8 @@ from libevrpc.gen import center_pb2
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
+from libevrpc.registry.backends.center.link import AuthErrorText, CenterLink, timeouts_of
 from libevrpc.registry.base import Announcement, LoadSample, list_services
-from libevrpc.registry.center_link import AuthErrorText, CenterLink, timeouts_of
 from libevrpc.registry.state_file import StateFile, fixed_address, state_folder
 from libevrpc.registry.targets import Target
 

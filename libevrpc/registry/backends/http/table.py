@@ -1,7 +1,7 @@
 """What HTTP registries store and exchange. Pure.
 
 For the registry (`libevrpc/server/http_registry.py`) and for the servers and clients that use it
-(`libevrpc/registry/http.py`).
+(`libevrpc/registry/backends/http/adapter.py`).
 
 TinyRPC's and gee-rpc's peers use headers alone, the same two under different names. Our own peers
 add bodies: a server sends its record with each POST, and a client that accepts JSON gets all

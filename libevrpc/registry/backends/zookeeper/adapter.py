@@ -40,13 +40,7 @@ from libevrpc.errors import ConfigError
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
 from libevrpc.registry.announcer import SessionRegistrar
-from libevrpc.registry.base import Announcement
-from libevrpc.registry.record import decode_record, encode_record, endpoint_of
-from libevrpc.registry.session import EntryRefusedError, RegistryError, RetryDelay, attempt_all
-from libevrpc.registry.state_file import state_folder
-from libevrpc.registry.targets import Target
-from libevrpc.registry.watcher import ENDPOINTS_MAX, SessionResolver
-from libevrpc.registry.zookeeper_session import (
+from libevrpc.registry.backends.zookeeper.session import (
     Node,
     SessionOptions,
     SharedSession,
@@ -54,6 +48,12 @@ from libevrpc.registry.zookeeper_session import (
     credentials_of,
     release_session,
 )
+from libevrpc.registry.base import Announcement
+from libevrpc.registry.record import decode_record, encode_record, endpoint_of
+from libevrpc.registry.session import EntryRefusedError, RegistryError, RetryDelay, attempt_all
+from libevrpc.registry.state_file import state_folder
+from libevrpc.registry.targets import Target
+from libevrpc.registry.watcher import ENDPOINTS_MAX, SessionResolver
 
 log = get_logger(__name__)
 

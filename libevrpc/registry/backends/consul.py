@@ -18,8 +18,14 @@ from libevrpc.errors import ConfigError
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpAnswer
 from libevrpc.registry.announcer import SessionRegistrar
+from libevrpc.registry.backends.http.adapter import (
+    ASK_S,
+    HEARTBEATS_PER_EXPIRY,
+    WAIT_MAX_S,
+    WARNED_MAX,
+    HttpLink,
+)
 from libevrpc.registry.base import Announcement
-from libevrpc.registry.http import ASK_S, HEARTBEATS_PER_EXPIRY, WAIT_MAX_S, WARNED_MAX, HttpLink
 from libevrpc.registry.record import announcement_of, endpoint_of
 from libevrpc.registry.session import (
     ConnectionlessSession,

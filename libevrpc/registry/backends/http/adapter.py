@@ -25,8 +25,7 @@ from libevrpc.protocols.http.http1 import HttpAnswerReader
 from libevrpc.protocols.http.messages import HttpAnswer, HttpLimits
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.registry.announcer import SessionRegistrar
-from libevrpc.registry.base import Announcement
-from libevrpc.registry.http_table import (
+from libevrpc.registry.backends.http.table import (
     DIALECTS,
     EXPIRY_HEADER,
     SEQUENCE_HEADER,
@@ -35,6 +34,7 @@ from libevrpc.registry.http_table import (
     ListedServer,
     read_list,
 )
+from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
 from libevrpc.registry.session import ConnectionlessSession, RegistryError, RetryDelay, dial_by
 from libevrpc.registry.state_file import state_folder

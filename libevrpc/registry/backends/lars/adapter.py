@@ -8,8 +8,8 @@ from libevrpc.balancing.breaker import BreakerPolicy
 from libevrpc.balancing.endpoints import Endpoint, format_address
 from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.protocols.lars.client import LarsClient
 from libevrpc.protocols.lars.codec import Module, parse_module
+from libevrpc.registry.backends.lars.client import LarsClient
 from libevrpc.registry.session import ConnectionlessSession, RegistryError
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target

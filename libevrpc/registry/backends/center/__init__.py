@@ -1,0 +1,1 @@
+"""The adapter of `center://`, and its connections to centers."""

@@ -1,0 +1,1 @@
+"""The adapter of `etcd://`, and its requests to etcd's JSON gateway."""

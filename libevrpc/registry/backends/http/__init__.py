@@ -1,0 +1,1 @@
+"""The adapter of `http://`, and the table that HTTP registries store."""

@@ -1,0 +1,1 @@
+"""The adapter of `lars://`, and the client of a Lars agent."""

@@ -1,0 +1,1 @@
+"""The adapter of `zk://`, and its sessions at ZooKeeper."""
