@@ -11,7 +11,7 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message import DecodeError
 
 from libevrpc import RpcClient
-from libevrpc.cli.compiler import run_protoc
+from libevrpc.cli.codegen.compiler import run_protoc
 from libevrpc.client.method import split_method
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.gen import internal_pb2

@@ -47,7 +47,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "agent": ("lars:AGENT", "run the Lars agent of this host"),
     "reporter": ("lars:REPORTER", "run a Lars reporter, which stores what agents count"),
 }
-"""Where each `Command` lies in this package, and what it does."""
+"""Where each `Command` lies in `commands`, and what it does."""
 
 
 def parser(first_word: str = "") -> Parser:
@@ -69,7 +69,7 @@ def parser(first_word: str = "") -> Parser:
         if first_word in COMMANDS and first_word != name:
             continue
         module_name, _, attribute = place.partition(":")
-        module = import_module(f"libevrpc.cli.{module_name}")
+        module = import_module(f"libevrpc.cli.commands.{module_name}")
         command: Command = getattr(module, attribute) if attribute else module
         each = commands.add_parser(name, help=about, description=f"{about[0].upper()}{about[1:]}.")
         command.add_arguments(each)

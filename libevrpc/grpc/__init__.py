@@ -6,7 +6,8 @@ if find_spec("grpc") is None:
     raise ModuleNotFoundError("libevrpc.grpc needs grpcio: pip install grpcio", name="grpc")
 
 from libevrpc.grpc import aio
-from libevrpc.grpc.channel_credentials import (
+from libevrpc.grpc.calling.channels import channel, insecure_channel, secure_channel
+from libevrpc.grpc.calling.credentials import (
     CallCredentials,
     ChannelCredentials,
     access_token_call_credentials,
@@ -16,9 +17,8 @@ from libevrpc.grpc.channel_credentials import (
     metadata_call_credentials,
     ssl_channel_credentials,
 )
-from libevrpc.grpc.channels import channel, insecure_channel, secure_channel
-from libevrpc.grpc.server_contexts import ServicerContext
-from libevrpc.grpc.server_credentials import (
+from libevrpc.grpc.serving.contexts import ServicerContext
+from libevrpc.grpc.serving.credentials import (
     ServerCertificateConfiguration,
     ServerCredentials,
     dynamic_ssl_server_credentials,
@@ -27,7 +27,7 @@ from libevrpc.grpc.server_credentials import (
     ssl_server_certificate_configuration,
     ssl_server_credentials,
 )
-from libevrpc.grpc.servers import Server, server
+from libevrpc.grpc.serving.servers import Server, server
 
 __all__ = [
     "CallCredentials",

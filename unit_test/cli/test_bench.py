@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from libevrpc import RpcError, StatusCode
-from libevrpc.cli.bench import Caller, Latencies
-from libevrpc.cli.call import BoundCall
+from libevrpc.cli.commands.bench import Caller, Latencies
+from libevrpc.cli.commands.call import BoundCall
 
 pytestmark = pytest.mark.live
 

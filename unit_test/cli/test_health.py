@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from libevrpc.cli.status import problems_of
+from libevrpc.cli.commands.status import problems_of
 from libevrpc.gen import center_pb2
 from unit_test.interop.clusters import Cluster, wait_until
 

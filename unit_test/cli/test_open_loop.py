@@ -12,8 +12,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from libevrpc.cli import bench
 from libevrpc.cli.charts import histogram_lines, histogram_svg
+from libevrpc.cli.commands import bench
 from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live

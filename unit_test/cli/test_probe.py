@@ -13,7 +13,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from libevrpc.cli import describe, survey
+from libevrpc.cli import survey
+from libevrpc.cli.commands import describe
 from unit_test.cli.foreign_peer import ForeignPeer, knows_nothing
 from unit_test.registry.fake_center import FakeCenter, map_of
 from unit_test.support.net import dead_address

@@ -59,7 +59,7 @@ def test_a_watch_outlasts_an_outage(run: Any, terminal: Any, monkeypatch: Any) -
     def watch(*words: str) -> str:
         down = RpcError(StatusCode.UNAVAILABLE, "down\x1b[2J")
         answers = [StatusResponse(id=1), down, StatusResponse(id=2), KeyboardInterrupt]
-        monkeypatch.setattr("libevrpc.cli.status.ask_status", Mock(side_effect=answers))
+        monkeypatch.setattr("libevrpc.cli.commands.status.ask_status", Mock(side_effect=answers))
         done = run("status", "--watch", dead_address(), "--interval", "0.001", *words)
         assert done.status == 0
         assert "\x1b" not in done.out

@@ -88,5 +88,5 @@ def test_every_public_name_is_found_and_listed() -> None:
 
 def test_a_command_of_the_program_imports_no_other_command() -> None:
     modules = modules_of("from libevrpc.cli.main import parser; parser('call')")
-    assert "libevrpc.cli.call" in modules
-    assert not modules & {"libevrpc.cli.serve", "libevrpc.server.server"}
+    assert "libevrpc.cli.commands.call" in modules
+    assert not modules & {"libevrpc.cli.commands.serve", "libevrpc.server.server"}

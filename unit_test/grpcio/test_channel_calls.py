@@ -10,7 +10,7 @@ import pytest
 
 import libevrpc.grpc
 from libevrpc import UsageError
-from libevrpc.grpc import channel_calls
+from libevrpc.grpc.calling import calls as channel_calls
 from unit_test.support.grpcio_channels import (
     BOTH,
     DOWN,

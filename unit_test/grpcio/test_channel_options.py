@@ -12,8 +12,8 @@ import libevrpc.grpc
 from center.embed import CenterNode
 from libevrpc import ConfigError, RpcError, StatusCode, UsageError
 from libevrpc.client.status_retries import StatusRetries
-from libevrpc.grpc.channel_metadata import received_pairs
-from libevrpc.grpc.channel_options import ChannelOptions, our_target
+from libevrpc.grpc.calling.metadata import received_pairs
+from libevrpc.grpc.calling.options import ChannelOptions, our_target
 from unit_test.support.grpcio_channels import DOWN, ONE, fails_with, grpcio_server
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import WAIT_S, wait_until

@@ -15,7 +15,7 @@ import libevrpc.grpc
 from center.embed import CenterNode
 from libevrpc import ConfigError, RpcServer, UsageError
 from libevrpc.config.settings import ServerSettings
-from libevrpc.grpc.server_ports import AddedPorts
+from libevrpc.grpc.serving.ports import AddedPorts
 from unit_test.support.grpcio_servers import (
     both,
     fixed,

@@ -18,8 +18,8 @@ from typing import Any
 
 from libevrpc import CallFuture
 from libevrpc.cli.arguments import add_method_arguments, open_client, positive_count, seconds
-from libevrpc.cli.call import BoundCall, prepare
 from libevrpc.cli.charts import duration, histogram_lines, histogram_svg
+from libevrpc.cli.commands.call import BoundCall, prepare
 from libevrpc.cli.lookup import find_service
 from libevrpc.cli.output import ExitStatus, print_json, print_line
 from libevrpc.cli.progress import progress

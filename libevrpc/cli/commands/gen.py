@@ -10,10 +10,10 @@ from collections.abc import Collection
 from pathlib import Path
 
 from libevrpc.cli.arguments import add_include
-from libevrpc.cli.compiler import is_installed, run_protoc
+from libevrpc.cli.codegen.compiler import is_installed, run_protoc
+from libevrpc.cli.codegen.repairs import repaired_module, repaired_types
+from libevrpc.cli.codegen.stub_writer import StubWriter, importable, stem_of
 from libevrpc.cli.output import ExitStatus, print_json, print_line
-from libevrpc.cli.repairs import repaired_module, repaired_types
-from libevrpc.cli.stub_writer import StubWriter, importable, stem_of
 from libevrpc.errors import UsageError
 
 _FIRST_EDITION, _LAST_EDITION = 998, 9998

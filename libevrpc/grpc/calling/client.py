@@ -22,8 +22,8 @@ from libevrpc.config import rules
 from libevrpc.config.settings import ClientSettings
 from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import ConfigError, RpcError, StatusCode, UsageError
-from libevrpc.grpc.channel_credentials import ChannelCredentials, require_ours
-from libevrpc.grpc.channel_options import ChannelOptions, our_target
+from libevrpc.grpc.calling.credentials import ChannelCredentials, require_ours
+from libevrpc.grpc.calling.options import ChannelOptions, our_target
 from libevrpc.grpc.options import RECEIVE_BYTES_MAX, Options, too_long
 from libevrpc.net.dialer import Secure
 from libevrpc.net.eventloop import EventLoop

@@ -19,7 +19,7 @@ import grpc
 
 from libevrpc.call.interception import is_async
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.grpc.server_contexts import (
+from libevrpc.grpc.serving.contexts import (
     AioServicerContext,
     Convert,
     MigrationContext,
@@ -27,7 +27,7 @@ from libevrpc.grpc.server_contexts import (
     ServicerContext,
     unchanged,
 )
-from libevrpc.grpc.server_options import CallOptions
+from libevrpc.grpc.serving.options import CallOptions
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.events import UNARY, Streams
 from libevrpc.server.calls.call import call_of

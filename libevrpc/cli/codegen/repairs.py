@@ -6,7 +6,7 @@ import re
 from collections.abc import Collection
 from keyword import kwlist
 
-from libevrpc.cli.stub_writer import import_line, importable
+from libevrpc.cli.codegen.stub_writer import import_line, importable
 
 _IMPORT = re.compile(r"(?m)^(?:from (.+) )?import (.+_pb2) as (.+)$")
 _KEYWORD_IMPORT = re.compile(r"(?m)^(.+) = importlib\.import_module\('(.+_pb2)'\)$")

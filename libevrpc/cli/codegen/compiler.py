@@ -13,7 +13,7 @@ from pathlib import Path
 import google.protobuf
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
-from libevrpc.cli.stub_writer import stem_of
+from libevrpc.cli.codegen.stub_writer import stem_of
 from libevrpc.errors import UsageError
 
 _COMPILE_S = 60.0

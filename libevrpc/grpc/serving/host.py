@@ -15,10 +15,10 @@ import grpc
 
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.grpc.options import Options
-from libevrpc.grpc.server_credentials import ServerCredentials
-from libevrpc.grpc.server_methods import Handler, Methods
-from libevrpc.grpc.server_options import beneath, translate
-from libevrpc.grpc.server_ports import AddedPorts
+from libevrpc.grpc.serving.credentials import ServerCredentials
+from libevrpc.grpc.serving.methods import Handler, Methods
+from libevrpc.grpc.serving.options import beneath, translate
+from libevrpc.grpc.serving.ports import AddedPorts
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.server import RpcServer

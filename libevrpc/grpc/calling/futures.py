@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Self
 import grpc
 
 from libevrpc.client.streaming import StreamHandle
-from libevrpc.grpc.channel_calls import END, CallState
-from libevrpc.grpc.channel_metadata import received_pairs
+from libevrpc.grpc.calling.calls import END, CallState
+from libevrpc.grpc.calling.metadata import received_pairs
 from libevrpc.net.serial_thread import SerialThread
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from libevrpc.client.drivers import when_over
 from libevrpc.client.future import CallFuture, settle
 from libevrpc.client.options import CallOptions
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, with_article
-from libevrpc.grpc.channel_metadata import checked_fields
+from libevrpc.grpc.calling.metadata import checked_fields
 from libevrpc.net.tls import context_of_pem
 
 Plugin = Callable[[Any, Any], object]

@@ -12,16 +12,16 @@ from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import run_blocking
 from libevrpc.client.future import settle, waited
 from libevrpc.errors import RpcError, StatusCode
-from libevrpc.grpc.channel_calls import Arguments, CallState, ChannelBase, Method
-from libevrpc.grpc.channel_client import ChannelClient
-from libevrpc.grpc.channel_credentials import ChannelCredentials, require_ours
-from libevrpc.grpc.channel_futures import Call, StreamCall
+from libevrpc.grpc.calling.calls import Arguments, CallState, ChannelBase, Method
+from libevrpc.grpc.calling.client import ChannelClient
+from libevrpc.grpc.calling.credentials import ChannelCredentials, require_ours
+from libevrpc.grpc.calling.futures import Call, StreamCall
 from libevrpc.grpc.options import Options
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.events import Streams
 
 if TYPE_CHECKING:
-    from libevrpc.grpc.channel_client import ChannelArguments
+    from libevrpc.grpc.calling.client import ChannelArguments
 
 log = get_logger(__name__)
 

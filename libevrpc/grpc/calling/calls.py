@@ -19,14 +19,14 @@ from libevrpc.client.options import CallOptions
 from libevrpc.client.streaming import Exchange
 from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.grpc.channel_client import ChannelClient, Deserializer, Serializer
-from libevrpc.grpc.channel_credentials import (
+from libevrpc.grpc.calling.client import ChannelClient, Deserializer, Serializer
+from libevrpc.grpc.calling.credentials import (
     Plugin,
     PluginContext,
     ask_plugins,
     composite_call_credentials,
 )
-from libevrpc.grpc.channel_metadata import checked_fields, merged, received_pairs
+from libevrpc.grpc.calling.metadata import checked_fields, merged, received_pairs
 from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.events import UNARY, Streams
 from libevrpc.protocols.metadata import Metadatum

@@ -13,9 +13,9 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from libevrpc.encoding.protobufs import JsonRules, format_text, message_class, parse_text
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.grpc.options import too_long
-from libevrpc.grpc.server_contexts import Convert, metadata_of
-from libevrpc.grpc.server_handlers import Runner, deserialize, serialize, streams_of
-from libevrpc.grpc.server_options import CallOptions
+from libevrpc.grpc.serving.contexts import Convert, metadata_of
+from libevrpc.grpc.serving.handlers import Runner, deserialize, serialize, streams_of
+from libevrpc.grpc.serving.options import CallOptions
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.metadata import Metadatum
 from libevrpc.server.calls.call import call_of

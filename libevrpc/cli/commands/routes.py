@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from libevrpc.cli.arguments import positive_count
-from libevrpc.cli.lars import ROUTES
+from libevrpc.cli.commands.lars import ROUTES
 from libevrpc.cli.output import ExitStatus, print_json, print_line, print_table
 from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import RoutesSettings, rules_of

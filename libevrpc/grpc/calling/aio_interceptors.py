@@ -11,7 +11,7 @@ import grpc
 from grpc import aio
 
 from libevrpc.client.future import cancel_error
-from libevrpc.grpc.aio_channel_calls import (
+from libevrpc.grpc.calling.aio_calls import (
     ALL_WRITTEN,
     ENDED,
     ONE_STYLE,
@@ -19,7 +19,7 @@ from libevrpc.grpc.aio_channel_calls import (
     ManyRequests,
     ManyResponses,
 )
-from libevrpc.grpc.channel_calls import END
+from libevrpc.grpc.calling.calls import END
 
 Intercept = Callable[[Any, Any, Any], Awaitable[Any]]
 """The method of an interceptor; it gets the continuation, the details and the request."""

@@ -23,8 +23,8 @@ from libevrpc.aio import send_all
 from libevrpc.client.future import CallFuture, cancel_error
 from libevrpc.client.streaming import Exchange, StreamHandle
 from libevrpc.errors import RpcError
-from libevrpc.grpc.channel_calls import END, NO_CALL_CREDENTIALS, Arguments, CallState, Method
-from libevrpc.grpc.channel_metadata import received_pairs
+from libevrpc.grpc.calling.calls import END, NO_CALL_CREDENTIALS, Arguments, CallState, Method
+from libevrpc.grpc.calling.metadata import received_pairs
 from libevrpc.net.asyncio_bridge import AsyncioLoop, running_loop
 from libevrpc.observe.failures import get_logger
 

@@ -12,17 +12,17 @@ import grpc
 from grpc import aio
 
 from libevrpc.aio import to_thread
-from libevrpc.grpc.aio_channel_calls import Call, ManyRequests, ManyResponses, OneResponse
-from libevrpc.grpc.aio_channel_interceptors import Intercept, InterceptedCall
-from libevrpc.grpc.channel_calls import Arguments, ChannelBase, Method
-from libevrpc.grpc.channel_client import ChannelClient
-from libevrpc.grpc.channel_credentials import ChannelCredentials, require_ours
+from libevrpc.grpc.calling.aio_calls import Call, ManyRequests, ManyResponses, OneResponse
+from libevrpc.grpc.calling.aio_interceptors import Intercept, InterceptedCall
+from libevrpc.grpc.calling.calls import Arguments, ChannelBase, Method
+from libevrpc.grpc.calling.client import ChannelClient
+from libevrpc.grpc.calling.credentials import ChannelCredentials, require_ours
 from libevrpc.grpc.options import Options
 from libevrpc.net.asyncio_bridge import Waiter
 from libevrpc.protocols.events import Streams
 
 if TYPE_CHECKING:
-    from libevrpc.grpc.channel_client import ChannelArguments
+    from libevrpc.grpc.calling.client import ChannelArguments
 
 _CLOSED = "the channel is closed"
 

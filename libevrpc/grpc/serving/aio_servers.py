@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from libevrpc.grpc.options import Options
-from libevrpc.grpc.server_host import Host, ServerBase
+from libevrpc.grpc.serving.host import Host, ServerBase
 from libevrpc.net.asyncio_bridge import running_loop
 
 

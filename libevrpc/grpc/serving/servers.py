@@ -11,7 +11,7 @@ import grpc
 
 from libevrpc.errors import UsageError
 from libevrpc.grpc.options import Options
-from libevrpc.grpc.server_host import Host, ServerBase
+from libevrpc.grpc.serving.host import Host, ServerBase
 
 
 class Server(ServerBase, grpc.Server):

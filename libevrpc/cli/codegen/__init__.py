@@ -1,0 +1,1 @@
+"""Compile .proto files, and write typed stubs for their services."""

@@ -1,0 +1,1 @@
+"""The commands of the `libevrpc` program, which `cli/main.py` lists."""

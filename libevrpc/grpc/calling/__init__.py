@@ -1,0 +1,1 @@
+"""The channels that take the place of grpcio's."""

@@ -1,0 +1,1 @@
+"""The servers that take the place of grpcio's."""
