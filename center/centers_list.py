@@ -17,9 +17,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from libevrpc.balancing.endpoints import is_host_name
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import is_host_name
 
 __all__ = [
     "KEY_SHAPE",

@@ -70,11 +70,11 @@ from center.serving.served_snapshot import ServedSnapshot
 from center.serving.service import WAIT_MAX_S, CenterService, status_message
 from center.store import Store
 from libevrpc import Deferred, RpcServer
-from libevrpc.balancing.endpoints import format_address
 from libevrpc.clock import boottime_s
 from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.errors import ConfigError, Errno, EvrpcError, ProtocolError
 from libevrpc.gen import center_pb2
+from libevrpc.net.addresses import format_address
 from libevrpc.net.inbox import Inbox
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest

@@ -30,7 +30,6 @@ from libevrpc.errors import (
 
 if TYPE_CHECKING:
     from libevrpc.balancing.balancers import Balancer, EndpointState
-    from libevrpc.balancing.endpoints import Endpoint
     from libevrpc.call.hooks import on_start, on_stop
     from libevrpc.call.interception import Call
     from libevrpc.call.scope import detached
@@ -49,6 +48,7 @@ if TYPE_CHECKING:
         StubMethod,
     )
     from libevrpc.encoding.typed.own_types import register_type
+    from libevrpc.net.addresses import Endpoint
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
     from libevrpc.server.calls.call import current_controller
     from libevrpc.server.calls.controller import Deferred, ServerController
@@ -111,7 +111,7 @@ _MODULES = {
     "ClientController": "client.controller",
     "ClientStreamingMethod": "client.stubs",
     "Deferred": "server.calls.controller",
-    "Endpoint": "balancing.endpoints",
+    "Endpoint": "net.addresses",
     "EndpointState": "balancing.balancers",
     "HttpRegistry": "server.http_registry",
     "HttpReply": "protocols.http.messages",

@@ -33,11 +33,12 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Any, Final, Self
 
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet, parse_endpoint
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.client import RpcClient
 from libevrpc.client.future import CallFuture
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.server.server import RpcServer
 
 __all__ = [

@@ -13,7 +13,6 @@ from center.core.codec import TEXT_CHARS_MAX
 from center.core.events import Action, Dial, Log, LogLevel, LogLimiter, Timing
 from center.core.map_state import MapState
 from center.core.messages import Departure, Report, SilentServer
-from libevrpc.balancing.endpoints import is_canonical_ipv4, parse_endpoint
 from libevrpc.cluster.clustermap import (
     NAMES_BYTES_MAX,
     WEIGHT_MAX,
@@ -21,6 +20,7 @@ from libevrpc.cluster.clustermap import (
     ServerState,
 )
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import is_canonical_ipv4, parse_endpoint
 
 __all__ = [
     "LOAD_BAND",

@@ -27,11 +27,11 @@ from center.monitoring.rows import (
 )
 from center.serving.long_polls import WaitingClients
 from center.serving.served_snapshot import ServedSnapshot
-from libevrpc.balancing.endpoints import UNIX_PREFIX
 from libevrpc.balancing.tags import FIXED_WEIGHT, own_tags, share_of
 from libevrpc.clock import monotonic_s
 from libevrpc.cluster.clustermap import ServerEntry, ServerState, tags_and_limit
 from libevrpc.cluster.usage import RecentCalls
+from libevrpc.net.addresses import UNIX_PREFIX
 from libevrpc.observe.metrics import Metric, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.report import Bar, Chart, Report, Table, render

@@ -44,9 +44,9 @@ from center.core.messages import Body
 from center.core.patience import PATIENCE_MAX_S
 from center.lookup import Lookup, is_numeric, own_addresses
 from center.peers.keys import ZAP_DOMAIN, KeyRing, ZapHandler
-from libevrpc.balancing.endpoints import format_address, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, ProtocolError
+from libevrpc.net.addresses import format_address, parse_endpoint
 from libevrpc.observe.failures import get_logger
 
 __all__ = ["BatchReader", "Bus", "BusCounts", "DialSchedule", "host_of", "public_key"]

@@ -16,8 +16,8 @@ from typing import Any
 
 from center.core.events import DialOutcome, DialResult
 from center.lookup import Names
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.observe.failures import get_logger
 
 __all__ = ["Dials", "dial", "host_of", "same_host"]

@@ -14,12 +14,13 @@ from center.traffic.scenarios import Call
 from center.traffic.servers import Outcome, Server
 from center.xds.resources import shares_of
 from libevrpc.balancing.balancers import RoundRobinBalancer, balancer_named
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.retry import RetryBudget, RetryPolicy
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.router import Router
 from libevrpc.cluster.clustermap import ClusterMap
 from libevrpc.config.settings import ClientSettings
+from libevrpc.net.addresses import Endpoint
 
 SERVICE, METHOD = "Shop", "Shop/count"
 _DEFAULTS = ClientSettings()

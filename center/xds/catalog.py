@@ -12,9 +12,9 @@ from center.lookup import is_numeric
 from center.serving.served_snapshot import ServedSnapshot
 from center.xds import resources
 from center.xds.hosts import Hosts
-from libevrpc.balancing.endpoints import is_canonical_ipv4, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.config.inifile import nearest
+from libevrpc.net.addresses import is_canonical_ipv4, parse_endpoint
 
 REMOVED_S = 2.0
 """How long a list marks a server that has left it; see `resources.assignment`."""

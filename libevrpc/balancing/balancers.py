@@ -11,13 +11,14 @@ from types import MappingProxyType
 from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.base import HANDLER_FAULTS, Balancer
 from libevrpc.balancing.breaker import BreakerPolicy
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.overload import HostQueues
 from libevrpc.balancing.p2c import P2cBalancer, VnodeBalancer
 from libevrpc.balancing.pool import Providers
 from libevrpc.balancing.state import EndpointState
 from libevrpc.config.settings import AgentSettings
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import Endpoint
 
 __all__ = [
     "BALANCERS",

@@ -20,13 +20,14 @@ from itertools import accumulate
 
 from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.breaker import NEVER_S, BreakerPolicy
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.keys import EvenOrder, SlotOrder
 from libevrpc.balancing.outliers import FAILED, Outliers
 from libevrpc.balancing.pool import Exclusions, Pool, Providers
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.balancing.state import ERROR_WEIGHT, STALE_S, EndpointState
 from libevrpc.errors import StatusCode, UsageError
+from libevrpc.net.addresses import Endpoint
 
 MEAN_WEIGHT = 1 / 64
 """Weight of the newest latency in the mean over all endpoints."""

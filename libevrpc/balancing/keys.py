@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from struct import Struct
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.slots import SlotRing, SlotTable, unweighted_ring
+from libevrpc.net.addresses import Endpoint
 
 KEY_POINTS = 12
 """Ring points of a key in `EvenOrder`. With k of them, the busiest of equal servers gets about

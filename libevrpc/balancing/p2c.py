@@ -9,9 +9,10 @@ from itertools import accumulate
 from types import MappingProxyType
 
 from libevrpc.balancing.base import Balancer
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.pool import Providers
 from libevrpc.balancing.state import EndpointState
+from libevrpc.net.addresses import Endpoint
 
 LATENCY_SLACK_S = 0.003
 """Latencies this close count as equal: starting a thread takes as long."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Collection, Sequence
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.state import EndpointState
+from libevrpc.net.addresses import Endpoint
 
 
 class Exclusions(list[Endpoint]):

@@ -5,9 +5,9 @@ from __future__ import annotations
 from math import exp
 
 from libevrpc.balancing.breaker import NEVER_S, Breaker, BreakerPolicy
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.outliers import Results
 from libevrpc.balancing.tags import share_of
+from libevrpc.net.addresses import Endpoint
 
 LATENCY_TAU_S = 2.0
 """Time constant with which a latency peak fades."""

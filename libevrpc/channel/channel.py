@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import (
     ClientConnection,
@@ -16,6 +15,7 @@ from libevrpc.channel.interface import (
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions
 from libevrpc.net.eventloop import EventLoop
 

@@ -9,7 +9,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.call.binding import SPARE_BYTES, Binding
 from libevrpc.channel.handshake import Dial
 from libevrpc.channel.heartbeats import IDLE_S, Heartbeats
@@ -25,6 +24,7 @@ from libevrpc.channel.shared_reader import SharedReader
 from libevrpc.channel.unanswered import Unanswered
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.net.dialer import DialOptions, Outcome
 from libevrpc.net.eventloop import EventLoop

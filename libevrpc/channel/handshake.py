@@ -8,8 +8,8 @@ import socket
 from collections.abc import Callable
 from time import monotonic
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.errors import Errno
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, Outcome, dial_in_background
 from libevrpc.protocols.engine import ClientEngine
 from libevrpc.protocols.events import Broken

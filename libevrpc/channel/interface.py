@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.errors import RpcError
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.events import MessageLimits

@@ -10,10 +10,10 @@ from math import inf
 from time import monotonic
 from typing import Any, Protocol
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.call.deadlines import Deadlines
 from libevrpc.errors import Errno
 from libevrpc.native import replaceable
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.pieces import UNSENT
 from libevrpc.net.timers import Timer

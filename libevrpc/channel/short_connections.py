@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.channel.closing import wait_while_sending
 from libevrpc.channel.interface import ConnectionOptions, ConnectionState
 from libevrpc.channel.pending import (
@@ -23,6 +22,7 @@ from libevrpc.channel.pending import (
     send_failure,
 )
 from libevrpc.errors import Errno
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, LoopDialer, Outcome
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer

@@ -13,7 +13,6 @@ from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.retry import FailureKind, GiveUp, Retry, kind_of
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
@@ -22,6 +21,7 @@ from libevrpc.client.missing_service import reports_missing
 from libevrpc.client.options import CallOptions
 from libevrpc.encoding.compress import compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.net.addresses import Endpoint
 from libevrpc.observe.call_log import ClientCallLog
 from libevrpc.protocols.engine import NO_SERVICE_MARK, RequestExtras
 from libevrpc.protocols.events import Reply

@@ -9,7 +9,6 @@ from copy import copy
 from time import monotonic
 from typing import Any, Literal, cast
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.channel.channel import Channel
 from libevrpc.client.attempts import no_server_error
 from libevrpc.client.drivers import start_future
@@ -17,6 +16,7 @@ from libevrpc.client.future import CallFuture
 from libevrpc.client.options import CallOptions
 from libevrpc.client.router import Router
 from libevrpc.errors import RpcError, UsageError
+from libevrpc.net.addresses import Endpoint
 
 AT_ONCE_MAX = 256
 """Most servers that are called at the same time; the next is called when one of them is done."""

@@ -21,7 +21,6 @@ from google.protobuf.descriptor import ServiceDescriptor
 
 from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
 from libevrpc.balancing.breaker import BreakerPolicy
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.retry import RetryBudget, RetryPolicy
 from libevrpc.call.interception import Chain, Interceptor
 from libevrpc.call.scope import current_scope
@@ -45,6 +44,7 @@ from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ClientSettings, tls_mode
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
 from libevrpc.net.dialer import DialOptions, Secure
 from libevrpc.net.eventloop import LOOP_THREADS, EventLoop, on_any_loop

@@ -10,10 +10,10 @@ from random import Random
 from time import monotonic
 
 from libevrpc.balancing.backoff import Backoff, BackoffPolicy
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.router import Router
 from libevrpc.errors import Errno, RpcError
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
 

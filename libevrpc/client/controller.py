@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Mapping
 from operator import index
 from typing import Any
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.config.inifile import nearest
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.native import accelerated
+from libevrpc.net.addresses import Endpoint
 from libevrpc.protocols.engine import Features
 from libevrpc.protocols.events import Reply
 

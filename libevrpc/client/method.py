@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError, EncodeError
 
-from libevrpc.balancing.endpoints import Endpoint, format_address
 from libevrpc.call.service import is_declared
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionFactory, ConnectionOptions
@@ -23,6 +22,7 @@ from libevrpc.client.status_retries import StatusRetries
 from libevrpc.config.settings import ClientSettings
 from libevrpc.encoding.protobufs import ContentType, message_class, parse_text, parser_of
 from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
+from libevrpc.net.addresses import Endpoint, format_address
 from libevrpc.protocols.engine import ClientEngine, Features, RequestEncoder, RequestExtras
 from libevrpc.protocols.events import UNARY, Streams
 from libevrpc.protocols.prpc import extensions

@@ -9,7 +9,7 @@ from functools import partial
 from random import Random
 
 from libevrpc.balancing.balancers import Balancer
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet, second_transports
+from libevrpc.balancing.endpoints import EndpointSet, second_transports
 from libevrpc.balancing.faults import is_fault, is_mistake
 from libevrpc.balancing.hangs import HangDetector
 from libevrpc.balancing.outliers import FAILED
@@ -22,6 +22,7 @@ from libevrpc.client.missing_service import AVOID_S
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import Lock, replaceable
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.failures import Throttle, get_logger
 from libevrpc.observe.oneline import one_line

@@ -19,13 +19,7 @@ from typing import Any
 
 import msgpack
 
-from libevrpc.balancing.endpoints import (
-    LIMIT_MAX,
-    Endpoint,
-    EndpointSet,
-    is_canonical_ipv4,
-    parse_endpoint,
-)
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.slots import (
     MEMBERS_MAX,
     SLOTS_MAX,
@@ -35,6 +29,7 @@ from libevrpc.balancing.slots import (
 )
 from libevrpc.balancing.tags import LIMIT
 from libevrpc.errors import ConfigError, ProtocolError, UsageError
+from libevrpc.net.addresses import LIMIT_MAX, Endpoint, is_canonical_ipv4, parse_endpoint
 
 FORMAT = 1
 """First element of an encoded map; any other format is refused."""

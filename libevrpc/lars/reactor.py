@@ -19,9 +19,9 @@ from typing import Any, Generic, Protocol, TypeVar
 from google.protobuf.message import DecodeError
 
 from libevrpc.balancing.backoff import Backoff, BackoffPolicy
-from libevrpc.balancing.endpoints import Endpoint, format_address, parse_endpoint
 from libevrpc.errors import ConfigError, ProtocolError, UsageError
 from libevrpc.lars.service import JOIN_S, Counters, Service, check_security
+from libevrpc.net.addresses import Endpoint, format_address, parse_endpoint
 from libevrpc.net.dialer import DialOptions, LoopDialer, Outcome
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import FREE_PORTS_TRIED_MAX, bind_endpoints, listen_error

@@ -6,12 +6,13 @@ import socket
 from contextlib import suppress
 from functools import partial
 
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet, parse_endpoint
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.tags import withheld_services
 from libevrpc.cluster.clustermap import ServerState
 from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import ConfigError
 from libevrpc.lars.service import Counters
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.net.dialer import resolve
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import Module, Route

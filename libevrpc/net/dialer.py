@@ -21,8 +21,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.errors import Errno
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.poller import WRITE
 from libevrpc.net.timers import Timer

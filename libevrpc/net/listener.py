@@ -12,8 +12,8 @@ import stat
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from libevrpc.balancing.endpoints import Endpoint, format_address, is_host_name
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import Endpoint, format_address, is_host_name
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.poller import READ
 from libevrpc.net.transport import tune_socket

@@ -16,12 +16,12 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from time import monotonic
 from typing import IO, Any
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.config.credentials import Reloading
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated
+from libevrpc.net.addresses import Endpoint
 from libevrpc.observe.failures import Throttle
 from libevrpc.observe.oneline import one_line
 

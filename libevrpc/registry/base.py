@@ -17,10 +17,11 @@ from dataclasses import dataclass, field
 from types import MappingProxyType, ModuleType
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.cluster.usage import RecentCalls, Usage
 from libevrpc.config.settings import ClientSettings, ServerSettings, registry_tls_mode
 from libevrpc.errors import ConfigError, Errno, RpcError
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.inbox import Inbox
 from libevrpc.registry.targets import Target
 

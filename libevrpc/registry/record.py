@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from libevrpc.balancing.endpoints import LIMIT_MAX, TRANSPORTS, Endpoint, parse_endpoint
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import LIMIT_MAX, TRANSPORTS, Endpoint, parse_endpoint
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RegistryError
 

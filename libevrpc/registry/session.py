@@ -18,9 +18,9 @@ import threading
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Protocol
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import EvrpcError
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, dial
 from libevrpc.registry.base import Announcement
 

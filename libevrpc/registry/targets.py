@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
-from libevrpc.balancing.endpoints import UNIX_PREFIX, Endpoint, parse_endpoint
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import UNIX_PREFIX, Endpoint, parse_endpoint
 
 DIRECT = "direct"
 """Scheme of a target that is one address."""

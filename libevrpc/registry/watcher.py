@@ -15,9 +15,10 @@ from enum import Enum, auto
 from pathlib import Path
 
 from libevrpc.balancing.backoff import Backoff, BackoffPolicy, Randomness
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet, second_transports
+from libevrpc.balancing.endpoints import EndpointSet, second_transports
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.net.addresses import Endpoint
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
 from libevrpc.registry.base import list_services

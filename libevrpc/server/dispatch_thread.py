@@ -15,7 +15,7 @@ from functools import partial
 from time import monotonic
 from typing import Protocol
 
-from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener
 from libevrpc.observe.failures import Throttle

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from google.protobuf.descriptor import ServiceDescriptor
 
-from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.call.interception import Interceptor
 from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.loading import adjusted, load_settings
@@ -25,6 +24,7 @@ from libevrpc.config.settings import ServerSettings, tls_mode
 from libevrpc.encoding.protobufs import JsonRules
 from libevrpc.errors import EvrpcError, UsageError
 from libevrpc.gen.internal_pb2 import SteerRequest
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.listener import is_loopback, port_of, unbind
 from libevrpc.protocols.detection import AdapterContext

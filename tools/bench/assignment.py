@@ -20,9 +20,10 @@ from center.core.planning import SlotPlanner
 from center.core.weights import WeightPolicy
 from libevrpc.balancing import slots
 from libevrpc.balancing.base import Balancer
-from libevrpc.balancing.endpoints import EndpointSet, parse_endpoint
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.cluster.clustermap import ClusterMap, ServerEntry, ServiceTable
+from libevrpc.net.addresses import parse_endpoint
 
 LOOKUPS = 200_000
 KEYS_PER_SERVER = 4000

@@ -13,7 +13,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.net.addresses import Endpoint
 
 CALLS = 500
 LIMIT = 2

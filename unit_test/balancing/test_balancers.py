@@ -18,9 +18,10 @@ from libevrpc.balancing.balancers import (
     VnodeBalancer,
     balancer_named,
 )
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.slots import SlotTable
 from libevrpc.errors import ConfigError, UsageError
+from libevrpc.net.addresses import Endpoint
 
 A, B, C = (Endpoint(host, 1) for host in "abc")
 ALL = EndpointSet((A, B, C))

@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet, is_canonical_ipv4, parse_endpoint
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import Endpoint, is_canonical_ipv4, parse_endpoint
 
 
 @pytest.mark.parametrize(

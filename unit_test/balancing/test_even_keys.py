@@ -9,9 +9,10 @@ from struct import unpack
 import pytest
 
 from libevrpc.balancing.balancers import balancer_named
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.keys import EvenOrder
 from libevrpc.balancing.slots import MEMBERS_OF_LARGE_RING, SlotTable
+from libevrpc.net.addresses import Endpoint
 
 
 def servers(weights):

@@ -7,7 +7,7 @@ import random
 import pytest
 
 from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
-from libevrpc.balancing.endpoints import LIMIT_MAX, Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.cluster.clustermap import (
     ClusterMap,
     ServerEntry,
@@ -16,6 +16,7 @@ from libevrpc.cluster.clustermap import (
     tags_with_limit,
 )
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import LIMIT_MAX, Endpoint
 
 A, B, C = (Endpoint(host, 1, limit=2) for host in "abc")
 FREE = Endpoint("d", 1)

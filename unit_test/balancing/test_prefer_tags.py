@@ -8,8 +8,9 @@ from collections.abc import Collection
 import pytest
 
 from libevrpc.balancing.balancers import BALANCERS, Balancer, balancer_named
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.slots import SlotTable
+from libevrpc.net.addresses import Endpoint
 
 NEAR, EU = "zone=a", "region=eu"
 A1, A2, A3 = (Endpoint(f"a{number}", 1, tags=("red", NEAR, EU)) for number in range(3))

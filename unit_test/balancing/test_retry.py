@@ -10,9 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from libevrpc.balancing.balancers import P2cBalancer
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.retry import GiveUp, Retry, RetryBudget, RetryPolicy
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.net.addresses import Endpoint
 
 
 def failed(errno: int) -> RpcError:

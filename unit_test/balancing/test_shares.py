@@ -7,8 +7,9 @@ from dataclasses import replace
 import pytest
 
 from libevrpc.balancing.balancers import BALANCERS, balancer_named
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.tags import own_tags, share_of, share_tag, withheld_services
+from libevrpc.net.addresses import Endpoint
 
 A, B = Endpoint("a", 1), Endpoint("b", 1)
 CALLS = 20_000

@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 from uhashring import HashRing
 
 from libevrpc.balancing import slots
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.balancing.slots import (
     MEMBERS_OF_LARGE_RING,
     SlotRing,
@@ -19,6 +18,7 @@ from libevrpc.balancing.slots import (
     slot_ring,
     slots_of_client,
 )
+from libevrpc.net.addresses import Endpoint
 
 
 def members_of(count: int) -> list[Endpoint]:

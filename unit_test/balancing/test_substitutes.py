@@ -6,9 +6,10 @@ from random import Random
 import pytest
 
 from libevrpc.balancing.balancers import BALANCERS, balancer_named
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.outliers import FAILED
 from libevrpc.balancing.pool import Exclusions
+from libevrpc.net.addresses import Endpoint
 
 
 def zoned(name, weights):

@@ -13,8 +13,8 @@ from center.core.events import DialOutcome, DialResult
 from center.serving import dials
 from center.serving.dials import Dials, dial, same_host
 from libevrpc import RpcClient
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.gen import center_pb2
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from unit_test.interop.clusters import Cluster, wait_until
 from unit_test.support.net import dead_address
 

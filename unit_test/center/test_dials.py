@@ -17,7 +17,7 @@ import pytest
 from center.core.events import DialOutcome, DialResult
 from center.serving import dials
 from center.serving.dials import HOLD_S, Dials, dial
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.net.transport import reset_at_end
 from unit_test.support.net import dead_address, free_port
 from unit_test.support.zone import Zone

@@ -9,13 +9,13 @@ from collections.abc import Callable
 import pytest
 
 from libevrpc import RpcClient, RpcError, StatusCode
-from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.dialer import DialOptions
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.prpc.codec import encode_reply, encode_request

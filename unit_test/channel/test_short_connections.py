@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.channel.pending import ClientCall
 from libevrpc.channel.short_connections import ShortConnections
 from libevrpc.errors import Errno
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.dialer import DialOptions
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.events import MessageLimits

@@ -8,7 +8,7 @@ import pytest
 
 from libevrpc import ClientController, RpcError, StatusCode
 from libevrpc.balancing.balancers import balancer_named
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.retry import Retry, RetryBudget, RetryPolicy
 from libevrpc.call.interception import Chain
 from libevrpc.channel.pending import CallFailure, ClientCall
@@ -19,6 +19,7 @@ from libevrpc.client.options import CallOptions, CallSettings
 from libevrpc.client.router import Router
 from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import Errno
+from libevrpc.net.addresses import Endpoint
 from libevrpc.protocols.events import MessageLimits, Reply
 from libevrpc.protocols.prpc.codec import PrpcDecoder
 

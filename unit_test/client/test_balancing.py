@@ -12,7 +12,8 @@ import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
 from libevrpc.balancing.balancers import Balancer, RandomBalancer
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet, parse_endpoint
+from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from unit_test.support.net import dead_address, free_port
 from unit_test.support.rpc import WAIT_S, wait_until
 
@@ -197,9 +198,10 @@ def test_servers_come_and_go_with_the_registry() -> None:
     from random import Random
 
     from libevrpc.balancing.balancers import balancer_named
-    from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+    from libevrpc.balancing.endpoints import EndpointSet
     from libevrpc.balancing.retry import RetryBudget, RetryPolicy
     from libevrpc.client.router import Router
+    from libevrpc.net.addresses import Endpoint
     from libevrpc.net.background_loop import acquire_loop, release_loop
 
     loop = acquire_loop()

@@ -13,8 +13,9 @@ import pytest
 
 from libevrpc import CallFuture, RpcClient, RpcError, RpcServer, StatusCode, inline
 from libevrpc import UsageError as Misuse
-from libevrpc.balancing.endpoints import EndpointSet, parse_endpoint
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.client import broadcast as broadcast_module
+from libevrpc.net.addresses import parse_endpoint
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import ECHO, WAIT_S, EchoHandler, echo_pb2, request, wait_until
 

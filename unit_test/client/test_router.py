@@ -10,9 +10,10 @@ import pytest
 
 from libevrpc import RpcError, StatusCode
 from libevrpc.balancing.balancers import RandomBalancer
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.retry import RetryBudget, RetryPolicy
 from libevrpc.client.router import Router
+from libevrpc.net.addresses import Endpoint
 
 ONE, TWO = Endpoint("127.0.0.1", 1), Endpoint("127.0.0.1", 2)
 TIMED_OUT = RpcError(StatusCode.DEADLINE_EXCEEDED, "late")

@@ -9,12 +9,12 @@ from collections.abc import Iterator
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.call.binding import Binding
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport, TransportOwner
 from libevrpc.protocols.events import MessageLimits

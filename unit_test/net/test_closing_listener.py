@@ -8,8 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.net import listener
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.listener import Listener
 from libevrpc.server.dispatch_thread import DispatchThread
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from libevrpc import RpcClient, RpcError
-from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.net import dialer
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.dialer import DialOptions, dial, dial_in_background
 from unit_test.support.net import dead_address, free_port
 from unit_test.support.rpc import ECHO, WAIT_S, request

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener, bind_endpoints
 from libevrpc.net.pieces import Pieces

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.net.addresses import Endpoint
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.session import RetryDelay
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.net import dialer
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.protocols.http.http1 import HttpAnswerReader
 from libevrpc.registry.backends.etcd import gateway as etcd_gateway
 from libevrpc.registry.backends.etcd.adapter import options_of

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from libevrpc import RpcClient, RpcServer
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.config.settings import ClientSettings
+from libevrpc.net.addresses import Endpoint
 from libevrpc.registry.backends import dns
 from libevrpc.registry.backends.dns import DnsWatchSession, addresses_of
 from libevrpc.registry.base import open_resolver

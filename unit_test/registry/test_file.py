@@ -12,8 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.config.settings import ClientSettings
+from libevrpc.net.addresses import Endpoint
 from libevrpc.registry.backends import file
 from libevrpc.registry.backends.file import FileWatchSession, parse_servers
 from libevrpc.registry.base import open_resolver

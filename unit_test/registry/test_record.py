@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.net.addresses import Endpoint
 from libevrpc.registry import record
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import (

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import Endpoint
 from libevrpc.registry import targets
 from libevrpc.registry.targets import Target, parse_target, parse_targets
 

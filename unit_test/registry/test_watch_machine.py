@@ -7,7 +7,8 @@ from random import Random
 import pytest
 
 from libevrpc.balancing.backoff import BackoffPolicy
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.net.addresses import Endpoint
 from libevrpc.registry import watcher
 from libevrpc.registry.watcher import WatchMachine, WatchPolicy, WatchStep
 

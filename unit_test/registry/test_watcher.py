@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 
 from libevrpc.balancing.backoff import BackoffPolicy
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, StatusCode
+from libevrpc.net.addresses import Endpoint
 from libevrpc.registry import watcher
 from libevrpc.registry.session import RegistryError, SessionLost
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from libevrpc import ConfigError, RpcClient, RpcServer, ServerController
-from libevrpc.balancing.endpoints import Endpoint, format_address
+from libevrpc.net.addresses import Endpoint, format_address
 from libevrpc.net.listener import bind_endpoints
 from libevrpc.registry.targets import parse_target
 from libevrpc.server.membership.registration import advertised_address

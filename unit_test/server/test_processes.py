@@ -19,7 +19,7 @@ from launch.centers import CenterCluster
 from launch.process import Process, wait_until
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, UsageError
-from libevrpc.balancing.endpoints import parse_endpoint
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.listener import bind_endpoints
 from libevrpc.server import dispatch_thread
 from libevrpc.server.dispatch_thread import DispatchThread, SharedPort

@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.channel.pending import CallFailure, ClientCall
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.events import MessageLimits, Request
 from libevrpc.protocols.prpc.client import PrpcClient

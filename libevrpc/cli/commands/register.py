@@ -16,7 +16,6 @@ from typing import Any
 from urllib.parse import quote, urlsplit
 
 from libevrpc import RpcClient
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.cli.arguments import add_log_level, seconds, start_logging
 from libevrpc.cli.output import ExitStatus
 from libevrpc.config.loading import load_settings
@@ -24,6 +23,7 @@ from libevrpc.config.settings import ServerSettings
 from libevrpc.encoding.protobufs import message_class
 from libevrpc.errors import ConfigError, RpcError, StatusCode, UsageError
 from libevrpc.gen.health_pb2 import HealthCheckResponse
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.net.dialer import DialOptions, dial
 from libevrpc.registry.targets import parse_targets
 from libevrpc.server.membership.readiness import CheckFailedError, Readiness

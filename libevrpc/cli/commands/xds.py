@@ -12,12 +12,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from libevrpc.balancing.endpoints import Endpoint, format_address, parse_endpoint
 from libevrpc.cli.arguments import add_client_arguments, client_settings
 from libevrpc.cli.centers import OTHERS_S, ask_centers
 from libevrpc.cli.output import ExitStatus, print_line, status_of_error
 from libevrpc.config.settings import ClientSettings, registry_tls_mode
 from libevrpc.errors import ConfigError, Errno, RpcError, UsageError
+from libevrpc.net.addresses import Endpoint, format_address, parse_endpoint
 from libevrpc.net.dialer import resolve
 from libevrpc.registry.targets import Target, parse_target
 

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 
 import grpc
 
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError
 from libevrpc.grpc.serving.credentials import ServerCredentials
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.net.listener import is_loopback, unbind
 from libevrpc.net.tls import AcceptedSocket, ServerTls
 from libevrpc.protocols.detection import ProtocolAdapter

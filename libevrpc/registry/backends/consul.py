@@ -10,11 +10,11 @@ from functools import partial
 from typing import Any
 from urllib.parse import quote, urlencode
 
-from libevrpc.balancing.endpoints import UNIX_PREFIX, Endpoint, format_address
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_secrets
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import UNIX_PREFIX, Endpoint, format_address
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpAnswer
 from libevrpc.registry.announcer import SessionRegistrar

@@ -16,8 +16,9 @@ import threading
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.config.settings import ClientSettings
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, dial
 from libevrpc.registry.session import ConnectionlessSession, RegistryError, RetryDelay
 from libevrpc.registry.state_file import state_folder

@@ -23,10 +23,10 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any
 
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.config.settings import ClientSettings
 from libevrpc.config.textfile import decode_text
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.registry.record import announcement_of, endpoint_of
 from libevrpc.registry.session import ConnectionlessSession, RegistryError

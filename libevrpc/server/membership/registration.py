@@ -8,10 +8,10 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.balancing.tags import FIXED_WEIGHT, share_tag
 from libevrpc.config.settings import ServerSettings, spelled_tags
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.net.dialer import resolve
 from libevrpc.registry.base import Announcement, LoadSample, Registrar, open_registrar
 from libevrpc.registry.targets import Target, parse_targets

@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 
 from libevrpc import Errno, RpcClient, RpcError, RpcServer, StatusCode
-from libevrpc.balancing.endpoints import Endpoint
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, dial_in_background
 from libevrpc.protocols.tinyrpc.codec import FILLED_OPTION_BYTES, ServerCodec
 from unit_test.protocols.tinyrpc.tiny import Args, answered, call, failure, serve

@@ -25,9 +25,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from libevrpc.balancing.endpoints import Endpoint, EndpointSet
+from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.net.addresses import Endpoint
 from libevrpc.registry.base import (
     Announcement,
     LoadSample,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from launch.etcd import EtcdCluster
 
-from libevrpc.balancing.endpoints import parse_endpoint
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.registry.backends.etcd import adapter as etcd_module
 from libevrpc.registry.backends.etcd.adapter import EtcdAnnounceSession
 from libevrpc.registry.base import Announcement

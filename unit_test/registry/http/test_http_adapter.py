@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from libevrpc import HttpRegistry, RpcClient, RpcServer
-from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.cli.main import main
 from libevrpc.config.credentials import write_secret
 from libevrpc.config.settings import ClientSettings, ServerSettings
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.registry.backends.http.adapter import HttpAnnounceSession, HttpLink, HttpWatchSession
 from libevrpc.registry.base import Announcement, open_registrar, open_resolver
 from libevrpc.registry.session import RegistryError

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.clock import monotonic_s
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.protocols.http.messages import HttpAnswer
 from libevrpc.registry.backends.http import adapter as http
 from libevrpc.registry.backends.http.adapter import (

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import Endpoint
 from libevrpc.registry.backends.zookeeper.adapter import (
     NODES_MAX,
     Location,

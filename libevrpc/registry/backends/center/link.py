@@ -12,7 +12,6 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ConnectionOptions
 from libevrpc.channel.pending import ClientCall
@@ -20,6 +19,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, Errno, StatusCode, status_of
 from libevrpc.gen import center_pb2
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.net.dialer import DialOptions, Outcome, Secure, dial_in_background
 from libevrpc.net.inbox import Inbox

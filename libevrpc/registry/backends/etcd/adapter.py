@@ -33,10 +33,10 @@ import socket
 from functools import partial
 from typing import Any, Protocol
 
-from libevrpc.balancing.endpoints import UNIX_PREFIX, Endpoint, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, ProtocolError
+from libevrpc.net.addresses import UNIX_PREFIX, Endpoint, parse_endpoint
 from libevrpc.observe.failures import get_logger
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.backends.etcd.gateway import (

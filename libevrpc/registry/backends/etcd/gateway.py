@@ -20,10 +20,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from libevrpc.balancing.endpoints import Endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import read_secrets
 from libevrpc.errors import ConfigError, ProtocolError
+from libevrpc.net.addresses import Endpoint
 from libevrpc.registry.session import DeadlineSocket, RegistryError, dial_by
 
 CONNECT_S = 1.0

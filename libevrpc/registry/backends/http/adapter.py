@@ -14,11 +14,11 @@ import socket
 from collections.abc import Mapping
 from dataclasses import replace
 
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, ShownToken
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError, ProtocolError
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
 from libevrpc.protocols.http.http1 import HttpAnswerReader

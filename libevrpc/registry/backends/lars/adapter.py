@@ -5,9 +5,9 @@ from __future__ import annotations
 from libevrpc.balancing.backoff import Randomness
 from libevrpc.balancing.balancers import LarsBalancer
 from libevrpc.balancing.breaker import BreakerPolicy
-from libevrpc.balancing.endpoints import Endpoint, format_address
 from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.net.addresses import Endpoint, format_address
 from libevrpc.protocols.lars.codec import Module, parse_module
 from libevrpc.registry.backends.lars.client import LarsClient
 from libevrpc.registry.session import ConnectionlessSession, RegistryError

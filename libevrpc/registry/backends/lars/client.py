@@ -11,10 +11,10 @@ from typing import Self, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from libevrpc.balancing.endpoints import parse_endpoint
 from libevrpc.config.rules import SPAN_MAX_S
 from libevrpc.errors import ConfigError, Errno, ProtocolError, RpcError, StatusCode, UsageError
 from libevrpc.gen import lars_pb2
+from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.protocols.lars import codec
 

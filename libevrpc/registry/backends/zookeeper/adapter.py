@@ -33,10 +33,10 @@ from functools import partial
 from typing import NamedTuple, Protocol
 from urllib.parse import quote, unquote
 
-from libevrpc.balancing.endpoints import Endpoint, parse_endpoint
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
 from libevrpc.registry.announcer import SessionRegistrar
