@@ -23,7 +23,6 @@ from collections.abc import (
     Mapping,
 )
 from functools import partial
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, Unpack, cast, overload
 
 from google.protobuf.descriptor import ServiceDescriptor
@@ -40,6 +39,7 @@ from libevrpc.client.outgoing import new_call, run_async
 from libevrpc.client.proxy import Parameters, Proxy, ProxyArguments, Reraise, Result, Service
 from libevrpc.client.streaming import Exchange, StreamHandle, new_stream, offer_stream
 from libevrpc.client.stubs import CallArguments, MethodBase, StreamArguments
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, UsageError
 from libevrpc.net import background_loop
 from libevrpc.net.asyncio_bridge import Waiter, running_loop
@@ -87,7 +87,7 @@ async def _drive(options: CallOptions, payload: Any) -> Any:
 
     loop, process = running_loop(), background_loop.process
     ended: asyncio.Future[tuple[Any, RpcError | None]] = loop.loop.create_future()
-    driver = LoopDriver(Attempts(options, payload, monotonic()), loop, on_end)
+    driver = LoopDriver(Attempts(options, payload, monotonic_s()), loop, on_end)
     try:
         driver.start()
         response, error = await ended

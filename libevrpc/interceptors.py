@@ -6,10 +6,10 @@ import logging
 import threading
 import weakref
 from collections.abc import Iterator
-from time import monotonic
 from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.interception import Call
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, RpcError, StatusCode
 from libevrpc.observe import exporters
 from libevrpc.observe.metrics import BUCKETS_S
@@ -43,7 +43,7 @@ def status_of(error: BaseException) -> StatusCode:
 
 def log_call(call: Call) -> Iterator[None]:
     """Log one line at the end of each call: at INFO, or at WARNING if it has failed."""
-    began_s, code = monotonic(), StatusCode.OK
+    began_s, code = monotonic_s(), StatusCode.OK
     try:
         yield
     except BaseException as exc:
@@ -53,7 +53,7 @@ def log_call(call: Call) -> Iterator[None]:
         caller = getattr(call.controller, "identity", "")
         text = f"{call.side} method={call.service}/{call.method} peer={call.controller.peer or '-'}"
         text += f" identity={caller}" if caller else ""
-        level, took_ms = logging.WARNING if code else logging.INFO, (monotonic() - began_s) * 1000
+        level, took_ms = logging.WARNING if code else logging.INFO, (monotonic_s() - began_s) * 1000
         log.log(level, "%s ms=%.3f %s", one_line(text), took_ms, code.name)
 
 
@@ -103,7 +103,7 @@ class Metrics:
 
     def __call__(self, call: Call) -> Iterator[None]:
         """Count and time one call. Not for users."""
-        labels, began_s, code = (call.side, call.service, call.method), monotonic(), StatusCode.OK
+        labels, began_s, code = (call.side, call.service, call.method), monotonic_s(), StatusCode.OK
         in_flight = self._in_flight.labels(*labels)
         in_flight.inc()
         try:
@@ -114,7 +114,7 @@ class Metrics:
         finally:
             in_flight.dec()
             self._calls.labels(*labels, code.name).inc()
-            self._seconds.labels(*labels).observe(monotonic() - began_s)
+            self._seconds.labels(*labels).observe(monotonic_s() - began_s)
 
 
 class Tracing:

@@ -7,13 +7,13 @@ import threading
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass
 from math import inf
-from time import monotonic
 from typing import Any, Self
 
 from libevrpc import aio
 from libevrpc.call.interception import Call, Chain, Interceptor
 from libevrpc.call.scope import CallScope
 from libevrpc.client.client import RpcClient
+from libevrpc.clock import monotonic_s
 from libevrpc.config.patterns import patterns_of
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode, UsageError
@@ -247,7 +247,7 @@ class Controller(ServerController):
     ) -> None:
         request = Request(None, Head(service, method), 1, user_fields=dict(metadata or {}))
         request.attachment = attachment
-        self._local = _LocalCall(request, monotonic() + timeout_s, identity, peer)
+        self._local = _LocalCall(request, monotonic_s() + timeout_s, identity, peer)
         super().__init__(self._local)
 
     @property

@@ -30,13 +30,13 @@ import random
 import threading
 from collections.abc import Iterable
 from dataclasses import dataclass
-from time import monotonic
 from typing import Any, Final, Self
 
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.client import RpcClient
 from libevrpc.client.future import CallFuture
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.server.server import RpcServer
@@ -211,12 +211,12 @@ class Client(_BaseClient):
         client = self._open()
         router, _ = client.route("", waits=True)
         endpoint = client.endpoints()[0]
-        _, channel = router.pick_only(endpoint, monotonic())
+        _, channel = router.pick_only(endpoint, monotonic_s())
         connection = channel.connection()
         settings = client.settings
         limit_s = settings.resolve_timeout_s + 2.0 * settings.connect_timeout_s
         done = threading.Event()
-        probe = ClientCall(connection.next_id(), monotonic() + limit_s, lambda _: done.set())
+        probe = ClientCall(connection.next_id(), monotonic_s() + limit_s, lambda _: done.set())
         connection.probe(probe)
         done.wait()
         if probe.failure is not None:

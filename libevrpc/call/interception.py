@@ -3,11 +3,11 @@
 An interceptor takes a `Call` and yields once, where the call happens::
 
     def timed(call):
-        began = time.monotonic()
+        began = monotonic_s()
         try:
             yield
         finally:
-            print(call.method, time.monotonic() - began)
+            print(call.method, monotonic_s() - began)
 
 It does not make the call itself, so the same function fits blocking calls, futures, coroutines and
 streams. One that does not yield only runs before; it may also return a context manager. On a

@@ -7,10 +7,10 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from copy import copy
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from libevrpc.call.binding import Binding
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.net.eventloop import on_any_loop
@@ -244,7 +244,7 @@ class Stream:
         if not self._inbox:
             self._raise_error()
             return None
-        data, self._first_read_s = self._inbox.popleft(), self._first_read_s or monotonic()
+        data, self._first_read_s = self._inbox.popleft(), self._first_read_s or monotonic_s()
         binding = self._binding
         assert binding is not None
         if not self._ended:

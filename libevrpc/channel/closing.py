@@ -9,9 +9,9 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Iterable
-from time import monotonic
 
 from libevrpc.call.binding import Binding
+from libevrpc.clock import monotonic_s
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.engine import ClientEngine
@@ -27,9 +27,9 @@ _POLL_S = 0.005
 
 def wait_for(ready: Callable[[], bool], timeout_s: float) -> bool:
     """Wait until `ready` returns True; return False after the time-out, on a loop at once."""
-    until_s = monotonic() + timeout_s
+    until_s = monotonic_s() + timeout_s
     while not ready():
-        if monotonic() >= until_s or on_any_loop():
+        if monotonic_s() >= until_s or on_any_loop():
             return False
         threading.Event().wait(_POLL_S)  # the kernel has no event for acknowledged bytes
     return True

@@ -6,8 +6,8 @@ import contextlib
 import errno
 import socket
 from collections.abc import Callable
-from time import monotonic
 
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, Outcome, dial_in_background
@@ -49,10 +49,10 @@ class Dial:
 
 def shake_hands(sock: socket.socket, engine: ClientEngine, timeout_s: float) -> OSError | None:
     """Make `engine` ready for requests over `sock`; return why that has failed. Blocks."""
-    until_s = monotonic() + timeout_s
+    until_s = monotonic_s() + timeout_s
 
     def limited() -> socket.socket:
-        if (left_s := until_s - monotonic()) <= 0.0:
+        if (left_s := until_s - monotonic_s()) <= 0.0:
             raise TimeoutError
         sock.settimeout(left_s)
         return sock

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
-from time import monotonic
 from typing import Protocol
 
 from libevrpc.channel.pending import CallFailure, PendingCalls
 from libevrpc.channel.shared_reader import SharedReader
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
@@ -115,7 +115,7 @@ class Heartbeats:
 
     def begin(self, timeout_s: float) -> None:
         """Send heartbeats from now on: the server has sent its hello. Any thread."""
-        self._schedule = HeartbeatClient(timeout_s, monotonic())
+        self._schedule = HeartbeatClient(timeout_s, monotonic_s())
         self._loop.post(self.check_soon)
 
     def check_soon(self) -> None:
@@ -185,7 +185,7 @@ class Heartbeats:
 
     def _ask(self, judge: Callable[[bool], object]) -> bool:
         """Ping the server if possible; after `ANSWER_S`, call `judge` with True if it is silent."""
-        asked_s = monotonic()
+        asked_s = monotonic_s()
         if asked := self._connection.ping():
             self._loop.call_at(
                 asked_s + ANSWER_S, lambda: judge(self._reader.last_read_s < asked_s)

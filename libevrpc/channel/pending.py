@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, field
 from enum import Enum
 from math import inf
-from time import monotonic
 from typing import Any, Protocol
 
 from libevrpc.call.deadlines import Deadlines
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.native import replaceable
 from libevrpc.net.addresses import Endpoint
@@ -322,7 +322,7 @@ class PendingCalls(PendingCore):
         if self.awaited and self.read_arrived is not None:
             self.read_arrived()
         self._set_timer()
-        for call in self._deadlines.pop_due(monotonic()):
+        for call in self._deadlines.pop_due(monotonic_s()):
             if self.take(call):
                 self._owner.expire(call)
                 self.complete(call)

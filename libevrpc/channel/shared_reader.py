@@ -32,10 +32,10 @@ import select
 import threading
 import weakref
 from collections.abc import Callable, Sized
-from time import monotonic
 from typing import Any, Protocol
 
 from libevrpc.channel.pending import CallFailure, CallStage, ClientCall, PendingCalls
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.eventloop import EventLoop
@@ -133,7 +133,7 @@ class ReaderCore:
                 return
             self.reader = call
             # What has arrived since the last call may be a GOAWAY, or the end.
-            if monotonic() - self.last_read_s > self._times_s[0] and self._is_readable(0.0):
+            if monotonic_s() - self.last_read_s > self._times_s[0] and self._is_readable(0.0):
                 self.read()
             if self.pending.launch(call, frame):
                 self.read_until_done(call)
@@ -148,7 +148,7 @@ class ReaderCore:
         running, reading, finished = self._stages
         self.reader = call
         while not call.done:
-            wait_s = call.deadline_s - monotonic()
+            wait_s = call.deadline_s - monotonic_s()
             if wait_s <= 0.0:
                 self.expire(call)
                 break
@@ -180,7 +180,7 @@ class ReaderCore:
 
     def take(self, data: bytes, /) -> None:
         """Complete the calls whose replies are in `data`. The reader."""
-        self.last_read_s = monotonic()
+        self.last_read_s = monotonic_s()
         replies: list[Reply] = []
         end = 0 if self.frames is None else self.frames.cut(data, 0, replies)
         for reply in replies:
@@ -273,7 +273,7 @@ class SharedReader(ReaderCore):
         else:
             call.stage = CallStage.WAITING
             while True:  # in steps: the thread that has to wake this one may be interrupted
-                left_s = max(0.0, call.deadline_s - monotonic())
+                left_s = max(0.0, call.deadline_s - monotonic_s())
                 woken = wakeup.acquire(timeout=min(left_s, _WAKE_S))
                 if woken or call.done or left_s <= _WAKE_S:
                     break
@@ -377,7 +377,7 @@ class SharedReader(ReaderCore):
 
     def begin(self, transport: Transport) -> None:
         """Take the socket; `hand_over` follows."""
-        self.transport, self.last_read_s = transport, monotonic()
+        self.transport, self.last_read_s = transport, monotonic_s()
         with self._watch_lock:
             self.fd = transport.sock.fileno()
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections.abc import Callable
 from typing import Any
 
@@ -21,6 +20,7 @@ from libevrpc.channel.pending import (
     dial_failure,
     send_failure,
 )
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, LoopDialer, Outcome
@@ -83,7 +83,7 @@ class ShortConnections(ConnectionState):
         try:
             if not self._may_launch(call) or not self.pending.launch(call, frame):
                 return
-            if not wakeup.acquire(timeout=max(0.0, call.deadline_s - time.monotonic())):
+            if not wakeup.acquire(timeout=max(0.0, call.deadline_s - monotonic_s())):
                 if self.pending.take(call):
                     self.expire(call)
                     call.done = True

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
-from time import monotonic
 
 from libevrpc.call.binding import Binding
 from libevrpc.call.stream import Stream
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError
 from libevrpc.protocols.engine import ClientEngine
 from libevrpc.protocols.events import Headers, Message, StreamEvent, StreamOpened, Streams
@@ -134,7 +134,7 @@ class ClientStream(Stream):
         return has_room or self.connected or self._has_begun()
 
     def _begin_servers_turn(self) -> None:
-        self._servers_turn_s = self._servers_turn_s or monotonic()
+        self._servers_turn_s = self._servers_turn_s or monotonic_s()
 
     def _writable(self) -> bool:
         if not (ready := super()._writable()):

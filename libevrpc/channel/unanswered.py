@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from math import inf
-from time import monotonic
 
 from libevrpc.call.binding import Binding
 from libevrpc.channel import closing
@@ -13,6 +12,7 @@ from libevrpc.channel.heartbeats import IDLE_S
 from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import ClientCall, PendingCalls
 from libevrpc.channel.stream import ClientStream
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.protocols.engine import ClientEngine, Oneway
 from libevrpc.protocols.events import UNARY
@@ -98,7 +98,7 @@ class Unanswered:
                 timeout_s,
             )
             return
-        until_s = monotonic() + timeout_s
+        until_s = monotonic_s() + timeout_s
         closing.wait_for(lambda: bool(self.binding or not self._oneway_calls()), timeout_s)
         if self.binding is not None and not self._deliver(self.binding, until_s):
             down = self._connection.down
@@ -106,14 +106,14 @@ class Unanswered:
                 closing.warn_unread(self.binding.transport.peer)
 
     def _deliver(self, binding: Binding[ClientEngine], until_s: float) -> bool:
-        connection, transport, began_s = self._connection, binding.transport, monotonic()
+        connection, transport, began_s = self._connection, binding.transport, monotonic_s()
         for stream in list(binding.streams.values()):
             if stream.connected and stream.streams == UNARY:  # its messages must still arrive
                 stream.leave(RpcError.from_errno(Errno.FAILED_SOCKET, "client is closed"))
         if not closing.deliver(binding, began_s - until_s):
             return False
         # The slower the delivery was, the longer the server needs for what its machine holds.
-        took_s = monotonic() - began_s
+        took_s = monotonic_s() - began_s
         last = ClientCall(connection.next_id(), inf, lambda _: None)
         if self._oneway_calls() < len(self._pending.calls):
             connection.probe(last)  # if the connection ended now, the other calls could be repeated

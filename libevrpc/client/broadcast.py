@@ -6,7 +6,6 @@ import threading
 from collections import deque
 from collections.abc import Callable, Collection
 from copy import copy
-from time import monotonic
 from typing import Any, Literal, cast
 
 from libevrpc.channel.channel import Channel
@@ -15,6 +14,7 @@ from libevrpc.client.drivers import start_future
 from libevrpc.client.future import CallFuture
 from libevrpc.client.options import CallOptions
 from libevrpc.client.router import Router
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, UsageError
 from libevrpc.net.addresses import Endpoint
 
@@ -84,7 +84,7 @@ class Broadcast:
             raise UsageError(f"mode={mode!r}: must be one of {', '.join(map(repr, _MODES))}")
         self._options = options
         self._payload = payload
-        self._deadline_s = monotonic() + options.timeout_s
+        self._deadline_s = monotonic_s() + options.timeout_s
         self._first_error_ends = mode == "first_error"
         self._lock = threading.Lock()
         self._waiting: deque[Endpoint] = deque()
@@ -124,7 +124,7 @@ class Broadcast:
         answered = threading.Event()
         router.call_when(router.has_endpoints, answered.set)
         router.call_when(router.registry_answered, answered.set)
-        in_time = answered.wait(max(0.0, self._deadline_s - monotonic()))
+        in_time = answered.wait(max(0.0, self._deadline_s - monotonic_s()))
         router.forget_callback(answered.set)
         if not in_time:
             raise router.registry_error() or no_server_error(self._options)
@@ -150,7 +150,7 @@ class Broadcast:
     def _call(self, endpoint: Endpoint) -> CallFuture:
         options = copy(self._options)
         options.controller = options.end = None
-        options.set_timeout(self._deadline_s - monotonic())
+        options.set_timeout(self._deadline_s - monotonic_s())
         options.router = cast("Router", _OneServerRouter(options.router, endpoint))
         options.hedged = False
         return start_future(options, self._payload)

@@ -7,11 +7,11 @@ from collections.abc import Callable
 from enum import IntEnum
 from functools import partial
 from random import Random
-from time import monotonic
 
 from libevrpc.balancing.backoff import Backoff, BackoffPolicy
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.router import Router
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
@@ -108,7 +108,7 @@ class Connectivity:
         self._on_change()
 
     def _try_next(self) -> None:
-        router, now_s, picked = self._router, monotonic(), None
+        router, now_s, picked = self._router, monotonic_s(), None
         self._listed = router.endpoints()
         if not (self._listed or router.registry_answered.is_set()):
             return  # the registry's first answer brings the next update
@@ -130,10 +130,10 @@ class Connectivity:
     def _probed(self, endpoint: Endpoint, call: ClientCall) -> None:
         self._tried += (endpoint,)
         if (failure := call.failure) is None:
-            self._router.released(endpoint, monotonic())
+            self._router.released(endpoint, monotonic_s())
         else:
             self._error = RpcError.from_errno(failure.errno, failure.text)
-            self._router.failed(endpoint, self._error, monotonic(), 0.0, True)
+            self._router.failed(endpoint, self._error, monotonic_s(), 0.0, True)
         self._loop.post(self._resume)  # the connection counts as answered only after this read
 
     def _resume(self) -> None:

@@ -7,7 +7,6 @@ import threading
 import weakref
 from collections.abc import Callable
 from functools import partial
-from time import monotonic
 from typing import Any
 
 from libevrpc.balancing.retry import Retry
@@ -17,6 +16,7 @@ from libevrpc.channel.stream import ClientStream
 from libevrpc.client.attempts import Attempts, Step, Wait
 from libevrpc.client.future import CallFuture, cancel_error, settle, waited
 from libevrpc.client.options import CallOptions
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import accelerated
 from libevrpc.net.serial_thread import SerialThread
@@ -51,7 +51,7 @@ def run_blocking(
     """
     if options.hedged and oneway is None:
         return waited(start_future(options, payload))
-    now_s = monotonic() if call is None else call.started_s
+    now_s = monotonic_s() if call is None else call.started_s
     attempts = Attempts(options, payload, now_s) if oneway is None else oneway.attempts
     while True:
         step: Any = call or attempts.route(now_s)
@@ -71,16 +71,16 @@ def run_blocking(
                 attempts.abandon(call, now_s)
                 raise
         if call is not None:
-            step, call = attempts.after(call, now_s := monotonic()), None
+            step, call = attempts.after(call, now_s := monotonic_s()), None
             if type(step) is Reply:
                 return attempts.finish(step, now_s)
         if isinstance(step, Wait) and not step.event.wait(max(0.0, step.until_s - now_s)):
             step = attempts.after_wait(step)
         if isinstance(step, RpcError):
-            raise attempts.fail(step, monotonic())
+            raise attempts.fail(step, monotonic_s())
         if isinstance(step, Retry) and step.delay_s:
             options.router.client_closed.wait(step.delay_s)
-        now_s = monotonic()
+        now_s = monotonic_s()
 
 
 def send_oneway(options: CallOptions, payload: Any) -> None:
@@ -91,11 +91,11 @@ def send_oneway(options: CallOptions, payload: Any) -> None:
     """
 
     def log_loss(_: object, error: RpcError | None) -> None:
-        if error is not None and (lost := options.router.lost_oneway.due(monotonic())):
+        if error is not None and (lost := options.router.lost_oneway.due(monotonic_s())):
             text = "one-way calls lost count=%d last=%s: %s"
             log.warning(text, lost, options.spec.label, error.text)
 
-    attempts = Attempts(options, payload, monotonic(), oneway=True)
+    attempts = Attempts(options, payload, monotonic_s(), oneway=True)
     run_blocking(options, payload, oneway=LoopDriver(attempts, None, log_loss))
 
 
@@ -108,7 +108,7 @@ def start_future(
     """Start a call and return its future. On `loop`, which then drives it; else on any thread."""
     future: CallFuture[Any] = CallFuture()
     try:
-        attempts = Attempts(options, payload, monotonic(), stream)
+        attempts = Attempts(options, payload, monotonic_s(), stream)
     except RpcError as error:
         settle(future, None, error)
     else:
@@ -172,7 +172,7 @@ class LoopDriver:
             return False
 
         def end() -> None:
-            on_end(None, self.attempts.fail(cancel_error(), monotonic()))
+            on_end(None, self.attempts.fail(cancel_error(), monotonic_s()))
 
         self._cancel_tries()
         if self._loop.on_loop() or not self._loop.post(end):
@@ -213,7 +213,7 @@ class LoopDriver:
         self._running.pop(call, None)
         try:
             # Also after the call has ended: the balancer learns how long a cancelled try waited.
-            if type(step := self.attempts.after(call, now_s := monotonic())) is Reply:
+            if type(step := self.attempts.after(call, now_s := monotonic_s())) is Reply:
                 self._finish(step, now_s)
             elif self._on_end:
                 self._go_on(step, now_s)
@@ -227,7 +227,9 @@ class LoopDriver:
                 on_end(None, self.attempts.fail(step, now_s))
         elif isinstance(step, Wait):
             after = self.attempts.after_wait
-            self._retry_at(step.event, step.until_s, lambda: self._go_on(after(step), monotonic()))
+            self._retry_at(
+                step.event, step.until_s, lambda: self._go_on(after(step), monotonic_s())
+            )
         elif isinstance(step, Retry) and step.delay_s:
             # The loop may stop with the client, and its timers with it.
             closed = self.attempts.options.router.client_closed
@@ -238,12 +240,12 @@ class LoopDriver:
     def _retry(self) -> None:
         try:
             if self._on_end:
-                self._try(monotonic())
+                self._try(monotonic_s())
         except Exception as exc:  # noqa: BLE001 - it is logged
             self._fail_unexpectedly(exc)
 
     def _hedge(self) -> None:
-        if self._on_end and self._running and self.attempts.may_hedge(monotonic()):
+        if self._on_end and self._running and self.attempts.may_hedge(monotonic_s()):
             self._retry()
 
     def _retry_at(self, event: threading.Event, until_s: float, late: Callable[[], object]) -> None:
@@ -299,7 +301,7 @@ class LoopDriver:
         label = self.attempts.options.spec.label
         log.error("call failed in the client method=%s", label, exc_info=exc)
         text = f"failed in the client: {type(exc).__name__}: {exc}"
-        return self.attempts.fail(RpcError(StatusCode.INTERNAL, text), monotonic())
+        return self.attempts.fail(RpcError(StatusCode.INTERNAL, text), monotonic_s())
 
     def _claim(self) -> OnEnd | None:
         try:

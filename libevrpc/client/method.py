@@ -9,7 +9,6 @@ import sys
 from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, replace
 from functools import partial
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 from google.protobuf.descriptor import MethodDescriptor
@@ -19,6 +18,7 @@ from libevrpc.call.service import is_declared
 from libevrpc.channel.connection import Connection
 from libevrpc.channel.interface import ConnectionFactory, ConnectionOptions
 from libevrpc.client.status_retries import StatusRetries
+from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings
 from libevrpc.encoding.protobufs import ContentType, message_class, parse_text, parser_of
 from libevrpc.errors import Errno, ProtocolError, RpcError, UsageError, with_article
@@ -317,7 +317,7 @@ class _Grpc(_Prpc):
             address = format_address(endpoint.dns_name or endpoint.host, endpoint.port)
             origin = scheme, authority or ("localhost" if endpoint.path else address)
             read_token = options.read_token or (lambda: options.token)
-            return GrpcClient(options.limits, origin, read_token, monotonic)
+            return GrpcClient(options.limits, origin, read_token, monotonic_s)
 
         self.connections = partial(Connection, make_engine=make_engine)
         self._encoder, self._features = GrpcEncoder, GrpcClient.features

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
-from time import monotonic
 from typing import Any
 
 from libevrpc.call.interception import Chain
@@ -21,6 +20,7 @@ from libevrpc.client.controller import (
 )
 from libevrpc.client.method import MethodSpec
 from libevrpc.client.router import Router
+from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings
 from libevrpc.encoding.compress import CompressType
 from libevrpc.errors import UsageError
@@ -190,7 +190,7 @@ def parse_options(
             options.metadata = passed | (options.metadata or {})
         if deadline_s is not None and not oneway and settings.pass_deadline:
             options.scope = scope
-            if (left_s := deadline_s - monotonic()) < options.timeout_s:
+            if (left_s := deadline_s - monotonic_s()) < options.timeout_s:
                 options.own_timeout_s = options.timeout_s
                 options.set_timeout(left_s)
     return options

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextvars
 from collections.abc import Awaitable, Callable
-from time import monotonic
 from typing import Any
 
 from libevrpc.call.interception import Call
@@ -16,6 +15,7 @@ from libevrpc.client.controller import check_controller, check_metadata
 from libevrpc.client.drivers import run_blocking, start_future
 from libevrpc.client.future import CallFuture, cancel_error, settle
 from libevrpc.client.options import CallOptions
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import UsageError
 
 Action = Callable[[CallOptions, Any], Any]
@@ -23,7 +23,7 @@ Action = Callable[[CallOptions, Any], Any]
 
 def new_call(options: CallOptions, request: Any, repeatable: bool = False) -> Call:
     """Return a call as its interceptors see it."""
-    deadline_s = options.deadline_s = monotonic() + options.timeout_s
+    deadline_s = options.deadline_s = monotonic_s() + options.timeout_s
     metadata = options.metadata or {}
     return Call("client", options.spec, request, metadata, deadline_s, options, repeatable)
 
@@ -38,7 +38,7 @@ def _prepare(options: CallOptions, call: Call) -> Any:
             check_controller(options.controller, options.spec.features)
         if call.deadline_s != options.deadline_s:  # it no longer is an inherited one
             options.own_timeout_s = 0.0
-        options.set_timeout(call.deadline_s - monotonic())
+        options.set_timeout(call.deadline_s - monotonic_s())
     return b"" if call.streams_requests else options.spec.encode(call.request)
 
 

@@ -14,9 +14,9 @@ import stat
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
-from time import monotonic
 from typing import Generic, TypeVar
 
+from libevrpc.clock import monotonic_s
 from libevrpc.config.textfile import cannot_read, decode_text
 from libevrpc.errors import ConfigError
 
@@ -204,11 +204,11 @@ class Reloading(Generic[_T]):
     def __call__(self) -> _T:
         """Return the newest valid value."""
         state, (seen, value) = list(map(_state, self._paths)), self._latest
-        if state != seen or monotonic() >= self._again_s:
+        if state != seen or monotonic_s() >= self._again_s:
             try:
                 value, self._again_s = self._read(), math.inf
             except ConfigError as exc:
-                self._again_s = monotonic() + _READ_AGAIN_S
+                self._again_s = monotonic_s() + _READ_AGAIN_S
                 if state != seen:
                     log.warning("the previous %s stays in use: %s", self._what, exc)
             self._latest = state, value

@@ -10,8 +10,9 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Generator
 from contextvars import Context
-from time import monotonic
 from typing import Any, Protocol
+
+from libevrpc.clock import monotonic_s
 
 _READY_MAX = 64
 """Sockets read at a time; the others are still readable in the next turn of the loop."""
@@ -59,7 +60,7 @@ class AsyncioLoop:
 
     def call_at(self, deadline_s: float, callback: Callable[[], object]) -> object:
         """See `CallLoop`. uvloop has a clock of its own."""
-        return self.loop.call_later(deadline_s - monotonic(), callback)
+        return self.loop.call_later(deadline_s - monotonic_s(), callback)
 
     def prepare(self) -> select.epoll:
         """Make the epoll set, after which any thread may `watch`. On the loop."""

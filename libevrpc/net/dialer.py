@@ -15,12 +15,12 @@ import math
 import os
 import socket
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
@@ -75,17 +75,17 @@ def dial(endpoint: Endpoint, times: DialOptions) -> socket.socket:
     Raises:
         OSError: there is no connection.
     """
-    by_s = time.monotonic() + times.both_s
+    by_s = monotonic_s() + times.both_s
     try:
         addresses = resolve(endpoint, min(times.resolve_s, times.both_s))
     except OSError as exc:
         text = f"cannot resolve: {exc.strerror or exc}"
         raise OSError(Errno.FAILED_SOCKET, text) from None
-    until_s = min(by_s, time.monotonic() + times.connect_s)
+    until_s = min(by_s, monotonic_s() + times.connect_s)
     number = errno.ETIMEDOUT
     for position, (family, address) in enumerate(addresses):
         left = len(addresses) - position
-        share_s = (until_s - time.monotonic()) / left  # a dead address must not use up the rest
+        share_s = (until_s - monotonic_s()) / left  # a dead address must not use up the rest
         if share_s <= 0.0:
             break
         try:

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
 from threading import get_ident
 
+from libevrpc.clock import monotonic_s
 from libevrpc.net.poller import READ, Poller, Watched, new_epoll
 from libevrpc.net.timers import Timer, TimerHeap
 from libevrpc.observe.failures import get_logger, log_failure
@@ -219,7 +219,7 @@ class EventLoop:
             poller.interrupted = False  # before the reasons for an interruption are read
             if self._stopping or is_done():
                 return True
-            sleep_s = 0.0 if jobs else timers.earliest_s - time.monotonic()
+            sleep_s = 0.0 if jobs else timers.earliest_s - monotonic_s()
             if not poller.poll(max(0.0, min(sleep_s, longest_s)), self._end_turn is not None):
                 return False
             if jobs:

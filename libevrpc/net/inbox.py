@@ -6,8 +6,9 @@ import contextlib
 import threading
 from collections import deque
 from queue import Empty
-from time import monotonic
 from typing import Generic, TypeVar
+
+from libevrpc.clock import monotonic_s
 
 _T = TypeVar("_T")
 
@@ -33,9 +34,9 @@ class Inbox(Generic[_T]):
 
     def get(self, timeout: float | None = None) -> _T:
         """Remove and return the oldest item; raise `queue.Empty` if none comes in time."""
-        until_s = None if timeout is None else monotonic() + timeout
+        until_s = None if timeout is None else monotonic_s() + timeout
         while not self._items:
-            left_s = -1.0 if until_s is None else max(0.0, until_s - monotonic())
+            left_s = -1.0 if until_s is None else max(0.0, until_s - monotonic_s())
             if not self._wakeup.acquire(timeout=left_s):
                 raise Empty
         return self._items.popleft()

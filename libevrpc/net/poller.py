@@ -13,9 +13,9 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from queue import Empty
-from time import monotonic
 from typing import Any, Protocol
 
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import UsageError
 from libevrpc.native import replaceable
 from libevrpc.net.inbox import Inbox
@@ -89,7 +89,7 @@ class Poller:
         self, epoll: select.epoll, on_failure: Callable[[object, BaseException], object]
     ) -> None:
         self.watched: dict[int, Watched] = {}
-        self.now_s = monotonic()
+        self.now_s = monotonic_s()
         self.sleeping = self.interrupted = self.takes_jobs = False
         self.at_home = True
         self.owner = self.ticket = 0
@@ -105,7 +105,7 @@ class Poller:
 
     def poll(self, timeout_s: float, once: bool) -> bool:
         """Make one turn, or turns until `timeout_s` is over; return False after a takeover."""
-        until_s, watched = monotonic() + timeout_s, self.watched
+        until_s, watched = monotonic_s() + timeout_s, self.watched
         if self.jobs and not self._run_jobs():
             return False
         while True:
@@ -115,7 +115,7 @@ class Poller:
             # CPython rounds up to whole milliseconds, so a timer that is almost due causes no spin.
             ready = self._epoll.poll(0.0 if self.interrupted else timeout_s, _EVENTS_MAX)
             self.sleeping = False
-            self.now_s = monotonic()
+            self.now_s = monotonic_s()
             for fd, mask in ready:
                 owner = watched.get(fd)  # None: an earlier callback of this turn has removed it
                 try:
@@ -131,7 +131,7 @@ class Poller:
                     return False  # the new owner's poll reports the other descriptors again
             if self.corked:
                 self._uncork()
-            if once or self.interrupted or (timeout_s := until_s - monotonic()) <= 0.0:
+            if once or self.interrupted or (timeout_s := until_s - monotonic_s()) <= 0.0:
                 return True
 
     def _uncork(self) -> None:
@@ -159,7 +159,7 @@ class Poller:
 
     def leave(self) -> int:
         """Leave the loop, and return the ticket for `claim`."""
-        self._unclaimed[ticket := self.ticket + 1] = monotonic()  # first: it may lack memory
+        self._unclaimed[ticket := self.ticket + 1] = monotonic_s()  # first: it may lack memory
         self.owner, self.ticket = 0, ticket
         if self._parked:  # read after `ticket` is set; `stand_by` does the reverse
             self._parked = False
@@ -169,7 +169,7 @@ class Poller:
     def claim(self, ticket: int) -> bool:
         """Become the owner; return False if another thread has claimed this ticket. Any thread."""
         # All that needs memory comes first: a claim must not fail once it has taken the ticket.
-        thread, now_s = threading.get_ident(), monotonic()
+        thread, now_s = threading.get_ident(), monotonic_s()
         busy_s = self.busy_s + (now_s - self._unclaimed.get(ticket, now_s))
         if self._unclaimed.pop(ticket, None) is None:
             return False

@@ -13,9 +13,9 @@ import socket
 import ssl
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from time import monotonic
 from typing import IO, Any
 
+from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading
 from libevrpc.config.settings import ClientSettings, ServerSettings
 from libevrpc.config.textfile import cannot_read
@@ -98,7 +98,7 @@ class TlsSocket(socket.socket):
         """Do a client's handshake. Blocks."""
         data = b""
         while True:
-            self.settimeout(max(0.001, until_s - monotonic()))
+            self.settimeout(max(0.001, until_s - monotonic_s()))
             self._decrypt(data)
             if self._shaken:
                 self.setblocking(False)
@@ -288,7 +288,7 @@ class ServerTls:
 
     def warn(self, peer: str, cause: str) -> None:
         """Log a failure, unless its cause was logged recently. OpenSSL has a fixed set of them."""
-        if self._warnings[cause].due(monotonic()):
+        if self._warnings[cause].due(monotonic_s()):
             log.warning("refused peer=%s: %s", peer, cause)
 
 
@@ -329,7 +329,7 @@ class ClientTls:
         name = (self._name or endpoint.dns_name or endpoint.host or "localhost").removesuffix(".")
         try:
             sock = secured = TlsSocket(sock, self._context(), name)
-            secured.shake_hands(monotonic() + timeout_s)
+            secured.shake_hands(monotonic_s() + timeout_s)
         except (OSError, ValueError) as exc:
             sock.close()
             raise _error(exc if isinstance(exc, OSError) else ssl.SSLError(0, str(exc))) from None

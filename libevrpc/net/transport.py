@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
+from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.allocator import keep_freed_memory
 from libevrpc.net.eventloop import EventLoop
@@ -520,7 +521,7 @@ class Transport(TransportCore):
     def _queue(self, data: bytes | memoryview) -> None:
         if not self._unsent:
             self._unsent = deque()
-            self._progress_s = time.monotonic()  # before `stalled_since_s` can see the bytes
+            self._progress_s = monotonic_s()  # before `stalled_since_s` can see the bytes
             self.loop.post(self._watch_writes)
         elif self.unsent_bytes <= self._unsent_pause_bytes < self.unsent_bytes + len(data):
             self.loop.post(self._watch_writes)  # reading must pause

@@ -8,9 +8,9 @@ from __future__ import annotations
 import itertools
 import logging
 from collections.abc import Iterator
-from time import monotonic
 from typing import ClassVar
 
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError
 from libevrpc.observe.oneline import one_line
 
@@ -26,13 +26,13 @@ class _CallLog:
         self._number = next(self._numbers)
         self._method = f"{one_line(service)}{self._separator}{one_line(method)}"
         self._peer = "-"
-        self._started_s = monotonic()
+        self._started_s = monotonic_s()
 
     def _name(self) -> str:
         return f"call={self._number} peer={self._peer} method={self._method}"
 
     def _name_and_time(self) -> str:
-        return f"{self._name()} ms={(monotonic() - self._started_s) * 1000.0:.3f}"
+        return f"{self._name()} ms={(monotonic_s() - self._started_s) * 1000.0:.3f}"
 
     def on_retry(self, error: RpcError) -> None:
         """Log that a try has failed, and that another one follows."""

@@ -2,8 +2,8 @@
 
 import contextlib
 from collections.abc import Sequence
-from time import monotonic
 
+from libevrpc.clock import monotonic_s
 from libevrpc.observe.failures import Throttle, get_logger
 
 log = get_logger(__name__)
@@ -13,7 +13,7 @@ _warnings = Throttle()
 
 def warn_of_lost_metadata(protocol: str, keys: Sequence[str]) -> None:
     """Log the keys, if there are any; a value may be a secret. Any thread; never raises."""
-    if keys and (count := _warnings.due(monotonic())):
+    if keys and (count := _warnings.due(monotonic_s())):
         text = "invalid metadata is left out or altered protocol=%s keys=%.200r times=%d"
         with contextlib.suppress(Exception):  # logging runs the program's filters
             log.warning(text, protocol, keys, count)

@@ -12,9 +12,9 @@ import socket
 import threading
 from collections.abc import Sequence
 from functools import partial
-from time import monotonic
 from typing import Protocol
 
+from libevrpc.clock import monotonic_s
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener
@@ -131,7 +131,7 @@ class DispatchThread:
 
         def prepare() -> None:
             wait_s = max((each.prepare_close() for each in self._listeners), default=0.0)
-            self._loop.call_at(monotonic() + wait_s, close)
+            self._loop.call_at(monotonic_s() + wait_s, close)
 
         if self._loop.post(prepare):
             closed.wait(timeout_s)

@@ -21,7 +21,7 @@ class Scene:
     def __init__(self, monkeypatch):
         self.now_s, self.timers, self.expired = 0.0, {}, []
         self.pending, self._ids = PendingCalls(self, self, 10**6), iter(range(1, 10**6))
-        monkeypatch.setattr(module, "monotonic", lambda: self.now_s)
+        monkeypatch.setattr(module, "monotonic_s", lambda: self.now_s)
 
     def start(self, deadline_s):
         call = ClientCall(next(self._ids), deadline_s, lambda _: None)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from time import monotonic
 from typing import Any, NamedTuple, Self
 
 import grpc
 from grpc import aio
 
 from libevrpc.client.future import cancel_error
+from libevrpc.clock import monotonic_s
 from libevrpc.grpc.calling.aio_calls import (
     ALL_WRITTEN,
     ENDED,
@@ -50,7 +50,7 @@ class InterceptedCall(BaseCall):
 
     def __init__(self, returned: asyncio.Future[_Returned], timeout_s: float | None) -> None:
         self._returned = returned
-        self._deadline_s = None if timeout_s is None else monotonic() + timeout_s
+        self._deadline_s = None if timeout_s is None else monotonic_s() + timeout_s
 
     @classmethod
     def started(cls, chain: Sequence[Intercept], start: Start, details: Any, request: Any) -> Self:
@@ -134,7 +134,7 @@ class InterceptedCall(BaseCall):
 
     def time_remaining(self) -> float | None:
         """Return the seconds until the deadline that the program has set; None: there is none."""
-        return None if self._deadline_s is None else max(0.0, self._deadline_s - monotonic())
+        return None if self._deadline_s is None else max(0.0, self._deadline_s - monotonic_s())
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
         """Call `callback` with this object at the end; at once if that is over."""

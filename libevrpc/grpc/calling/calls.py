@@ -6,7 +6,6 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from functools import partial
-from time import monotonic
 from typing import Any, NamedTuple
 
 import grpc
@@ -17,6 +16,7 @@ from libevrpc.client.drivers import start_future, when_over
 from libevrpc.client.future import CallFuture, cancel_error, is_orphaned, settle
 from libevrpc.client.options import CallOptions
 from libevrpc.client.streaming import Exchange
+from libevrpc.clock import monotonic_s
 from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.grpc.calling.client import ChannelClient, Deserializer, Serializer
@@ -113,14 +113,14 @@ class Method:
 
     def authenticate(self, options: CallOptions, plugins: tuple[Plugin, ...]) -> CallFuture[Any]:
         """Ask the plugins; if the future succeeds, the options have their metadata."""
-        spec, deadline_s = self.spec, monotonic() + options.timeout_s
+        spec, deadline_s = self.spec, monotonic_s() + options.timeout_s
         context = PluginContext(self.client.service_url(spec.service), spec.method)
         asked, ready = ask_plugins(plugins, context, options), CallFuture[None]()
 
         def add(_: object) -> None:
             if (error := asked.exception()) is None:
                 options.metadata = merged(options.metadata or {}, asked.result())
-                options.set_timeout(deadline_s - monotonic())
+                options.set_timeout(deadline_s - monotonic_s())
             settle(ready, None, error)
 
         ready.on_cancel = asked.cancel
@@ -240,7 +240,7 @@ class CallState:
         method, spec = self._method, self._method.spec
         options, plugins = method.options(*arguments, self._controller)
         payload = b"" if spec.streams[0] else spec.encode(request)
-        self.set_deadline(options.timeout_s, monotonic())
+        self.set_deadline(options.timeout_s, monotonic_s())
         if spec.streams == UNARY:
             options.on_headers = partial(settle, self.headers, error=None)
         else:
@@ -320,7 +320,7 @@ class CallState:
 
     def time_remaining(self) -> float | None:
         """Return the seconds until the deadline; None: there is none."""
-        return None if self._deadline_s is None else max(0.0, self._deadline_s - monotonic())
+        return None if self._deadline_s is None else max(0.0, self._deadline_s - monotonic_s())
 
     # -- a stream of responses ----------------------------------------------------------
 

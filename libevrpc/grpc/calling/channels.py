@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
 import grpc
@@ -11,6 +10,7 @@ import grpc
 from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import run_blocking
 from libevrpc.client.future import settle, waited
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.grpc.calling.calls import Arguments, CallState, ChannelBase, Method
 from libevrpc.grpc.calling.client import ChannelClient
@@ -195,7 +195,7 @@ class _UnaryUnary(_MultiCallable):
         return self._run(request, given, None, {})
 
     def with_call(self, request: Any, *given: Any, **named: Any) -> tuple[Any, Call]:
-        arguments, started_s = Arguments(*given, **named), monotonic()
+        arguments, started_s = Arguments(*given, **named), monotonic_s()
         controller = ClientController()
         headers: dict[str, str] = {}
         response = self._run(request, arguments, controller, headers)

@@ -9,7 +9,6 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
-from time import monotonic
 from typing import Any, NamedTuple, TypeVar
 
 import grpc
@@ -17,6 +16,7 @@ import grpc
 from libevrpc.client.drivers import when_over
 from libevrpc.client.future import CallFuture, settle
 from libevrpc.client.options import CallOptions
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, with_article
 from libevrpc.grpc.calling.metadata import checked_fields
 from libevrpc.net.tls import context_of_pem
@@ -177,7 +177,7 @@ def ask_plugins(
     def give_up(errno: Errno) -> None:
         settle(fields, None, RpcError.from_errno(errno, "the credentials have not answered"))
 
-    when_over(options, monotonic() + options.timeout_s, fields, give_up)
+    when_over(options, monotonic_s() + options.timeout_s, fields, give_up)
     fields.on_cancel = partial(give_up, Errno.CANCELLED)
     work = partial(ask, plugins, ())
     threading.Thread(target=work, name="libevrpc-credentials", daemon=True).start()

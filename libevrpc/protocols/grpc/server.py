@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from io import BytesIO
-from time import monotonic
 from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from libevrpc import compat
+from libevrpc.clock import monotonic_s
 from libevrpc.encoding.compress import CompressType, compress
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode
@@ -141,7 +141,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         self,
         context: AdapterContext,
         routes: HttpRoutes | None = None,
-        clock: Callable[[], float] = monotonic,
+        clock: Callable[[], float] = monotonic_s,
     ) -> None:
         super().__init__(context.limits, context.calls_max, clock)
         self._context, self._routes = context, routes

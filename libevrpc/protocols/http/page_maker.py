@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from time import monotonic, thread_time
+from time import thread_time
 
+from libevrpc.clock import monotonic_s
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import Page
@@ -33,16 +34,16 @@ class PageMaker:
 
         def make() -> None:
             until_s, reply = self._kept.get(key, (0.0, None))
-            if reply is None or until_s <= monotonic():
+            if reply is None or until_s <= monotonic_s():
                 began_s, reply = thread_time(), page(request)
-                until_s = max(until_s, monotonic() - SPAN_S) + (thread_time() - began_s) / SHARE
+                until_s = max(until_s, monotonic_s() - SPAN_S) + (thread_time() - began_s) / SHARE
                 if len(self._kept) >= KEPT_MAX:
                     self._kept.clear()
-                self._kept[key] = min(until_s, monotonic() + AGE_MAX_S), reply
+                self._kept[key] = min(until_s, monotonic_s() + AGE_MAX_S), reply
             send(reply)
 
         kept = self._kept.get(key)
-        if kept is not None and kept[0] > monotonic():
+        if kept is not None and kept[0] > monotonic_s():
             send(kept[1])
         elif self._thread.waiting >= WAITING_MAX:
             send(HttpReply.text(503, "too many pages wait\n", ("Retry-After", "1")))

@@ -6,11 +6,11 @@ import contextlib
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from math import inf
-from time import monotonic
 from typing import Any, Protocol, cast
 
 from libevrpc.call.interception import Call
 from libevrpc.call.scope import SCOPE, CallScope, current_scope
+from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import (
     ERROR_TEXT_BYTES_MAX,
@@ -156,7 +156,7 @@ class CallCore:
     def _run(self) -> bool:
         owner, request, entry = self.owner, self.request, self.entry
         # Set before `in_flight` is read. A thread that ends the call removes it, then reads this.
-        self.started_s = monotonic()
+        self.started_s = monotonic_s()
         if self.number not in owner.in_flight:
             return False
         outcome: Outcome | None
@@ -190,7 +190,7 @@ class CallCore:
 
     def note_return(self) -> None:
         """Note that the handler is done, and measure it unless it stays fast by a wide margin."""
-        self.returned_s = monotonic()  # before `in_flight` is read: see `ServerCall.release`
+        self.returned_s = monotonic_s()  # before `in_flight` is read: see `ServerCall.release`
         if (took_s := self.returned_s - self.started_s) >= self.entry.unremarkable_s:
             self.note_duration(took_s)
 
@@ -257,7 +257,7 @@ class ServerCall(CallCore):
 
     async def run_async(self) -> None:
         """Run the call as a task in a context of its own, and finish it. Never raises."""
-        self.started_s = monotonic()  # see `_run`
+        self.started_s = monotonic_s()  # see `_run`
         finished = False
         if self.number in self.owner.in_flight:
             try:
@@ -314,7 +314,7 @@ class ServerCall(CallCore):
         """Release a call that its run has not finished, or wait for its deferred reply."""
         if self.owner.abandoned:
             end_child(None)
-        self.returned_s = self.returned_s or monotonic()
+        self.returned_s = self.returned_s or monotonic_s()
         if self.number not in self.owner.in_flight:
             self.release()
         if context is not None and (rest := self.rest) is not None:
@@ -502,7 +502,7 @@ class ServerCall(CallCore):
 
     def cancel_error(self) -> RpcError:
         """Return why a cancelled call has ended."""
-        if monotonic() >= self.deadline_s - _EARLY_S:
+        if monotonic_s() >= self.deadline_s - _EARLY_S:
             return RpcError.from_errno(Errno.TIMED_OUT, EXPIRED)
         return RpcError(StatusCode.CANCELLED, "the call was cancelled, or its connection closed")
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import contextlib
 import math
 import threading
-import time
 from collections.abc import Callable, Mapping
 from typing import Any, NoReturn, Protocol
 
 from libevrpc.call.scope import CallScope
 from libevrpc.call.stream import Stream
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
 from libevrpc.protocols.engine import Outcome
 from libevrpc.protocols.events import Request
@@ -122,7 +122,7 @@ class ServerController(GrpcioContext):
 
     def time_remaining_s(self) -> float:
         """Return the seconds until the deadline, never negative. It is thread-safe."""
-        return max(0.0, self._call.deadline_s - time.monotonic())
+        return max(0.0, self._call.deadline_s - monotonic_s())
 
     @property
     def cancelled(self) -> bool:

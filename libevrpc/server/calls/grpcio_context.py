@@ -6,10 +6,10 @@ import sys
 from collections.abc import Awaitable, Callable, Generator
 from contextvars import copy_context
 from functools import partial
-from time import monotonic
 from typing import Any, NoReturn
 
 from libevrpc.call.scope import detached
+from libevrpc.clock import monotonic_s
 from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.observe.failures import get_logger, log_failure
@@ -159,7 +159,7 @@ class GrpcioContext:
 
     def time_remaining(self) -> float:
         """Return the seconds until the deadline."""
-        return max(0.0, float(self._call.deadline_s) - monotonic())
+        return max(0.0, float(self._call.deadline_s) - monotonic_s())
 
     def is_active(self) -> bool:
         """Return False once the call is cancelled."""

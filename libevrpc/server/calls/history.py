@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections import Counter, deque
-from time import monotonic
 from typing import Literal, NamedTuple
 
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError
 from libevrpc.server.services.methods import MethodEntry
 
@@ -50,7 +50,7 @@ class CallHistory:
     def add_slow(self, entry: MethodEntry, peer: str, stages_s: tuple[float, float, float]) -> None:
         """Keep a call that has succeeded after a long time."""
         name = f"{entry.service}/{entry.method}"
-        self.slow.append(PastCall(monotonic(), name, peer, stages_s, "OK", ""))
+        self.slow.append(PastCall(monotonic_s(), name, peer, stages_s, "OK", ""))
 
     def add_error(
         self,
@@ -65,7 +65,7 @@ class CallHistory:
         """Count and keep a call. Unknown methods have no name, or callers could add metrics."""
         names = (entry.service, entry.method) if isinstance(entry, MethodEntry) else ("", "")
         code, text = error.code.name, error.text[:TEXT_CHARS_MAX]
-        call = PastCall(monotonic(), "/".join(names).strip("/"), peer, stages_s, code, text)
+        call = PastCall(monotonic_s(), "/".join(names).strip("/"), peer, stages_s, code, text)
         with self._lock:
             self.failed.append(call)
             self.endings[ending] += 1

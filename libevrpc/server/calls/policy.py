@@ -7,10 +7,10 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
-from time import monotonic
 
 from libevrpc import compat
 from libevrpc.call.interception import Chain, Interceptor
+from libevrpc.clock import monotonic_s
 from libevrpc.config.inifile import nearest
 from libevrpc.config.patterns import ANY, SIMILARITY_MIN, patterns_of, read_rules
 from libevrpc.config.settings import ServerSettings
@@ -205,7 +205,7 @@ class CallPolicy:
         """Free the place of a call in its method's limiter."""
         assert call.entry.limiter is not None
         with self.lock:
-            call.entry.limiter.release(call.arrived_s, monotonic(), not call.failed)
+            call.entry.limiter.release(call.arrived_s, monotonic_s(), not call.failed)
 
     def run_callback(self, callback: Callable[[], object]) -> None:
         """Run a callback of a call that has ended. It may block, so it must not run on a loop."""

@@ -10,13 +10,13 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from time import monotonic
 from typing import Any, Protocol
 
 from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.hangs import NEARLY_ALL
 from libevrpc.call.deadlines import Deadlines
 from libevrpc.call.scope import CallScope
+from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
 from libevrpc.native import replaceable
@@ -223,7 +223,7 @@ class TableCore:
         try:
             if self.in_flight.pop(call.number, None) is None:
                 return False
-            call.entry.latency.add(took_s := monotonic() - call.arrived_s)
+            call.entry.latency.add(took_s := monotonic_s() - call.arrived_s)
             answer: Outcome | None = outcome
             if (
                 type(outcome) is bytes
@@ -365,7 +365,7 @@ class CallTable(TableCore):
 
     def record(self, call: ServerCall, outcome: Outcome) -> Outcome | None:
         """Check, count, log and release a call that has ended; return what to send, if anything."""
-        history, entry, now_s = self.host.history, call.entry, monotonic()
+        history, entry, now_s = self.host.history, call.entry, monotonic_s()
         started_s, returned_s = call.started_s or now_s, call.returned_s or now_s
         stages_s = started_s - call.arrived_s, returned_s - started_s, now_s - returned_s
         outcome = call.within_limit(outcome)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from math import inf
-from time import monotonic
 from typing import Any
 
 from libevrpc.call.binding import Binding
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, ProtocolError, RpcError
 from libevrpc.native import replaceable
 from libevrpc.net.listener import port_of
@@ -134,7 +134,7 @@ class Session(SessionCore):
     def describe(self) -> tuple[object, ...]:
         """Return its row of the page /connections. Thread-safe."""
         transport, calls = self.transport, self.calls
-        state = len(calls.in_flight), monotonic() - self.timers.last_read_s
+        state = len(calls.in_flight), monotonic_s() - self.timers.last_read_s
         sizes = transport.bytes_out, transport.unsent_bytes
         return transport.peer, self._engines.names, calls.credentials.names, *state, *sizes
 
@@ -263,7 +263,7 @@ class Session(SessionCore):
         if self.transport.closed:
             return True
         if not engine.features.heartbeats:
-            self.timers.last_read_s = monotonic()  # the connection is idle from the reply on
+            self.timers.last_read_s = monotonic_s()  # the connection is idle from the reply on
         return binding.respond(request, outcome)
 
     def open_stream(self, request: Request) -> ServerStream:

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 from contextvars import Context
 from dataclasses import dataclass
 from itertools import chain
-from time import monotonic
 
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
@@ -201,7 +201,7 @@ class _Handover:
         try:
             self._workers.begin_handover(self)
             if Context().run(self._loop.run_until, lambda: self._recalled_at is not None):
-                self.returned_s = monotonic()
+                self.returned_s = monotonic_s()
                 if self._recalled_at not in (None, self._count_calls()):  # calls have come since
                     self._workers.note_overlap()
             self._workers.end_handover(self, None)
@@ -255,6 +255,6 @@ def _submit(start: Callable[[list[ServerCall]], bool], batch: list[ServerCall], 
             call.owner.fail_connection(exc)
         raise
     for call in calls:
-        call.returned_s = monotonic()
+        call.returned_s = monotonic_s()
         if not call.owner.finish(call, RpcError.from_errno(Errno.LIMIT, text)):
             call.release()

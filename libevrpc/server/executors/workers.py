@@ -20,9 +20,9 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf
-from time import monotonic
 from typing import Protocol
 
+from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock
 from libevrpc.observe.failures import get_logger, log_failure
 
@@ -117,7 +117,7 @@ class WorkerPool:
             if self._stopping:
                 return False
             self._jobs.extend(jobs)
-            self._queued_s = monotonic()
+            self._queued_s = monotonic_s()
             if len(self._jobs) > 1:
                 self.note_overlap()
             wake = None if self._has_taker() or self._is_lone() else self._next_wakeup()
@@ -156,7 +156,7 @@ class WorkerPool:
 
     def note_overlap(self) -> None:
         """Note that there are two calls at once."""
-        self._overlap_s = monotonic()
+        self._overlap_s = monotonic_s()
 
     def begin_handover(self, handover: Handover) -> None:
         """Count the calling worker as one that runs a loop."""
@@ -204,11 +204,11 @@ class WorkerPool:
             idle, self._idle = self._idle, []
         for wake in idle:
             wake()
-        until_s = None if timeout_s is None else monotonic() + timeout_s
+        until_s = None if timeout_s is None else monotonic_s() + timeout_s
         for thread in self._threads:
             if thread is threading.current_thread():
                 continue  # the caller is a handler of this server
-            thread.join(None if until_s is None else max(0.0, until_s - monotonic()))
+            thread.join(None if until_s is None else max(0.0, until_s - monotonic_s()))
 
     def abandon(self) -> None:
         """Leave the queue to the parent process. In a forked child, which has none of the threads,
@@ -232,7 +232,7 @@ class WorkerPool:
 
     def _is_lone(self) -> bool:
         """Return True if one job waits, and the one worker that is awake only lacks a processor."""
-        if len(self._jobs) != 1 or self._busy > 1 or monotonic() - self._queued_s > _PATIENCE_S:
+        if len(self._jobs) != 1 or self._busy > 1 or monotonic_s() - self._queued_s > _PATIENCE_S:
             return False
         if not self._busy:
             return self._searching
@@ -240,7 +240,7 @@ class WorkerPool:
 
     def _count_busy_time(self) -> None:
         """Bring `_busy_s` up to date, as is needed before `_busy` changes."""
-        now_s = monotonic()
+        now_s = monotonic_s()
         self._busy_s += max(0, self._busy) * (now_s - self._counted_s)
         self._counted_s = now_s
 
@@ -252,7 +252,7 @@ class WorkerPool:
             self.note_overlap()
         has_other = self._idle or len(self._threads) < self._size
         wake: Callable[[], object] | None = None
-        if self._handovers and (not has_other or monotonic() - self._overlap_s > LONE_S):
+        if self._handovers and (not has_other or monotonic_s() - self._overlap_s > LONE_S):
             wake, self._searching = next(reversed(self._handovers)).recall, True
         elif self._idle:
             wake, self._searching = self._idle.pop(), True

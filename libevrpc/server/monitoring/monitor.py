@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from time import monotonic
 from typing import Any, NamedTuple
 
 from libevrpc import native
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError
 from libevrpc.observe.metrics import Histogram, Metric, exposition, single
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
@@ -150,7 +150,7 @@ class Monitor:
             stages_ms = (each * 1000.0 for each in call.stages_s)
             outcome = call.code, call.text if self._shows_error_texts else ""
             return (
-                round(monotonic() - call.ended_s),
+                round(monotonic_s() - call.ended_s),
                 call.method,
                 call.peer,
                 *stages_ms,

@@ -7,8 +7,8 @@ from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate
-from time import monotonic
 
+from libevrpc.clock import monotonic_s
 from libevrpc.cluster.usage import RECENT_S, RecentCalls
 from libevrpc.observe.metrics import BUCKETS_S, Histogram
 from libevrpc.server.services.methods import MethodTable
@@ -79,7 +79,7 @@ def _inline_s(thread: PoolThread) -> float:
     if not thread.loop.poller.sleeping:
         for session in list(thread.sessions):
             if started_s := session.calls.inline_since_s():
-                return spent_s + monotonic() - started_s
+                return spent_s + monotonic_s() - started_s
     return spent_s
 
 

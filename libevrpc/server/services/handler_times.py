@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from time import monotonic, process_time, thread_time
+from time import process_time, thread_time
 from typing import Any
 
+from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import WORKERS_MAX
 
 SAMPLE_EVERY_S = 0.01
@@ -102,14 +103,14 @@ class HandlerTimes:
 
     def run(self, *arguments: Any) -> Any:
         """Call the handler and measure it."""
-        process_s, thread_s, began_s = process_time(), thread_time(), monotonic()
+        process_s, thread_s, began_s = process_time(), thread_time(), monotonic_s()
         self.due_s = began_s + SAMPLE_EVERY_S
         (then_s, process_then_s), self._clocks = self._clocks, (began_s, process_s)
         load = (process_s - process_then_s) / max(began_s - then_s, SAMPLE_EVERY_S)
         try:
             return self._handler(*arguments)
         finally:
-            took_s, cpu_s = monotonic() - began_s, thread_time() - thread_s
+            took_s, cpu_s = monotonic_s() - began_s, thread_time() - thread_s
             self.add(took_s, cpu_s, process_time() - process_s - cpu_s, load)
 
     def add(self, took_s: float, cpu_s: float, others_cpu_s: float, load: float) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from math import inf
-from time import monotonic
 from typing import Any
 
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, UsageError
 from libevrpc.observe.failures import Throttle
 from libevrpc.observe.metrics import Histogram
@@ -178,7 +178,7 @@ class MethodTable:
         if service not in self._services:
             resolved = self._short.get(service)
             if resolved is None or service in self._shadowed:
-                if monotonic() < self._withdrawn.get(service, 0.0):
+                if monotonic_s() < self._withdrawn.get(service, 0.0):
                     return MissingMethod(
                         Errno.STOPPING, f"service {service!r} has left this server"
                     )
@@ -258,7 +258,7 @@ class MethodTable:
         For `redirect_s`, its calls are refused with the number that makes clients repeat them at
         another server.
         """
-        now_s = monotonic()
+        now_s = monotonic_s()
         withdrawn = {name: until_s for name, until_s in self._withdrawn.items() if until_s > now_s}
         withdrawn[service] = withdrawn[service.rpartition(".")[2]] = now_s + redirect_s
         kept = (entry for entry in self.by_name.values() if entry.service != service)
