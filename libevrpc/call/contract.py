@@ -40,6 +40,7 @@ from libevrpc.encoding.typed.definitions import own_doc, shown_default
 from libevrpc.encoding.typed.other_types import open_variables
 from libevrpc.encoding.typed.parts import IMPORT_IT, hints_in
 from libevrpc.errors import Errno, RpcError, UsageError
+from libevrpc.protocols.events import Streams
 
 log = logging.getLogger(__name__)
 
@@ -106,7 +107,7 @@ class MethodContract:
         hint, streams_responses = self._read("return")
         if not streams_responses and is_generator(function):
             raise UsageError(f"it is a generator: annotate its result as Iterator[{shown(hint)}]")
-        self.streams = bool(self.stream_name), streams_responses
+        self.streams = Streams(bool(self.stream_name), streams_responses)
         self.result = Codec(hint, "result", Errno.BAD_RESPONSE)
         every = self.signature.parameters
         self.required = frozenset(

@@ -48,7 +48,11 @@ from libevrpc.net.addresses import Endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
 from libevrpc.net.dialer import DialOptions, Secure
 from libevrpc.net.eventloop import LOOP_THREADS, EventLoop, on_any_loop
-from libevrpc.protocols.events import UNARY, MessageLimits
+from libevrpc.protocols.events import (
+    RESPONSE_STREAM,
+    UNARY,
+    MessageLimits,
+)
 from libevrpc.registry.base import ChoosingResolver, Resolver, open_resolver, require_adapter
 from libevrpc.registry.targets import parse_target
 
@@ -189,8 +193,8 @@ class ClientBase:
         )
         timeout_s, controller = take("timeout_s", None), take("controller", None)
         options = self.call_options(
-            spec.streaming((False, streams)), timeout_s, controller, take("key", None),
-            take("idempotent", None), oneway=oneway,
+            spec.streaming(RESPONSE_STREAM if streams else UNARY), timeout_s, controller,
+            take("key", None), take("idempotent", None), oneway=oneway,
         )  # fmt: skip
         return options, (arguments, keywords)
 

@@ -153,7 +153,7 @@ def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
         convert_reply=convert_reply,
         request_class=request_class,
         from_string=from_string,
-    ).streaming((descriptor.client_streaming, descriptor.server_streaming))
+    ).streaming(Streams(descriptor.client_streaming, descriptor.server_streaming))
 
 
 def object_method(name: str, content_type: int, result: Any = None) -> MethodSpec:

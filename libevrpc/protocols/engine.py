@@ -99,11 +99,12 @@ class Engine(ABC):
     """What both ends have in common. Without streams, the methods for them are never called.
 
     Attributes:
+        events, output: a subclass adds to these what `take_events` and `data_to_send` return.
         frames: where the protocol has plain ones.
         unsent_bytes: wait in the engine for the peer's window.
     """
 
-    __slots__ = ("_events", "_output", "frames", "limits", "unsent_bytes")
+    __slots__ = ("events", "frames", "limits", "output", "unsent_bytes")
 
     features: ClassVar[Features]
 
@@ -111,8 +112,8 @@ class Engine(ABC):
         self.limits = limits
         self.frames: PlainFrames | None = None
         self.unsent_bytes = 0
-        self._events: list[Event] = []
-        self._output: list[Frame] = []
+        self.events: list[Event] = []
+        self.output: list[Frame] = []
 
     @abstractmethod
     def receive(self, data: bytes) -> None:
@@ -120,7 +121,7 @@ class Engine(ABC):
 
     def take_events(self) -> list[Event]:
         """Return what has happened since the last call."""
-        events, self._events = self._events, []
+        events, self.events = self.events, []
         return events
 
     def data_to_send(self, crowded: bool = False) -> list[Frame]:
@@ -128,7 +129,7 @@ class Engine(ABC):
 
         While the transport is `crowded`, an engine may keep the messages of calls.
         """
-        output, self._output = self._output, []
+        output, self.output = self.output, []
         return output
 
     @property

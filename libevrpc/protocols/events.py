@@ -4,13 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from libevrpc.errors import ProtocolError, RpcError
 
-Streams = tuple[bool, bool]
-"""Whether a method streams its requests, and its responses."""
-UNARY: Streams = (False, False)
+
+class Streams(NamedTuple):
+    """Whether a method streams its requests, and its responses."""
+
+    requests: bool
+    responses: bool
+
+
+UNARY = Streams(requests=False, responses=False)
+REQUEST_STREAM = Streams(requests=True, responses=False)
+RESPONSE_STREAM = Streams(requests=False, responses=True)
+BOTH_STREAMS = Streams(requests=True, responses=True)
 
 
 @dataclass(frozen=True, slots=True)

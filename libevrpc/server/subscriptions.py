@@ -15,6 +15,7 @@ from libevrpc.errors import RpcError
 from libevrpc.net.tls import ServerTls
 from libevrpc.protocols.detection import AdapterContext, NotAcceptingError, ProtocolAdapter
 from libevrpc.protocols.engine import ServerEngine
+from libevrpc.protocols.events import BOTH_STREAMS
 from libevrpc.server.calls.call import call_of
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.table import CallTable
@@ -113,7 +114,7 @@ class SubscriptionServer(RpcServer):
             decode=lambda data, _: data,
             encode=lambda data, _: data,
             is_async=True,
-            streams=(True, True),
+            streams=BOTH_STREAMS,
         )
         entry.admits_certificates = True
         self._add(entry.service, None, [entry])

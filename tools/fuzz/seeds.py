@@ -9,6 +9,7 @@ from typing import Any
 
 from libevrpc.encoding.objects import encode_arguments
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta, RpcRequestMeta, StreamFrameMeta
+from libevrpc.protocols.events import UNARY
 from libevrpc.protocols.mprpc.codec import encode_request as encode_mprpc
 from libevrpc.protocols.prpc.codec import (
     HEADER,
@@ -87,7 +88,7 @@ def _brpc() -> list[bytes]:
         frame(request, BODY),
         frame(request, BODY + b"raw", attachment_size=3, user_fields=metadata),
         frame(success, BODY + b"raw", attachment_size=3),
-        frame(request, BODY, stream_settings=stream_settings(0, (False, False))) + bytes(data),
+        frame(request, BODY, stream_settings=stream_settings(0, UNARY)) + bytes(data),
     ]
 
 

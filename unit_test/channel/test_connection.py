@@ -457,7 +457,7 @@ def test_a_step_does_not_wait_for_the_lock_of_another_stream(ends: Ends) -> None
     ends.connect()
     binding, threads = ends.connection._binding, queue.SimpleQueue()  # noqa: SLF001
     binding.streams[7] = SimpleNamespace(on_event=lambda _: threads.put(threading.current_thread()))
-    binding.act(lambda: binding.engine._events.append(Writable(7)))  # noqa: SLF001
+    binding.act(lambda: binding.engine.events.append(Writable(7)))
     assert threads.get(timeout=WAIT_S) is not threading.current_thread()
 
 

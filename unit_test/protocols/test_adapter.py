@@ -39,14 +39,14 @@ class LineReader(ToyEngine):
         while True:
             line, end, data = data.partition(b"\n")
             if b"!" in line:
-                self._events.append(Broken(ProtocolError(f"{self.name} broke")))
+                self.events.append(Broken(ProtocolError(f"{self.name} broke")))
                 return
             if not end:
                 self.data = line
                 return
-            self._events.append(Dropped(f"{self.name}:{line.decode('latin-1')}"))
+            self.events.append(Dropped(f"{self.name}:{line.decode('latin-1')}"))
             if not self.sticky:
-                self._events.append(Switch(data))
+                self.events.append(Switch(data))
                 return
 
 

@@ -31,12 +31,12 @@ class Counted(ToyEngine):
             head, _, rest = self.data[4:].partition(b";")
             if len(rest) < int(head):
                 return
-            self._events.append(Dropped(rest[: int(head)].decode()))
+            self.events.append(Dropped(rest[: int(head)].decode()))
             self.data = rest[int(head) :]
-            if self._events[-1] == Dropped("die"):
-                self._events.append(Broken(ProtocolError("died")))
+            if self.events[-1] == Dropped("die"):
+                self.events.append(Broken(ProtocolError("died")))
                 return
-        self._events.append(Switch(self.data))
+        self.events.append(Switch(self.data))
         self.data = b""
 
 
@@ -45,7 +45,7 @@ class Lines(ToyEngine):
 
     def receive(self, data: bytes) -> None:
         *lines, self.data = (self.data + data).split(b"\n")
-        self._events += [Dropped(line.decode("latin-1")) for line in lines]
+        self.events += [Dropped(line.decode("latin-1")) for line in lines]
 
 
 def probe_counted(head: bytes) -> Probe:

@@ -36,17 +36,17 @@ class Turns(ToyEngine):
             self.read_next()
 
     def respond(self, request, outcome) -> None:
-        self._events.append(Later(0.0, self.read_next))
+        self.events.append(Later(0.0, self.read_next))
 
     def read_next(self) -> None:
         self.owed = False
         if not self.data.startswith(b"ASK"):
-            self._events.append(Switch(self.data))
+            self.events.append(Switch(self.data))
             self.data = b""
         elif self.data.startswith(b"ASK!"):
-            self._events.append(Broken(ProtocolError("asked to")))
+            self.events.append(Broken(ProtocolError("asked to")))
         elif len(self.data) >= 4:
-            self._events.append(Request(self, Head("Turns", self.data[3:4].decode())))
+            self.events.append(Request(self, Head("Turns", self.data[3:4].decode())))
             self.owed, self.data = True, self.data[4:]
 
 

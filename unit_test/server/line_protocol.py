@@ -35,10 +35,10 @@ class ManyEngine(ToyEngine):
         head, _, payload = line.partition(b" : ")
         _, name, *words = head.decode().split(" ")
         if name == "SAY":
-            self._output.append(f"SAID {' '.join(words)}\n".encode())
-            self._events.append(Handshake())
+            self.output.append(f"SAID {' '.join(words)}\n".encode())
+            self.events.append(Handshake())
         elif name == "BYE":
-            self._output.append(b"BYE\n")
+            self.output.append(b"BYE\n")
             self.end(Close())
         elif name == "BREAK":
             self.end(Broken(ProtocolError("line broke")))
@@ -49,21 +49,21 @@ class ManyEngine(ToyEngine):
             timeout_ms = int(given.get("ms", 0))
             request = Request(self, Head(service, method, 1), 0, timeout_ms, payload, fields)
             request.token, request.state = given.get("token", "").encode() or None, given
-            self._events.append(request)
+            self.events.append(request)
             return True
         return False
 
     def end(self, event: Close | Broken) -> None:
         self.ended = True
-        self._events.append(event)
+        self.events.append(event)
 
     def respond(self, request: Request, outcome: bytes | RpcError) -> None:
         if isinstance(outcome, RpcError):
-            self._output.append(f"ERR {outcome.errno} {outcome.text}\n".encode())
+            self.output.append(f"ERR {outcome.errno} {outcome.text}\n".encode())
         elif b"unwritable" in outcome:
             raise ValueError("as asked")
         else:
-            self._output.append(b"OK " + outcome + b"\n")
+            self.output.append(b"OK " + outcome + b"\n")
         if "close" in request.state:
             self.end(Close())
 
@@ -107,10 +107,10 @@ class CallEngine(ManyEngine):
     def respond(self, request: Request, outcome: bytes | RpcError) -> None:
         super().respond(request, outcome)
         if not self.ended:
-            self._events.append(Later(0.0, self._switch))
+            self.events.append(Later(0.0, self._switch))
 
     def _switch(self) -> None:
-        self._events.append(Switch(self.data))
+        self.events.append(Switch(self.data))
         self._owed, self.data = False, b""
 
 

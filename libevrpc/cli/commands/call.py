@@ -39,6 +39,7 @@ from libevrpc.encoding.objects import BASE64_KEY
 from libevrpc.encoding.protobufs import ContentType, check_parsed, message_class
 from libevrpc.errors import Errno, RpcError, UsageError, with_article
 from libevrpc.gen.internal_pb2 import DescribeResponse, MethodDescription, ServiceDescription
+from libevrpc.protocols.events import Streams
 from libevrpc.registry.targets import parse_target
 
 _OPTIONS = ("timeout_s", "controller", "key", "idempotent", "content_type", "result")
@@ -176,7 +177,7 @@ class ObjectCall:
 
     def _spec(self, client: RpcClient) -> MethodSpec:
         spec = client.client_protocol.object_spec(self.method, self.content_type, None)
-        return spec.streaming((False, self.streams))
+        return spec.streaming(Streams(False, self.streams))
 
     def to_json(self, response: Any) -> Any:
         """Return the response: it consists of plain values already."""

@@ -19,7 +19,7 @@ from libevrpc.grpc.calling.client import ChannelClient
 from libevrpc.grpc.calling.credentials import ChannelCredentials, require_ours
 from libevrpc.grpc.options import Options
 from libevrpc.net.asyncio_bridge import Waiter
-from libevrpc.protocols.events import Streams
+from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 
 if TYPE_CHECKING:
     from libevrpc.grpc.calling.client import ChannelArguments
@@ -102,10 +102,10 @@ def _kind(name: str, intercept: str, *traits: type) -> _Kind:
 
 
 _KINDS: dict[Streams, _Kind] = {
-    (False, False): _kind("UnaryUnary", "intercept_unary_unary", OneResponse),
-    (False, True): _kind("UnaryStream", "intercept_unary_stream", ManyResponses),
-    (True, False): _kind("StreamUnary", "intercept_stream_unary", ManyRequests, OneResponse),
-    (True, True): _kind("StreamStream", "intercept_stream_stream", ManyRequests, ManyResponses),
+    UNARY: _kind("UnaryUnary", "intercept_unary_unary", OneResponse),
+    RESPONSE_STREAM: _kind("UnaryStream", "intercept_unary_stream", ManyResponses),
+    REQUEST_STREAM: _kind("StreamUnary", "intercept_stream_unary", ManyRequests, OneResponse),
+    BOTH_STREAMS: _kind("StreamStream", "intercept_stream_stream", ManyRequests, ManyResponses),
 }
 
 
@@ -247,8 +247,8 @@ class _StreamStream(_StreamOfRequests):
 
 
 _CALLABLES: dict[Streams, type[_MultiCallable]] = {
-    (False, False): _UnaryUnary,
-    (False, True): _UnaryStream,
-    (True, False): _StreamUnary,
-    (True, True): _StreamStream,
+    UNARY: _UnaryUnary,
+    RESPONSE_STREAM: _UnaryStream,
+    REQUEST_STREAM: _StreamUnary,
+    BOTH_STREAMS: _StreamStream,
 }

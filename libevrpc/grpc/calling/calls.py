@@ -28,7 +28,7 @@ from libevrpc.grpc.calling.credentials import (
 )
 from libevrpc.grpc.calling.metadata import checked_fields, merged, received_pairs
 from libevrpc.protocols.engine import NO_DEADLINE_S
-from libevrpc.protocols.events import UNARY, Streams
+from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 from libevrpc.protocols.metadata import Metadatum
 
 _METHODS_KEPT_MAX = 1024
@@ -170,7 +170,7 @@ class ChannelBase(ABC):
     ) -> Any:
         """Return a method without streams."""
         codec = request_serializer, response_deserializer
-        return self._callable(self._methods.get(method, (False, False), *codec))
+        return self._callable(self._methods.get(method, UNARY, *codec))
 
     def unary_stream(
         self,
@@ -181,7 +181,7 @@ class ChannelBase(ABC):
     ) -> Any:
         """Return a method with a stream of responses."""
         codec = request_serializer, response_deserializer
-        return self._callable(self._methods.get(method, (False, True), *codec))
+        return self._callable(self._methods.get(method, RESPONSE_STREAM, *codec))
 
     def stream_unary(
         self,
@@ -192,7 +192,7 @@ class ChannelBase(ABC):
     ) -> Any:
         """Return a method with a stream of requests."""
         codec = request_serializer, response_deserializer
-        return self._callable(self._methods.get(method, (True, False), *codec))
+        return self._callable(self._methods.get(method, REQUEST_STREAM, *codec))
 
     def stream_stream(
         self,
@@ -203,7 +203,7 @@ class ChannelBase(ABC):
     ) -> Any:
         """Return a method with streams both ways."""
         codec = request_serializer, response_deserializer
-        return self._callable(self._methods.get(method, (True, True), *codec))
+        return self._callable(self._methods.get(method, BOTH_STREAMS, *codec))
 
     @abstractmethod
     def _callable(self, method: Method) -> object:

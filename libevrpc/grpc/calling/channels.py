@@ -18,7 +18,7 @@ from libevrpc.grpc.calling.credentials import ChannelCredentials, require_ours
 from libevrpc.grpc.calling.futures import Call, StreamCall
 from libevrpc.grpc.options import Options
 from libevrpc.observe.failures import get_logger
-from libevrpc.protocols.events import Streams
+from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 
 if TYPE_CHECKING:
     from libevrpc.grpc.calling.client import ChannelArguments
@@ -262,8 +262,8 @@ class _StreamStream(_MultiCallable):
 
 
 _CALLABLES: dict[Streams, type[_MultiCallable]] = {
-    (False, False): _UnaryUnary,
-    (False, True): _UnaryStream,
-    (True, False): _StreamUnary,
-    (True, True): _StreamStream,
+    UNARY: _UnaryUnary,
+    RESPONSE_STREAM: _UnaryStream,
+    REQUEST_STREAM: _StreamUnary,
+    BOTH_STREAMS: _StreamStream,
 }

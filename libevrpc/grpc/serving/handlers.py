@@ -29,7 +29,7 @@ from libevrpc.grpc.serving.contexts import (
 )
 from libevrpc.grpc.serving.options import CallOptions
 from libevrpc.observe.failures import get_logger, log_failure
-from libevrpc.protocols.events import UNARY, Streams
+from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 from libevrpc.server.calls.call import call_of
 from libevrpc.server.calls.chain import (
     is_non_blocking,
@@ -45,16 +45,16 @@ Function = Callable[..., Any]
 
 _FUNCTION_NAMES = {
     UNARY: "unary_unary",
-    (False, True): "unary_stream",
-    (True, False): "stream_unary",
-    (True, True): "stream_stream",
+    RESPONSE_STREAM: "unary_stream",
+    REQUEST_STREAM: "stream_unary",
+    BOTH_STREAMS: "stream_stream",
 }
 _NO_MESSAGE = object()
 
 
 def streams_of(handler: grpc.RpcMethodHandler[Any, Any]) -> Streams:
     """Return the kind of a handler."""
-    return bool(handler.request_streaming), bool(handler.response_streaming)
+    return Streams(bool(handler.request_streaming), bool(handler.response_streaming))
 
 
 def deserialize(deserializer: Convert | None, data: bytes) -> Any:

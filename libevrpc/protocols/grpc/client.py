@@ -187,7 +187,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         if self._goaway is None and self._last_id > NUMBER_MAX // 2:  # the ids will run out
             self._goaway = GoAway(stale=True)
         if self._goaway is not None:  # the reader has not reported that yet
-            self._events += [self._goaway, Returned(call.correlation_id)]
+            self.events += [self._goaway, Returned(call.correlation_id)]
             return b""
         prepared.sender, prepared.key = call, call.correlation_id
         prepared.message_bytes_max = self.limits.body_bytes_max
@@ -239,7 +239,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         elif request.ending is not None:
             self._end_stream(request, b"")
         if request.streams:
-            self._events.append(Writable(request.key))
+            self.events.append(Writable(request.key))
 
     def ping(self, call: Sender | None) -> Frame:
         """See `ClientEngine`. By empty SETTINGS: gRPC's servers close after a few PINGs."""
@@ -308,7 +308,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         if is_page and (error := read_status(headers)):
             self._fail(call, error)
         elif (call.streams or call.reports_headers) and not call.received_all:
-            self._events.append(Headers(call.key, read_metadata(fields)))
+            self.events.append(Headers(call.key, read_metadata(fields)))
             call.fields = [] if call.reports_headers else fields
 
     def _on_data(self, call: _Request, data: bytes, start: int, end: int) -> None:
@@ -346,7 +346,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         self._end(call, RpcError.from_errno(Errno.BAD_RESPONSE, f"HTTP/2: {text}"))
 
     def _on_settings_acknowledged(self) -> None:
-        self._events += [Reply(call_id, 0, "", b"") for call_id in self._probes]
+        self.events += [Reply(call_id, 0, "", b"") for call_id in self._probes]
         self._probes.clear()
 
     def _on_goaway(self, last_id: int, code: int, debug_data: bytes) -> None:
@@ -357,16 +357,16 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
             reason = one_line(debug_data[:200].decode(errors="replace"))
             text = f"the server ends the connection with HTTP/2 error {code}: {reason}"
             self._broken = True
-            self._events.append(Broken(ProtocolError(text), by_peer=True))
+            self.events.append(Broken(ProtocolError(text), by_peer=True))
             return
         self._goaway = GoAway(stale=debug_data != STOPPING.encode())
-        self._events.append(self._goaway)
+        self.events.append(self._goaway)
         for request in unserved:
             if request.begun:
                 text = "the server takes no more calls on this connection"
                 self._end(request, RpcError.from_errno(Errno.STOPPING, text))
             else:
-                self._events.append(Returned(request.key))
+                self.events.append(Returned(request.key))
                 self._drop(request)
 
     def _fail(self, call: _Request, error: RpcError) -> None:
@@ -385,8 +385,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
                 # These two numbers allow a retry, which could not repeat the stream's messages.
                 reply.error_code = STATUS_ERRNO_BASE + error.code
         elif call.streams:
-            self._events.append(StreamOpened(call.key))
-        self._events.append(reply)
+            self.events.append(StreamOpened(call.key))
+        self.events.append(reply)
         self._drop(call)
 
     def _drop(self, call: _Request) -> None:

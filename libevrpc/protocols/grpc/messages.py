@@ -194,7 +194,7 @@ class GrpcEngine(Http2Engine[CallT]):
     def _on_message(self, call: CallT, message: bytes) -> None:
         if call.receives_many and call.streams:
             call.unread += 1
-            self._events.append(Message(call.key, message))
+            self.events.append(Message(call.key, message))
         elif call.message is None:
             call.message = message
         else:  # "statuscodes": "cardinality violation"
@@ -280,4 +280,4 @@ class GrpcEngine(Http2Engine[CallT]):
 
     def _on_room(self, call: CallT) -> None:
         if call.streams:
-            self._events.append(Writable(call.key))
+            self.events.append(Writable(call.key))

@@ -152,7 +152,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         self._goaway_id: int | None = None  # of the last GOAWAY
         self._request_bytes_max = min(self.limits.body_bytes_max, context.grpc_request_bytes_max)
         self._first_call_due_s = clock() + FIRST_CALL_S
-        self._events.append(Handshake())
+        self.events.append(Handshake())
 
     def on_closed(self) -> None:
         """See `ServerEngine`."""
@@ -167,12 +167,12 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         """See `Engine`. A request that is reset or fails within its own read becomes no call."""
         super().receive(data)
         if self._withdrawn:
-            events, self._events = self._events, []
+            events, self.events = self.events, []
             for event in events:
                 if type(event) is not Request or event.correlation_id not in self._withdrawn:
-                    self._events.append(event)
+                    self.events.append(event)
                 elif (error := self._withdrawn[event.correlation_id]) is not None:
-                    self._events.append(Rejected(event, error, answered=True))
+                    self.events.append(Rejected(event, error, answered=True))
             self._withdrawn.clear()
 
     def _on_new_stream(self, stream_id: int, fields: list[Field], ends: bool) -> _Call | None:
@@ -256,14 +256,14 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             call.receives_many = path not in (builtin.CHECK, builtin.WATCH)
             if not call.receives_many:
                 self._arriving[call] = None
-            self._events.append(Handshake(request.token))
+            self.events.append(Handshake(request.token))
             return None
         call.message_bytes_max = self._request_bytes_max
         if isinstance(entry, MissingMethod) or not (allowed or entry.admits_certificates):
             # The server answers it at once. It names a missing token before any other reason.
             call.discards = True
             reason = entry if isinstance(entry, MissingMethod) else _NO_TOKEN
-            self._events.append(Rejected(request, reason.error()))
+            self.events.append(Rejected(request, reason.error()))
             return None
         if exact := _path_instead(path, entry, request.head.name):
             text = f"over gRPC, the path of this method is exactly {exact}"
@@ -288,7 +288,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
     def _pass_on(self, call: _Call, request: Request) -> None:
         call.passed_on = True
-        self._events.append(request)
+        self.events.append(request)
 
     def _on_headers(self, call: _Call, fields: list[Field]) -> None:
         text = malformation(Section.TRAILERS, fields, self._decoder.decoded_bytes)
@@ -318,7 +318,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         elif call.buffer is not None or call.prefix:
             self._fail(call, RpcError(StatusCode.INTERNAL, "the last message is cut short"))
         elif call.receives_many and call.streams:
-            self._events.append(StreamEnd(call.key))
+            self.events.append(StreamEnd(call.key))
         elif call.receives_many:
             self._finish(call, _OK)
         elif message is None:
@@ -371,7 +371,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
     # -- the end of a call --------------------------------------------------------------
 
     def _reject(self, call: _Call, error: RpcError) -> None:
-        self._events.append(Rejected(self._new_request(call), error, answered=True))
+        self.events.append(Rejected(self._new_request(call), error, answered=True))
 
     def _fail(self, call: _Call, error: RpcError) -> None:
         if call.exchange is not None and self._pages:
@@ -422,9 +422,9 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
         if call.streams:
             # After an early reply, the requests that are dropped must not look like their end.
             error = error or RpcError(StatusCode.CANCELLED, "the call has ended")
-            self._events.append(StreamClosed(call.key, error, drop=True))
+            self.events.append(StreamClosed(call.key, error, drop=True))
         elif call.passed_on:
-            self._events.append(Cancelled(call.key))
+            self.events.append(Cancelled(call.key))
         elif call.builtin and self._builtins:
             self._builtins.forget(call.key)
         call.passed_on = False
@@ -558,7 +558,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
 
     def report(self, event: Event) -> None:
         """Add an event."""
-        self._events.append(event)
+        self.events.append(event)
 
     def has_room_for(self, stream_id: int, size: int, own_bytes: int) -> bool:
         """Return whether a response of this size may wait; see `Binding.has_room_for`."""
@@ -599,7 +599,7 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             self._resets.count(self._frames_sent)
             self._reset(call, ErrorCode.HTTP_1_1_REQUIRED)
             text = "a call of plain HTTP with a short name or x-meta- headers needs HTTP/1.1 here"
-            self._events.append(Dropped(text))
+            self.events.append(Dropped(text))
             return
         if exchange.head.waits and not call.received_all:
             self._send_headers(call, encode_fields([(":status", "100")]))

@@ -102,7 +102,7 @@ class HttpServer(ServerEngine):
     def _switch(self, data: bytes, engine: ServerEngine | None = None) -> None:
         """Pass `data` to another engine; without one, have its protocol detected."""
         self._target = None
-        self._events.append(Switch(data, engine))
+        self.events.append(Switch(data, engine))
 
     def go_away(self, reason: str) -> bool:
         """See `ServerEngine`. HTTP's own notice is `Connection: close` in the next answer."""
@@ -125,55 +125,55 @@ class HttpServer(ServerEngine):
         if refused is not None and (head.waits or is_long or "transfer-encoding" in head.headers):
             self._refuse(refused, head.path if head.method == "POST" else None)
         elif head.waits:
-            self._output.append(CONTINUE)
-            self._events.append(Handshake())
+            self.output.append(CONTINUE)
+            self.events.append(Handshake())
 
     def _on_request(self, request: HttpRequest) -> None:
         target, head = self._target, request.head
         assert target is not None
         if isinstance(target, HttpCall):
             self._held = bytearray(self._connection.behind)
-            self._events.append(request_of(self, request, target))
+            self.events.append(request_of(self, request, target))
         elif isinstance(target, MonitorPage):
             self._held = bytearray(self._connection.behind)
             answer = partial(self._answer_page, head)
-            self._events.append(self._routes.page_request(target, request, answer))
+            self.events.append(self._routes.page_request(target, request, answer))
         elif isinstance(target, Upgrade):
-            self._output.append(target.greeting)
-            self._events.append(Handshake())
+            self.output.append(target.greeting)
+            self.events.append(Handshake())
             self._switch(self._connection.rest(), target.open(bearer_of(head.headers) or b""))
         elif isinstance(target, HttpReply):
             self._refuse(target, head.path if head.method == "POST" else None)
         else:
-            self._events.append(Handshake())
+            self.events.append(Handshake())
             self._answer(reply_of_page(target, request))
 
     def _refuse(self, reply: HttpReply, path: str | None, *, close: bool = False) -> None:
         """Answer a request that is not executed; it is counted if it has the `path` of a call."""
-        self._events.append(Handshake())
+        self.events.append(Handshake())
         if path is not None and (rejected := self._routes.rejected(self, reply, path)):
-            self._events.append(rejected)
+            self.events.append(rejected)
         self._answer(reply, close=close)
 
     def _answer_page(self, head: HttpHead, reply: HttpReply) -> None:
-        self._events.append(Handshake(page_token_of(head)))
+        self.events.append(Handshake(page_token_of(head)))
         self._answer(reply)
 
     def _answer(self, reply: HttpReply, *, close: bool = False) -> None:
         """Send the one answer to the request, and go on with what came behind it."""
         connection = self._connection
         close = close or self._is_last(connection.head)
-        self._output.append(connection.respond(reply, close=close))
+        self.output.append(connection.respond(reply, close=close))
         if connection.closing:
             self._held = None
-            self._events.append(Close())
+            self.events.append(Close())
             return
         rest = connection.rest()
         if self._held is None:
             if rest:
                 self._switch(rest)
         elif self._held:  # this thread may be a worker, and a page that follows needs the loop
-            self._events.append(Later(0.0, self._resume))
+            self.events.append(Later(0.0, self._resume))
         else:
             self._held = None
 

@@ -133,7 +133,7 @@ class Http2Engine(Http2Sender[StreamT]):
             self._send_goaway(self._last_accepted_id, error.code, str(error))
             for stream in list(self._streams.values()):
                 self._close(stream)
-            self._events.append(Broken(ProtocolError(f"HTTP/2: {error}"), notified=True))
+            self.events.append(Broken(ProtocolError(f"HTTP/2: {error}"), notified=True))
 
     def _take_preface(self, data: bytes) -> int:
         """Check how the connection begins (3.4); return where its first frame is."""

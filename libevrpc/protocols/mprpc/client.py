@@ -62,7 +62,7 @@ class MprpcClient(ClientEngine):
             if size > longest:
                 self._break(f"reply of over {longest} bytes, limit {longest}")
             elif not data:
-                self._events.append(Reply(self._call_id, 0, "", bytes(self._data)))
+                self.events.append(Reply(self._call_id, 0, "", bytes(self._data)))
         elif size >= SIZE_BYTES:
             length = int.from_bytes(self._data[:SIZE_BYTES], "big")
             if size > SIZE_BYTES + length:
@@ -70,7 +70,7 @@ class MprpcClient(ClientEngine):
             elif length > longest:
                 self._break(f"reply of {length} bytes, limit {longest}")
             elif size == SIZE_BYTES + length:
-                self._events.append(Reply(self._call_id, 0, "", bytes(self._data[SIZE_BYTES:])))
+                self.events.append(Reply(self._call_id, 0, "", bytes(self._data[SIZE_BYTES:])))
 
     def _break(self, text: str) -> None:
-        self._events.append(Broken(ProtocolError(text)))
+        self.events.append(Broken(ProtocolError(text)))

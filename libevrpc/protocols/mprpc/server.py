@@ -104,16 +104,16 @@ class MprpcServer(ServerEngine):
                 names = one_line(request.service), one_line(request.method)
                 text = "mprpc call failed, its connection is reset method=%s.%s count=%d: %s"
                 log.warning(text, *names, count, one_line(str(outcome)))
-            self._events.append(Close(reset=True))
+            self.events.append(Close(reset=True))
             return
         assert isinstance(outcome, bytes)
         if self._order == "little":
-            self._output += [outcome] if outcome else []
-            self._events.append(Close())
+            self.output += [outcome] if outcome else []
+            self.events.append(Close())
             return
-        self._output.append(len(outcome).to_bytes(SIZE_BYTES, self._order) + outcome)
+        self.output.append(len(outcome).to_bytes(SIZE_BYTES, self._order) + outcome)
         if self._data:
-            self._events.append(Later(0.0, self._resume))
+            self.events.append(Later(0.0, self._resume))
         else:
             self._is_call_running = False
 
@@ -121,23 +121,23 @@ class MprpcServer(ServerEngine):
         self._is_call_running = False
         self._read_next()
         if self.partial:  # only an event lets the session resume reading, and time the request
-            self._events.append(Switch(b"", self))
+            self.events.append(Switch(b"", self))
 
     def _read_next(self) -> None:
         try:
             request = self._cut()
         except ProtocolError as exc:
-            self._events.append(Broken(exc))
+            self.events.append(Broken(exc))
             self._end()
             return
         if request is None:
             return
-        self._events.append(request)
+        self.events.append(request)
         self._is_call_running = True
         if self._order == "little":
             if self._data:
                 text = f"{len(self._data)} bytes behind the request of an mprpc connection"
-                self._events.append(Dropped(text))
+                self.events.append(Dropped(text))
             self._end()
 
     def _end(self) -> None:

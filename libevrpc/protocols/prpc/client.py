@@ -86,7 +86,7 @@ class PrpcClient(PrpcEngine, ClientEngine):
         self._cancelled: list[int] = []
         if token:
             signed = encode_signed(INTERNAL_SERVICE, "Ping", PING_ID, token, _INTERNAL_TIMEOUT_MS)
-            self._output.append(signed)
+            self.output.append(signed)
 
     # -- requests -----------------------------------------------------------------------
 
@@ -126,31 +126,31 @@ class PrpcClient(PrpcEngine, ClientEngine):
             from libevrpc.gen.internal_pb2 import CancelRequest  # few programs cancel calls
 
             body = CancelRequest(correlation_id=self._cancelled.pop(0)).SerializeToString()
-            self._output.append(_internal("Cancel", PING_ID, body))
+            self.output.append(_internal("Cancel", PING_ID, body))
 
     def recall(self, correlation_ids: Sequence[int]) -> None:
         """See `ClientEngine`."""
         from libevrpc.gen.internal_pb2 import RecallRequest
 
         body = RecallRequest(correlation_ids=correlation_ids).SerializeToString()
-        self._output.append(_internal("Recall", PING_ID, body))
+        self.output.append(_internal("Recall", PING_ID, body))
 
     # -- replies ------------------------------------------------------------------------
 
     def _on_event(self, event: Event) -> None:
         if type(event) is not Reply or event.correlation_id > 0:
-            self._events.append(event)
+            self.events.append(event)
         elif event.error_code == Errno.UNAUTHENTICATED and event.correlation_id == PING_ID:
-            self._events.append(Unauthenticated(event.error_text))
+            self.events.append(Unauthenticated(event.error_text))
         elif fields := event.user_fields:
             if not self._extended and (timeout_s := read_hello(fields)) is not None:
                 self._extended = True
-                self._events.append(Hello(timeout_s))
+                self.events.append(Hello(timeout_s))
                 self._send_cancels()
             if GOAWAY_FIELD in fields:
-                self._events.append(GoAway(stale=fields[GOAWAY_FIELD] == IDLE))
+                self.events.append(GoAway(stale=fields[GOAWAY_FIELD] == IDLE))
             if late := read_late(fields.get(LATE_FIELD, "")):
-                self._events.append(late)
+                self.events.append(late)
 
     # -- streams ------------------------------------------------------------------------
 
@@ -178,13 +178,13 @@ class PrpcClient(PrpcEngine, ClientEngine):
         # pass after a wait. The wait doubles, so a server that does not read gets only a few.
         full = not stream.confirmed and stream.sent >= stream.window_bytes
         if full and not self._extended and stream.widen_s > 0.0:
-            self._events.append(Later(stream.widen_s, partial(self._widen, stream)))
+            self.events.append(Later(stream.widen_s, partial(self._widen, stream)))
             stream.widen_s *= -2.0
 
     def _widen(self, stream: _Stream) -> None:
         if not stream.confirmed:
             stream.window_bytes, stream.widen_s = stream.sent + 1, -stream.widen_s
-            self._events.append(Writable(stream.id))
+            self.events.append(Writable(stream.id))
 
     def _on_frame(self, stream: _Stream, meta: StreamFrameMeta, data: bytes) -> None:
         if meta.frame_type == RST and stream.ended and not (self._extended or stream.end_was_reset):
@@ -192,7 +192,7 @@ class PrpcClient(PrpcEngine, ClientEngine):
             # (ParseStreamingMessage). So only a second RST shows that a message was dropped.
             stream.end_was_reset = True
         elif meta.initial_fields:
-            self._events.append(Headers(stream.id, read_fields(meta.initial_fields) or {}))
+            self.events.append(Headers(stream.id, read_fields(meta.initial_fields) or {}))
         elif not meta.has_reply and (stream.connected or meta.frame_type != DATA):
             super()._on_frame(stream, meta, data)
         else:
@@ -202,7 +202,7 @@ class PrpcClient(PrpcEngine, ClientEngine):
                 reply, accepted = Reply(0, Errno.BAD_RESPONSE, str(exc), b""), None
             reply.correlation_id = stream.id
             if self._ends_call(stream, reply, accepted):
-                self._events.append(reply)
+                self.events.append(reply)
 
     def _ends_call(self, stream: _Stream, reply: Reply, accepted: StreamSettings | None) -> bool:
         """Take a reply in a stream; return False if it only accepts a streaming method's stream."""
@@ -217,7 +217,7 @@ class PrpcClient(PrpcEngine, ClientEngine):
         stream.peer, stream.connected = accepted, True
         if stream.sent_all:
             self._emit(stream, DATA, half_close=True)
-        self._events.append(StreamOpened(stream.id, accepted.writable))
+        self.events.append(StreamOpened(stream.id, accepted.writable))
         return stream.streams == UNARY
 
 

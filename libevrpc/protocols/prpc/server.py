@@ -22,7 +22,7 @@ from libevrpc.protocols.engine import (
     Response,
     ServerEngine,
 )
-from libevrpc.protocols.events import UNARY, Event, Hello, Later, Rejected, Request
+from libevrpc.protocols.events import UNARY, Event, Hello, Later, Rejected, Request, Streams
 from libevrpc.protocols.prpc.codec import (
     MAGICS,
     META_BYTES_MAX,
@@ -98,7 +98,7 @@ class PrpcServer(PrpcEngine, ServerEngine):
     # -- requests -----------------------------------------------------------------------
 
     def _on_event(self, event: Event) -> None:
-        self._events.append(self._read(event) if type(event) is Request else event)
+        self.events.append(self._read(event) if type(event) is Request else event)
 
     def _read(self, request: Request) -> Request | Rejected:
         """Complete a request by our extensions, and by its offer of a stream."""
@@ -106,7 +106,7 @@ class PrpcServer(PrpcEngine, ServerEngine):
             return request
         if fields := request.user_fields:
             if not self._greeted and (timeout_s := read_hello(fields)) is not None:
-                self._events.append(Hello(timeout_s, request.token))
+                self.events.append(Hello(timeout_s, request.token))
             request.oneway = is_oneway(request)
             for key in [key for key in fields if key.startswith(OWN_PREFIX)]:
                 del fields[key]
@@ -114,7 +114,7 @@ class PrpcServer(PrpcEngine, ServerEngine):
             request.plain = not (request.compress_type or request.oneway) and request.token is None
             return request
         self._last_stream_id = request.stream_id = self._last_stream_id + 1
-        request.streams = offer.streams_requests, offer.streams_responses
+        request.streams = Streams(offer.streams_requests, offer.streams_responses)
         request.state = _Stream(request.stream_id, request.streams, offer)
         if offer.extra_stream_ids:
             # brpc reads an id for each from the reply, unchecked (HandleStreamConnection).
@@ -146,7 +146,7 @@ class PrpcServer(PrpcEngine, ServerEngine):
             self._notify({LATE_FIELD: late_field(some, drain_s)})
 
     def _notify(self, fields: dict[str, str]) -> None:
-        self._output.append(encode_reply(NOTICE_ID, b"", user_fields=fields))
+        self.output.append(encode_reply(NOTICE_ID, b"", user_fields=fields))
 
     # -- replies ------------------------------------------------------------------------
 
@@ -186,7 +186,7 @@ class PrpcServer(PrpcEngine, ServerEngine):
         else:
             frame = encode_reply(call_id, outcome, content_type=request.head.content_type)
         if (stream := request.state) is None:
-            self._output.append(frame)
+            self.output.append(frame)
             return
         if stream.connected:
             self._emit(stream, CLOSE, bytes(frame), has_reply=True)
@@ -253,7 +253,7 @@ class PrpcServer(PrpcEngine, ServerEngine):
             super()._emit_end(stream)
         else:
             self._closing[stream.id], stream.end_held = stream, True
-            self._events.append(Later(HELD_END_S, partial(self._allow_end, stream)))
+            self.events.append(Later(HELD_END_S, partial(self._allow_end, stream)))
 
     def _allow_end(self, stream: _Stream) -> None:
         held, stream.end_held, stream.may_end = stream.end_held, False, True

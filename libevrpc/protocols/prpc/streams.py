@@ -127,7 +127,7 @@ class PrpcEngine(Engine):
                 self._on_frame(stream, meta, event.data)
             elif meta.frame_type == DATA and meta.HasField("source_stream_id"):
                 reset = StreamFrameMeta(stream_id=meta.source_stream_id, frame_type=RST)
-                self._output.append(encode_stream_frame(reset, b""))
+                self.output.append(encode_stream_frame(reset, b""))
 
     @property
     def partial(self) -> bool:
@@ -177,7 +177,7 @@ class PrpcEngine(Engine):
         """See `ClientEngine`."""
         for each in list(self._closing) if stream_id is None else [stream_id]:
             if self._closing.pop(each, None) and failure:
-                self._events.append(MessagesLost(failure))
+                self.events.append(MessagesLost(failure))
 
     @abstractmethod
     def _on_event(self, event: Event) -> None:
@@ -199,7 +199,7 @@ class PrpcEngine(Engine):
         elif meta.frame_type == FEEDBACK:
             stream.confirmed = max(stream.confirmed, meta.feedback.consumed_size)
             stream.window_bytes = WINDOW_BYTES
-            self._events.append(Writable(stream.id))
+            self.events.append(Writable(stream.id))
             if stream.ended and not stream.unconfirmed_bytes:
                 self.settle(stream.id, None)
         elif meta.frame_type == DATA and (text := self._add(stream, meta, data)):
@@ -211,7 +211,7 @@ class PrpcEngine(Engine):
         message_bytes_max = self.limits.body_bytes_max - META_ROOM_BYTES
         if meta.half_close or stream.received_all or stream.ended:
             stream.received_all = True
-            self._events.append(StreamEnd(stream.id))
+            self.events.append(StreamEnd(stream.id))
         elif cost_bytes and unread_bytes > UNCONSUMED_BYTES_MAX:
             return "the peer ignores the stream's window"
         elif not cost_bytes and unread_bytes > self._buffer_bytes_max:
@@ -228,7 +228,7 @@ class PrpcEngine(Engine):
                 data, stream.part = bytes(stream.part) + data, bytearray()
             stream.received += len(data) + cost_bytes
             stream.unread += 1
-            self._events.append(Message(stream.id, data))
+            self.events.append(Message(stream.id, data))
         return ""
 
     def _end(self, stream: StreamState, error: RpcError | None, drop: bool = False) -> None:
@@ -238,7 +238,7 @@ class PrpcEngine(Engine):
             stream.ended, stream.error, stream.must_arrive = True, error, error is None
             self._release(stream)
             unconfirmed = by_peer or bool(stream.unconfirmed_bytes)
-            self._events.append(StreamClosed(stream.id, error, by_peer, unconfirmed, drop))
+            self.events.append(StreamClosed(stream.id, error, by_peer, unconfirmed, drop))
 
     def _release(self, stream: Any) -> None:
         """Remove a stream that has ended, and notify the peer if it has not ended it itself."""
@@ -256,4 +256,4 @@ class PrpcEngine(Engine):
         meta = StreamFrameMeta(
             stream_id=stream.peer.stream_id, source_stream_id=stream.id, frame_type=kind, **fields
         )
-        self._output.append(encode_stream_frame(meta, data))
+        self.output.append(encode_stream_frame(meta, data))

@@ -89,7 +89,7 @@ class TinyClient(ClientEngine):
         self._broken = False
         self._unread_replies = 0
         connect = f"CONNECT {self._path} HTTP/1.0\n\n".encode()
-        self._output.append(connect if http else self._codec.hello())
+        self.output.append(connect if http else self._codec.hello())
 
     @property
     def ready(self) -> bool:
@@ -127,7 +127,7 @@ class TinyClient(ClientEngine):
                 self._read_replies(data)
         except ProtocolError as exc:
             self._broken = True
-            self._events.append(Broken(exc))
+            self.events.append(Broken(exc))
 
     def _read_head(self, head: bytes) -> bytes:
         """Read the answer to CONNECT as far as it has arrived; return what follows it."""
@@ -143,7 +143,7 @@ class TinyClient(ClientEngine):
             answer = line.decode("latin-1")[:100]
             raise ProtocolError(f"answered CONNECT {self._path} with {answer!r}")
         self._head = None
-        self._output.append(self._codec.hello())
+        self.output.append(self._codec.hello())
         return head[min(ends) :]
 
     def _read_replies(self, data: bytes) -> None:
@@ -158,10 +158,10 @@ class TinyClient(ClientEngine):
             header = message.header
             # The notice comes first: the caller that gets the reply may call again.
             if header.Error == STOPPING:
-                self._events.append(GoAway(stale=header.ServiceMethod == IDLE))
+                self.events.append(GoAway(stale=header.ServiceMethod == IDLE))
             elif self._is_gee and header.Error.startswith(_UNREAD):
-                self._events.append(GoAway(stale=True))
-            self._events.append(_reply_of(message))
+                self.events.append(GoAway(stale=True))
+            self.events.append(_reply_of(message))
             self._unread_replies -= bool(header.Seq)
 
 

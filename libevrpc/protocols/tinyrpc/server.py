@@ -107,14 +107,14 @@ class TinyServer(ServerEngine):
                 self._shake_hands()
             while (message := self._codec.next_message()) is not None:
                 header, body = message.header, message.body
-                self._events.append(self._request(_Call(header.ServiceMethod, header.Seq, body)))
+                self.events.append(self._request(_Call(header.ServiceMethod, header.Seq, body)))
         except TooLongMessageError as exc:
             self._ended = True
             request = self._request(_Call(exc.header.ServiceMethod, exc.header.Seq, None))
-            self._events.append(Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, str(exc))))
+            self.events.append(Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, str(exc))))
         except ProtocolError as exc:
             self._ended = True
-            self._events.append(Broken(exc))
+            self.events.append(Broken(exc))
 
     def go_away(self, reason: str) -> bool:
         """Send an error for call 0, which no client makes. See `ServerEngine`.
@@ -125,7 +125,7 @@ class TinyServer(ServerEngine):
         if not (self._goaway_sent or self._ended or self._codec.option is None):
             self._goaway_sent = True
             method = "" if self._context.stopping() else IDLE
-            self._output.append(self._codec.error(method, 0, STOPPING))
+            self.output.append(self._codec.error(method, 0, STOPPING))
         return self._goaway_sent
 
     def _shake_hands(self) -> None:
@@ -133,8 +133,8 @@ class TinyServer(ServerEngine):
         assert option is not None
         self._timeout_ms = -(-option.handle_timeout_ns // _NS_PER_MS)
         if answer := self._codec.option_answer():  # gee-rpc has none
-            self._output.append(answer)
-        self._events.append(Handshake(self._token))
+            self.output.append(answer)
+        self.events.append(Handshake(self._token))
 
     def _request(self, call: _Call) -> Request:
         service, _, method = call.name.rpartition(".")
@@ -200,15 +200,15 @@ class TinyServer(ServerEngine):
         """See `ServerEngine`. An error is its text, with an empty body."""
         call: _Call = request.state
         if isinstance(outcome, Response):
-            self._output.append(self._codec.reply(call.name, call.seq, outcome.data))
+            self.output.append(self._codec.reply(call.name, call.seq, outcome.data))
             return
         assert isinstance(outcome, RpcError)
         text = self._error_text(request, outcome)[:ERROR_TEXT_BYTES_MAX]
         # The text may have a surrogate, which UTF-8 cannot express.
         text = text.encode(errors="replace").decode()
-        self._output.append(self._codec.error(call.name, call.seq, text))
+        self.output.append(self._codec.error(call.name, call.seq, text))
         if call.body is None:
-            self._events.append(Close())
+            self.events.append(Close())
 
     def _error_text(self, request: Request, error: RpcError) -> str:
         """Return the text that the original servers send for such an error."""

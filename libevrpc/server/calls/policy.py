@@ -17,7 +17,14 @@ from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.engine import ANY_METHOD
-from libevrpc.protocols.events import UNARY, Request, Streams
+from libevrpc.protocols.events import (
+    BOTH_STREAMS,
+    REQUEST_STREAM,
+    RESPONSE_STREAM,
+    UNARY,
+    Request,
+    Streams,
+)
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
@@ -34,9 +41,9 @@ _CALLBACKS_WAITING_MAX = 65_536
 """Beyond these, the thread that ends a call runs its callbacks itself, which slows the server."""
 _KINDS: Mapping[Streams, str] = {
     UNARY: "no stream",
-    (True, False): "a stream of requests",
-    (False, True): "a stream of responses",
-    (True, True): "streams both ways",
+    REQUEST_STREAM: "a stream of requests",
+    RESPONSE_STREAM: "a stream of responses",
+    BOTH_STREAMS: "streams both ways",
 }
 
 

@@ -12,7 +12,7 @@ from libevrpc.errors import Errno, UsageError
 from libevrpc.observe.failures import Throttle
 from libevrpc.observe.metrics import Histogram
 from libevrpc.protocols.engine import ANY_METHOD, MissingMethod, ObjectShape
-from libevrpc.protocols.events import UNARY, Streams
+from libevrpc.protocols.events import BOTH_STREAMS, UNARY, Streams
 from libevrpc.server.calls.limiter import Limiter
 from libevrpc.server.services.handler_times import HandlerTimes, MethodStatistics
 
@@ -20,7 +20,7 @@ END_OF_STREAM = object()
 """The result of a call whose responses were streamed; it is encoded as nothing."""
 FALLBACK = ANY_METHOD, ANY_METHOD
 """Service and method of the entry that gets the streams for all methods that have no entry."""
-FALLBACK_STREAMS: Streams = (True, True)
+FALLBACK_STREAMS: Streams = BOTH_STREAMS
 """Its kind. A gRPC request does not show the kind of its method, and this one covers all four."""
 FAST_HANDLER_S = 0.0001
 """A handler that usually takes less counts as fast: waking another worker would take longer."""

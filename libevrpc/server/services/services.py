@@ -27,6 +27,7 @@ from libevrpc.encoding.protobufs import (
 )
 from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode, UsageError, with_article
 from libevrpc.protocols.engine import ObjectShape
+from libevrpc.protocols.events import Streams
 from libevrpc.server.calls.chain import is_non_blocking, start_non_blocking
 from libevrpc.server.services.decorated import INLINE_MARK, is_inline
 from libevrpc.server.services.handlers import (
@@ -88,7 +89,7 @@ def service_entries(
                 decode=_protobuf_decoder(method, json),
                 encode=_protobuf_encoder(method, json),
                 is_async=is_async(handler),
-                streams=(method.client_streaming, method.server_streaming),
+                streams=Streams(method.client_streaming, method.server_streaming),
             )
         )
     return entries
@@ -232,7 +233,7 @@ def _plain_service(
                 encode=_result_encoder(function),
                 shape=shape,
                 is_async=is_async(function),
-                streams=(False, is_generator(function)),
+                streams=Streams(False, is_generator(function)),
             )
         )
         described = offer.add_method(attribute, shown_signature(function), entries[-1].streams)

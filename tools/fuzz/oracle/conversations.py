@@ -24,6 +24,7 @@ from h2.settings import SettingCodes
 from libevrpc.protocols import events as ours
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import RequestExtras
+from libevrpc.protocols.events import BOTH_STREAMS, UNARY
 from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
 from libevrpc.protocols.grpc.messages import PREFIX
 from libevrpc.protocols.grpc.server import GrpcServer
@@ -42,7 +43,7 @@ def server_engine(
     """Return a server that has every method; those named Many or Both stream in both directions."""
 
     def find(service: str, method: str) -> Any:
-        streams = (method in ("Many", "Both"),) * 2
+        streams = BOTH_STREAMS if method in ("Many", "Both") else UNARY
         return SimpleNamespace(service=service, method=method, shape=None, streams=streams)
 
     context = AdapterContext(limits, find, str, bool, lambda _: True, calls_max=calls_max)
@@ -258,7 +259,7 @@ class _WithOurClient(_Conversation):
     def begin(self) -> None:
         # The streams are opened in this order, so each has the id of its call.
         call = self.calls[number := 2 * len(self.calls) + 1] = self.new_call()
-        extras = RequestExtras(streams=(True, True)) if call.many else None
+        extras = RequestExtras(streams=BOTH_STREAMS) if call.many else None
         fields = {"long": "~" * 20_000} if self.rng.randrange(9) == 0 else None
         body = b"" if call.many else call.messages[0]
         prepared = GrpcEncoder("a.B", "C", 0).encode(number, body, 0, fields, extras)

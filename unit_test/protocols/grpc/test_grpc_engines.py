@@ -16,6 +16,7 @@ from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
 from libevrpc.gen.reflection_pb2 import Answer, Query
 from libevrpc.protocols.engine import NO_DEADLINE_S, RequestExtras
 from libevrpc.protocols.events import (
+    BOTH_STREAMS,
     UNARY,
     Broken,
     GoAway,
@@ -38,7 +39,6 @@ from libevrpc.protocols.metadata import fields_of, pairs_of
 from unit_test.support.contexts import context_of
 from unit_test.support.http2 import EMPTY, Peer, Wire, request_frames
 
-BOTH = (True, True)
 REFLECTION = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
 
 
@@ -134,7 +134,7 @@ def test_a_reset_at_the_deadline_is_a_time_out():
 
 
 def test_a_stream_that_has_sent_a_message_is_not_returned_for_another_try():
-    ends = client_ends(BOTH)
+    ends = client_ends(BOTH_STREAMS)
     ends.engine.send_message(1, b"first")
     ends.peer.close_connection(0, b"stopping", 0)
     ends.engine.receive(ends.peer.data_to_send())
@@ -146,7 +146,7 @@ def test_a_stream_that_has_sent_a_message_is_not_returned_for_another_try():
 # -- the server ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("streams", [UNARY, BOTH])
+@pytest.mark.parametrize("streams", [UNARY, BOTH_STREAMS])
 def test_a_request_that_is_reset_within_its_read_is_no_call(streams):
     ends = server_ends(streams)
     ends.peer.call(EMPTY)
@@ -155,7 +155,7 @@ def test_a_request_that_is_reset_within_its_read_is_no_call(streams):
 
 
 def test_a_stream_that_fails_within_its_first_read_is_counted_as_refused():
-    ends = server_ends(BOTH)
+    ends = server_ends(BOTH_STREAMS)
     ends.peer.call(EMPTY, end=False)
     ends.peer.call(PREFIX.pack(0, 2**30), end=False)
     found = [each for each in ends.exchange() if isinstance(each, Request | Rejected)]
@@ -199,7 +199,7 @@ def test_a_number_that_another_library_has_got_and_may_pass_on_does_not_count(ag
 
 
 def test_what_arrives_while_the_trailers_wait_for_a_window_is_ignored():
-    ends = server_ends(BOTH)
+    ends = server_ends(BOTH_STREAMS)
     ends.peer.call(EMPTY, end=False)
     request = ends.exchange()[0]
     ends.engine.send_message(1, bytes(WINDOW_BYTES))
@@ -215,7 +215,7 @@ def test_what_arrives_while_the_trailers_wait_for_a_window_is_ignored():
 
 
 def test_a_broken_connection_sends_no_waiting_message():
-    ends = server_ends(BOTH)
+    ends = server_ends(BOTH_STREAMS)
     ends.peer.call(EMPTY, end=False)
     ends.exchange()
     ends.engine.send_message(1, bytes(SHORT_BYTES))
@@ -310,7 +310,7 @@ def test_a_stream_has_one_compression_that_its_client_reads(accepted, wanted, an
 
 def test_a_client_compresses_a_stream_as_its_request_says():
     engine = client_ends().engine
-    extras = RequestExtras(streams=BOTH, compress_type=CompressType.ZLIB)
+    extras = RequestExtras(streams=BOTH_STREAMS, compress_type=CompressType.ZLIB)
     prepared = GrpcEncoder("a.B", "C", 0).encode(2, b"", 0, None, extras)
     engine.request(SimpleNamespace(correlation_id=2, deadline_s=NO_DEADLINE_S), prepared)
     assert zlib.decompress(engine.deflated(2, b"a", CompressType.GZIP)) == b"a"

@@ -169,14 +169,14 @@ class Shout(ToyEngine):
             letter, self.data = self.data[:1], self.data[1:]
             if letter == b"?":
                 self.owed = True
-                self._events.append(Request(self, Head("Foo", "Sum", 1), payload=b"[20,22]"))
+                self.events.append(Request(self, Head("Foo", "Sum", 1), payload=b"[20,22]"))
             else:
-                self._output.append(letter.upper())
+                self.output.append(letter.upper())
 
     def respond(self, request: Request, outcome: bytes | RpcError) -> None:
         failed = isinstance(outcome, RpcError)
-        self._output.append(f"<{outcome.errno}>".encode() if failed else outcome)
-        self._events.append(Later(0.0, self.resume))
+        self.output.append(f"<{outcome.errno}>".encode() if failed else outcome)
+        self.events.append(Later(0.0, self.resume))
 
     def resume(self) -> None:
         self.owed = False

@@ -10,6 +10,7 @@ from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.pieces import UNSENT, Pieces
 from libevrpc.protocols.engine import RequestExtras
 from libevrpc.protocols.events import (
+    BOTH_STREAMS,
     Broken,
     Cancelled,
     Headers,
@@ -473,7 +474,7 @@ def client(extras=None):
 
 
 def test_the_end_of_a_stream_waits_while_its_window_is_negative():
-    wire = client(RequestExtras(streams=(True, True)))
+    wire = client(RequestExtras(streams=BOTH_STREAMS))
     for number in (1, 3):
         wire.step(wire.engine.send_message, number, bytes(15))
     wire.feed(settings(INITIAL_WINDOW_SIZE=10))

@@ -12,6 +12,7 @@ from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta
 from libevrpc.protocols.detection import Probe
 from libevrpc.protocols.engine import IDLE, STOPPING, RequestExtras
 from libevrpc.protocols.events import (
+    BOTH_STREAMS,
     UNARY,
     GoAway,
     Headers,
@@ -43,7 +44,6 @@ from libevrpc.protocols.prpc.streams import CLOSE, DATA, FEEDBACK, RST, WINDOW_B
 from unit_test.support.contexts import context_of
 
 LIMITS = MessageLimits()
-BOTH = (True, True)
 ENTRY = SimpleNamespace(encode=lambda result, content_type: result)
 FAILURE = RpcError(StatusCode.NOT_FOUND, "not here")
 
@@ -209,7 +209,7 @@ def test_an_error_has_its_status_and_a_half_frame_is_expected():
 
 def test_a_streaming_call_from_its_offer_to_its_reply():
     pair = Pair()
-    client, server, request = pair.client, pair.server, pair.request(streams=BOTH)
+    client, server, request = pair.client, pair.server, pair.request(streams=BOTH_STREAMS)
     assert not client.has_room(1)
     assert server.accepts_messages(request)
     server.send_headers(request, {"too": "early"}, 0)
@@ -251,7 +251,7 @@ def test_only_data_for_an_unknown_stream_is_answered_with_a_reset():
 
 def test_an_end_before_the_acceptance_is_sent_after_it():
     pair = Pair()
-    request = pair.request(streams=BOTH)
+    request = pair.request(streams=BOTH_STREAMS)
     pair.client.end_stream(1)
     assert pair.to_server() == []
     pair.server.accept_stream(request)
@@ -268,7 +268,7 @@ def test_a_reply_without_an_acceptance_ends_the_call(outcome):
 
 def test_an_acceptance_of_another_kind_or_no_reply_at_all_ends_the_call():
     pair = Pair()
-    pair.frame(streams=BOTH)
+    pair.frame(streams=BOTH_STREAMS)
     settings = RpcMeta(stream_settings=codec.stream_settings(0, UNARY))
     accepted = codec.with_fields(codec.encode_reply(1, b""), settings)
     assert [type(each) for each in events_of(pair.client, stream_frame(1, DATA, accepted))] == [
@@ -308,7 +308,7 @@ def test_what_a_handler_sends_before_its_reply_follows_the_reply():
 
 def test_a_sender_waits_until_a_quarter_of_its_window_is_consumed():
     pair = Pair()
-    pair.stream(BOTH)
+    pair.stream(BOTH_STREAMS)
     for _ in range(8):
         pair.client.send_message(1, bytes(WINDOW_BYTES // 8))
     assert (pair.client.has_room(1), len(pair.to_server())) == (False, 8)
@@ -346,7 +346,7 @@ def test_a_message_may_come_in_several_frames_and_unknown_frames_are_ignored():
 @pytest.mark.parametrize(
     ("kind", "data", "text"),
     [
-        (BOTH, stream_frame(0, DATA, bytes(200)), "ignores the stream's window"),
+        (BOTH_STREAMS, stream_frame(0, DATA, bytes(200)), "ignores the stream's window"),
         (UNARY, stream_frame(0, DATA, bytes(200)), "stream_buffer_bytes_max"),
         (UNARY, stream_frame(0, DATA), "over 3 messages"),
         (UNARY, stream_frame(0, DATA, bytes(300), has_continuation=True), "over 1000 bytes"),
