@@ -131,8 +131,9 @@ class Router(RouterCore):
         loop: EventLoop,
         open_channel: Callable[[Endpoint], Channel],
         hedge_budget: RetryBudget | None = None,
-        clock: Callable[[], float] = monotonic_s,
+        clock: Callable[[], float] | None = None,
     ) -> None:
+        clock = clock or monotonic_s
         balancer.probe_by_calls = False  # a call would wait for a frozen server until its deadline
         balancer.on_error = partial(_log_balancer_error, type(balancer).__name__)
         self.has_endpoints = threading.Event()

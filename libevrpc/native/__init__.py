@@ -16,7 +16,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, TypeVar
 
-__all__ = ["DESCRIPTION", "IN_USE", "Lock", "accelerated", "replaceable"]
+__all__ = ["DESCRIPTION", "IN_USE", "Lock", "accelerated", "replace_time", "replaceable"]
 
 _Class = TypeVar("_Class", bound=type)
 _Function = TypeVar("_Function", bound=Callable[..., Any])
@@ -51,3 +51,14 @@ def accelerated(reference: _Function) -> _Function:
     if _module is None:
         return reference
     return wraps(reference)(_module.accelerate(reference.__qualname__, reference))  # type: ignore[return-value]
+
+
+def replace_time(
+    clock: Callable[[], float] | None, wait_readable: Callable[[int, float], object] | None
+) -> None:
+    """Make C read this clock and wait for descriptors by this function; None restores the system's.
+
+    Tests in virtual time need this, because they cannot patch C.
+    """
+    if _module is not None:
+        _module.replace_time(clock, wait_readable)

@@ -103,8 +103,9 @@ static bool is_readable(Reader *self, double wait_s) {
   struct pollfd watched = {.fd = self->fd, .events = POLLIN};
   int ready, error;
   if (PyErr_Occurred() || (wait_s && PyErr_CheckSignals())) return false;
+  int wait_ms = real_wait_ms(self->fd, (int)ceil(wait_s * 1000));
   Py_BEGIN_ALLOW_THREADS
-  ready = poll(&watched, 1, (int)ceil(wait_s * 1000));
+  ready = poll(&watched, 1, wait_ms);
   error = errno;
   Py_END_ALLOW_THREADS
   if (ready < 0 && (errno = error) != EINTR) PyErr_SetFromErrno(PyExc_OSError);

@@ -121,7 +121,37 @@ bool is_bytes(PyObject *value) {
   return PyBytes_Check(value);
 }
 
+/* -- time, which tests may replace: see `replace_time` in __init__.py ---------------------------- */
+
+static PyObject *virtual_clock, *virtual_wait;
+
+static PyObject *replace_time(PyObject *Py_UNUSED(module), PyObject *arguments) {
+  PyObject *clock, *wait;
+  if (!PyArg_ParseTuple(arguments, "OO", &clock, &wait)) return NULL;
+  Py_XSETREF(virtual_clock, clock == Py_None ? NULL : Py_NewRef(clock));
+  Py_XSETREF(virtual_wait, wait == Py_None ? NULL : Py_NewRef(wait));
+  Py_RETURN_NONE;
+}
+
+int real_wait_ms(int fd, int wait_ms) {
+  if (!virtual_wait) return wait_ms;
+  drop(PyObject_CallFunction(virtual_wait, "id", fd, wait_ms / 1000.0));
+  return 0;
+}
+
+double read_clock(PyObject *clock) {
+  double now_s = 0;
+  FINALLY({
+    PyObject *now = PyObject_CallNoArgs(clock);
+    if (now) now_s = number(now);
+    Py_XDECREF(now);
+    if (PyErr_Occurred()) PyErr_WriteUnraisable(clock);
+  });
+  return now_s;
+}
+
 double monotonic_s(void) {
+  if (virtual_clock) return read_clock(virtual_clock);
   struct timespec now;
   clock_gettime(CLOCK_MONOTONIC, &now); /* the clock of time.monotonic */
   return (now.tv_sec * 1000000000LL + now.tv_nsec) / 1e9;
@@ -178,7 +208,8 @@ static PyObject *accelerate(PyObject *Py_UNUSED(module), PyObject *arguments) {
 
 /* -- the module ------------------------------------------------------------------------------ */
 
-static PyMethodDef functions[] = {METHOD(accelerate, accelerate, METH_VARARGS), {0}};
+static PyMethodDef functions[] = {METHOD(accelerate, accelerate, METH_VARARGS),
+                                  METHOD(replace_time, replace_time, METH_VARARGS), {0}};
 static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_native", .m_size = 0, .m_methods = functions};
 static PyTypeObject *types[] = {&FunctionType,    &LockType,        &PollerType,      &TransportCoreType,
                                 &FrameCutterType, &EncoderCoreType, &SessionCoreType, &TableCoreType,

@@ -99,6 +99,8 @@ PyObject *pop(PyObject *dict, PyObject *key); /* NULL if it is missing */
 bool takes(Py_ssize_t count, Py_ssize_t least, Py_ssize_t most); /* arguments */
 bool is_bytes(PyObject *value);         /* else it sets TypeError */
 double monotonic_s(void);
+double read_clock(PyObject *clock);
+int real_wait_ms(int fd, int wait_ms); /* in virtual time it waits itself, and returns 0 */
 extern PyObject *zero;
 
 /* -- our types ------------------------------------------------------------------------------- */
@@ -154,7 +156,7 @@ extern PyObject *zero;
 /* The table of calls decides by the state of its loop. */
 typedef struct {
   PyObject_HEAD
-  PyObject *watched, *jobs, *corked, *running, *epoll, *on_failure;
+  PyObject *watched, *jobs, *corked, *running, *epoll, *on_failure, *clock;
   END_OF_OBJECTS;
   double now_s, busy_s, left_s;
   unsigned long owner;

@@ -9,12 +9,15 @@
 #define EVENTS_MAX 256
 #define CORKED_MAX 16
 
+static double now_s(Poller *self) { return self->clock == Py_None ? monotonic_s() : read_clock(self->clock); }
+
 static int init(Poller *self, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
-  PyObject *epoll, *on_failure;
-  if (!PyArg_ParseTuple(arguments, "OO", &epoll, &on_failure)) return -1;
+  PyObject *epoll, *on_failure, *clock = Py_None;
+  if (!PyArg_ParseTuple(arguments, "OO|O", &epoll, &on_failure, &clock)) return -1;
   ASSIGN(self->epoll, epoll);
   ASSIGN(self->on_failure, on_failure);
-  self->now_s = monotonic_s();
+  ASSIGN(self->clock, clock);
+  self->now_s = now_s(self);
   self->at_home = true;
   PyObject *collections = PyImport_ImportModule("collections");
   bool made = KEEP(self->jobs, CALL(deque, collections)) && KEEP(self->watched, PyDict_New()) &&
@@ -145,12 +148,13 @@ static PyObject *poll_method(Poller *self, PyObject *const *arguments, Py_ssize_
   do {
     int ready, error, wait_ms = self->interrupted ? 0 : (int)fmin(fmax(ceil(timeout_s * 1000), 0), INT_MAX);
     self->sleeping = true;
+    if (!(wait_ms = real_wait_ms(epoll, wait_ms)) && PyErr_Occurred()) return NULL;
     Py_BEGIN_ALLOW_THREADS
     ready = epoll_wait(epoll, events, EVENTS_MAX, wait_ms);
     error = errno;
     Py_END_ALLOW_THREADS
     self->sleeping = false;
-    self->now_s = monotonic_s();
+    self->now_s = now_s(self);
     if (ready < 0 && (errno = error) != EINTR) return PyErr_SetFromErrno(PyExc_OSError);
     for (int index = 0; index < ready; index++) {
       dispatch(self, events[index]);

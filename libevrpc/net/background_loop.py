@@ -48,7 +48,8 @@ def release_loop() -> None:
         _users -= 1
         if _users:
             return
-        loop, _loop = _loop, None
+        loop = _loop
+        _loop = None
     assert loop is not None
     if loop.on_loop():
         loop.stop_soon()

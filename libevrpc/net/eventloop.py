@@ -45,20 +45,27 @@ class EventLoop:
     """A thread that waits for descriptors, timers and posted jobs, and handles them in turn.
 
     An exception in a job or callback is logged and affects nothing else.
+
+    Args:
+        name: names the thread, and the loop in the log.
+        clock: decides when timers are due; None: the monotonic clock. A test that advances its own
+            clock calls `run_once` instead of `start`.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, clock: Callable[[], float] | None = None) -> None:
         self.name = name
+        self._clock = clock or monotonic_s
         self._end_turn: Callable[[], float | None] | None = None
         self._epoll = new_epoll()  # `selectors` would double a turn's cost
-        self.poller = Poller(self._epoll, self._report)
+        self.poller = Poller(self._epoll, self._report, clock)
         self._wakeup = WakeupPipe()
         self._epoll.register(self._wakeup.fileno(), READ)
         self.poller.watched[self._wakeup.fileno()] = self._wakeup
         self._timers = TimerHeap()
         self._inbox_lock = threading.Lock()
         self._jobs: deque[Callable[[], object]] = deque()
-        self._closed = self._stopping = False
+        self._closed = False
+        self._stopping = False
         # From Python 3.14 on, a thread may inherit the context of the handler that starts it.
         self._thread = threading.Thread(
             target=Context().run, args=(self._run,), name=name, daemon=True
@@ -69,6 +76,19 @@ class EventLoop:
     def start(self) -> None:
         """Start the thread. Once."""
         self._thread.start()
+
+    def run_once(self) -> None:
+        """Make one turn on the calling thread, without waiting. For a loop that is not started."""
+        assert self._thread.ident is None, f"loop {self.name} has a thread of its own"
+        thread = get_ident()
+        self.poller.owner = thread
+        LOOP_THREADS[thread] = self.poller
+        try:
+            self.poller.poll(0.0, True)
+            self._finish_turn()
+        finally:
+            self.poller.owner = 0
+            del LOOP_THREADS[thread]
 
     def post(self, job: Callable[[], object]) -> bool:
         """Queue `job` for the loop thread; return False if the loop is closed. Any thread.
@@ -118,7 +138,8 @@ class EventLoop:
         self._jobs.clear()
         self.poller.watched.clear()
         self.poller.jobs.clear()
-        self.poller.interrupted = self._stopping = True
+        self.poller.interrupted = True
+        self._stopping = True
         if not self._closed:
             self._closed = True
             self._wakeup.close()
@@ -142,7 +163,8 @@ class EventLoop:
 
         It returns the seconds after which it is called at the latest, or None to be removed.
         """
-        self._end_turn, self.poller.interrupted = hook, True
+        self._end_turn = hook
+        self.poller.interrupted = True
 
     def cancel(self, timer: Timer) -> None:
         """Cancel a timer of this loop. Loop thread only."""
@@ -211,7 +233,9 @@ class EventLoop:
         self._epoll.close()
 
     def _make_turns(self, is_done: Callable[[], bool]) -> bool:
-        poller, jobs, timers = self.poller, self._jobs, self._timers
+        poller = self.poller
+        jobs = self._jobs
+        timers = self._timers
         longest_s = _SLEEP_S_MAX if self._end_turn is None else 0.0
         # Not `while condition`: CPython 3.11 specializes a running function only at unconditional
         # jumps.
@@ -219,26 +243,35 @@ class EventLoop:
             poller.interrupted = False  # before the reasons for an interruption are read
             if self._stopping or is_done():
                 return True
-            sleep_s = 0.0 if jobs else timers.earliest_s - monotonic_s()
-            if not poller.poll(max(0.0, min(sleep_s, longest_s)), self._end_turn is not None):
+            sleep_s = min(timers.earliest_s - self._clock(), longest_s)
+            if jobs or sleep_s < 0.0:
+                sleep_s = 0.0
+            one_turn_only = self._end_turn is not None
+            if not poller.poll(sleep_s, one_turn_only):
                 return False
-            if jobs:
-                self._run_jobs(min(len(jobs), _JOBS_PER_TURN_MAX))
-            if timers.earliest_s <= poller.now_s:
-                for callback in timers.pop_due(poller.now_s):
-                    self._guarded(callback)
-            longest_s = _SLEEP_S_MAX
-            if (hook := self._end_turn) is not None:
-                try:
-                    again_s = hook()
-                except BaseException as exc:  # noqa: BLE001 - it is logged
-                    self._report(hook, exc)
-                    longest_s = _FAILED_TURN_S  # it may have work left, and no event may come
-                else:
-                    if again_s is None:
-                        self._end_turn = None
-                    else:
-                        self._end_turn, longest_s = hook, again_s
+            longest_s = self._finish_turn()
+
+    def _finish_turn(self) -> float:
+        """Run the posted jobs, the due timers and the hook; return how long the hook can wait."""
+        if self._jobs:
+            self._run_jobs(min(len(self._jobs), _JOBS_PER_TURN_MAX))
+        now_s = self.poller.now_s
+        if self._timers.earliest_s <= now_s:
+            for callback in self._timers.pop_due(now_s):
+                self._guarded(callback)
+        hook = self._end_turn
+        if hook is None:
+            return _SLEEP_S_MAX
+        try:
+            again_s = hook()
+        except BaseException as exc:  # noqa: BLE001 - it is logged
+            self._report(hook, exc)
+            return _FAILED_TURN_S  # the hook may have work left, and no event may come
+        if again_s is None:
+            self._end_turn = None
+            return _SLEEP_S_MAX
+        self._end_turn = hook  # a worker that ran the loop within the hook may have removed it
+        return again_s
 
     def _run_jobs(self, count: int) -> None:
         for _ in range(count):

@@ -20,7 +20,8 @@ from libevrpc.errors import UsageError
 from libevrpc.native import replaceable
 from libevrpc.net.inbox import Inbox
 
-READ, WRITE = 0x1, 0x4
+READ = 0x1
+WRITE = 0x4
 """EPOLLIN and EPOLLOUT of <sys/epoll.h>; a library that patches `select` may remove those names."""
 _EVENTS_MAX = 256
 """Ready descriptors taken in one turn; the others are still ready in the next."""
@@ -68,6 +69,7 @@ class Poller:
     Args:
         epoll: level-triggered; the caller registers descriptors and closes it.
         on_failure: gets an object whose callback has raised, and the exception. Must not raise.
+        clock: gives `now_s`; None: the monotonic clock.
 
     Attributes:
         watched: the owner of each descriptor.
@@ -86,18 +88,26 @@ class Poller:
     """
 
     def __init__(
-        self, epoll: select.epoll, on_failure: Callable[[object, BaseException], object]
+        self,
+        epoll: select.epoll,
+        on_failure: Callable[[object, BaseException], object],
+        clock: Callable[[], float] | None = None,
     ) -> None:
+        self._clock = clock or monotonic_s
         self.watched: dict[int, Watched] = {}
-        self.now_s = monotonic_s()
-        self.sleeping = self.interrupted = self.takes_jobs = False
+        self.now_s = self._clock()
+        self.sleeping = False
+        self.interrupted = False
+        self.takes_jobs = False
         self.at_home = True
-        self.owner = self.ticket = 0
+        self.owner = 0
+        self.ticket = 0
         self.jobs: deque[Job] = deque()
         self.corked: list[Any] = []
         self.running: Job | None = None
         self.busy_s = 0.0
-        self._epoll, self._on_failure = epoll, on_failure
+        self._epoll = epoll
+        self._on_failure = on_failure
         self._unclaimed: dict[int, float] = {}  # removing a key is atomic
         self._alarm: Inbox[None] = Inbox()  # a MemoryError can leave an Event locked
         self._parked = False
@@ -105,7 +115,8 @@ class Poller:
 
     def poll(self, timeout_s: float, once: bool) -> bool:
         """Make one turn, or turns until `timeout_s` is over; return False after a takeover."""
-        until_s, watched = monotonic_s() + timeout_s, self.watched
+        until_s = monotonic_s() + timeout_s
+        watched = self.watched
         if self.jobs and not self._run_jobs():
             return False
         while True:
@@ -115,7 +126,7 @@ class Poller:
             # CPython rounds up to whole milliseconds, so a timer that is almost due causes no spin.
             ready = self._epoll.poll(0.0 if self.interrupted else timeout_s, _EVENTS_MAX)
             self.sleeping = False
-            self.now_s = monotonic_s()
+            self.now_s = self._clock()
             for fd, mask in ready:
                 owner = watched.get(fd)  # None: an earlier callback of this turn has removed it
                 try:
@@ -131,7 +142,10 @@ class Poller:
                     return False  # the new owner's poll reports the other descriptors again
             if self.corked:
                 self._uncork()
-            if once or self.interrupted or (timeout_s := until_s - monotonic_s()) <= 0.0:
+            if once or self.interrupted:
+                return True
+            timeout_s = until_s - monotonic_s()
+            if timeout_s <= 0.0:
                 return True
 
     def _uncork(self) -> None:
@@ -141,7 +155,8 @@ class Poller:
 
     def _run_jobs(self) -> bool:
         while self.jobs:
-            job = self.running = self.jobs.popleft()
+            job = self.jobs.popleft()
+            self.running = job
             try:
                 ticket = self.leave()
             except MemoryError:  # the job runs in the next turn
@@ -159,8 +174,10 @@ class Poller:
 
     def leave(self) -> int:
         """Leave the loop, and return the ticket for `claim`."""
-        self._unclaimed[ticket := self.ticket + 1] = monotonic_s()  # first: it may lack memory
-        self.owner, self.ticket = 0, ticket
+        ticket = self.ticket + 1
+        self._unclaimed[ticket] = monotonic_s()  # this step comes first, because it may lack memory
+        self.owner = 0
+        self.ticket = ticket
         if self._parked:  # read after `ticket` is set; `stand_by` does the reverse
             self._parked = False
             self._wake_stand_by()
@@ -169,7 +186,8 @@ class Poller:
     def claim(self, ticket: int) -> bool:
         """Become the owner; return False if another thread has claimed this ticket. Any thread."""
         # All that needs memory comes first: a claim must not fail once it has taken the ticket.
-        thread, now_s = threading.get_ident(), monotonic_s()
+        thread = threading.get_ident()
+        now_s = monotonic_s()
         busy_s = self.busy_s + (now_s - self._unclaimed.get(ticket, now_s))
         if self._unclaimed.pop(ticket, None) is None:
             return False

@@ -85,14 +85,19 @@ class TlsSocket(socket.socket):
     )  # fmt: skip
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, name: str | None) -> None:
-        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self.incoming, self.outgoing, name is None, name)
         super().__init__(fileno=sock.detach())
         self.setblocking(False)
-        self.tls_lock, self.order_lock = Lock(), Lock()
+        self.tls_lock = Lock()
+        self.order_lock = Lock()
         self.records: bytes | memoryview = b""
         self.owed = 0
-        self._shaken = self._peer_closed = self.at_record = self.plaintext = False
+        self._shaken = False
+        self._peer_closed = False
+        self.at_record = False
+        self.plaintext = False
 
     def shake_hands(self, until_s: float) -> None:
         """Do a client's handshake. Blocks."""
@@ -175,7 +180,8 @@ class TlsSocket(socket.socket):
         with self.order_lock:
             if self.records and not self._flush(b""):
                 raise BlockingIOError
-            taken, self.owed = self.owed, 0
+            taken = self.owed
+            self.owed = 0
             while taken < len(data):
                 chunk = memoryview(data)[taken : taken + CHUNK_BYTES]
                 taken += len(chunk)
@@ -225,16 +231,19 @@ class AcceptedSocket(TlsSocket):
 
     def __init__(self, sock: socket.socket, server: ServerTls, peer: str) -> None:
         super().__init__(sock, server.context(), None)
-        self._server, self._peer = server, peer
+        self._server = server
+        self._peer = peer
         self._first: bytes | None = b""
         self._failed = False
 
     def _begin(self, data: bytes) -> bytes:
         if self._first is not None:
-            data = self._first = self._first + data
+            self._first += data
+            data = self._first
             if len(data) < len(HELLO):
                 return b""
-            self._first, self.plaintext = None, not data.startswith(HELLO)
+            self._first = None
+            self.plaintext = not data.startswith(HELLO)
         if self.plaintext:
             return data
         return b"" if self._failed else self._decrypt(data)
@@ -328,7 +337,8 @@ class ClientTls:
         """
         name = (self._name or endpoint.dns_name or endpoint.host or "localhost").removesuffix(".")
         try:
-            sock = secured = TlsSocket(sock, self._context(), name)
+            secured = TlsSocket(sock, self._context(), name)
+            sock = secured
             secured.shake_hands(monotonic_s() + timeout_s)
         except (OSError, ValueError) as exc:
             sock.close()
@@ -401,7 +411,9 @@ def _load(
         context.set_alpn_protocols(alpn or alpn_names(getattr(settings, "wires", ())))
     elif getattr(settings, "wire", "") == "grpc":
         context.set_alpn_protocols(["h2"])
-    cert, key, issuers = settings.tls_cert_file, settings.tls_key_file, settings.tls_ca_file
+    cert = settings.tls_cert_file
+    key = settings.tls_key_file
+    issuers = settings.tls_ca_file
     place = f"tls_ca_file = {issuers}"
     try:
         if issuers:

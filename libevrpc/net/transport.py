@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import math
 import socket
 import sys
 import termios
@@ -139,11 +140,17 @@ class TransportCore:
     close: Callable[[str], None]
 
     def __init__(self, sock: socket.socket, send_lock: threading.Lock, bytes_max: int) -> None:
-        self.sock, self.send_lock, self.unsent_bytes_max = sock, send_lock, bytes_max
+        self.sock = sock
+        self.send_lock = send_lock
+        self.unsent_bytes_max = bytes_max
         self.owner: TransportOwner | None = None
-        self.closed = self.corked = False
+        self.closed = False
+        self.corked = False
         self.held: list[bytes] = []
-        self.unsent_bytes = self.bytes_out = self.missing_bytes = self.chunk_bytes = 0
+        self.unsent_bytes = 0
+        self.bytes_out = 0
+        self.missing_bytes = 0
+        self.chunk_bytes = 0
         self.fd = -1
 
     def send(self, data: Frame, sender: HasOffset | None = None, spare_bytes: int = 0, /) -> bool:
@@ -159,11 +166,14 @@ class TransportCore:
                 return False
             if len(self.held) >= HELD_FRAMES_MAX and not self.send_held():
                 return False
-            unsent_bytes, corked = self.unsent_bytes, self.corked
+            unsent_bytes = self.unsent_bytes
+            corked = self.corked
             if not isinstance(data, bytes) or (unsent_bytes and not corked):
                 return self.send_behind(data, sender, spare_bytes)
-            if corked and not LONG_BYTES >= unsent_bytes + len(data) <= self.unsent_bytes_max:
-                return self.send_behind(data, sender, spare_bytes)
+            if corked:
+                total_bytes = unsent_bytes + len(data)
+                if total_bytes > LONG_BYTES or total_bytes > self.unsent_bytes_max:
+                    return self.send_behind(data, sender, spare_bytes)
             if sender is not None:
                 sender.offset = self.bytes_out + unsent_bytes
             if corked:
@@ -184,7 +194,9 @@ class TransportCore:
         data = b"".join(self.held)
         self.held.clear()
         self.unsent_bytes -= len(data)
-        return self.send_later(data, 0, None) if self.unsent_bytes else self._write(data)
+        if self.unsent_bytes:
+            return self.send_later(data, 0, None)
+        return self._write(data)
 
     def _write(self, data: bytes) -> bool:
         try:
@@ -273,7 +285,9 @@ class Transport(TransportCore):
         self._keep_freed_bytes = keep_freed_bytes
         self._ended = False  # the socket is shut; while only `closed`, what is unsent is still sent
         self._finishing: _Finisher | None = None
-        self._reading = self._resets = self._paused = False
+        self._reading = False
+        self._resets = False
+        self._paused = False
         self._progress_s = 0.0
         self._wanted = 0  # what the loop watches the socket for
 
@@ -333,7 +347,8 @@ class Transport(TransportCore):
     def abandon(self) -> None:
         """Close the descriptor only: in a forked child, whose parent keeps the connection."""
         self.send_lock = Lock()  # a thread of the parent may hold the old one
-        self.closed = self._ended = True
+        self.closed = True
+        self._ended = True
         self._unsent.clear()
         self.held.clear()
         self.release()
@@ -395,7 +410,8 @@ class Transport(TransportCore):
                 return
             self.closed = True
             assert self.owner is not None
-            self.owner = self._finishing = _Finisher(self, self.owner, reason, LINGER_S + extra_s)
+            self._finishing = _Finisher(self, self.owner, reason, LINGER_S + extra_s)
+            self.owner = self._finishing
             self._reading = True
             if not self._unsent:
                 self._end_sending()
@@ -429,7 +445,8 @@ class Transport(TransportCore):
         """Pass on the end or a long read; read up to this connection's share of the turn."""
         owner = self.owner
         assert owner is not None
-        left_s, reads = SHARE_S, READS_PER_TURN_MAX
+        left_s = SHARE_S
+        reads = READS_PER_TURN_MAX
         while data:
             began_s = time.thread_time()  # of this thread alone: a busy machine does not count
             owner.on_bytes(data)
@@ -438,7 +455,7 @@ class Transport(TransportCore):
                 affordable = int(len(data) * SHARE_S / spent_s)
                 self.chunk_bytes = max(PACED_BYTES, min(affordable, READ_CHUNK_BYTES_MAX))
             left_s -= spent_s
-            reads -= -(-len(data) // READ_CHUNK_BYTES_MAX)  # a long read counts as several
+            reads -= math.ceil(len(data) / READ_CHUNK_BYTES_MAX)  # a long read counts as several
             # On a worker the calls start after this method, so their replies cannot pause it.
             if left_s < 0 or reads <= 0 or not self.loop.poller.at_home:
                 return
@@ -575,7 +592,8 @@ class Transport(TransportCore):
 
     def _shut(self, reason: str) -> None:
         """Refuse further sends, drop what is unsent, wake the thread that reads."""
-        self.closed = self._ended = True
+        self.closed = True
+        self._ended = True
         self._unsent.clear()
         self.held.clear()
         self.unsent_bytes = 0

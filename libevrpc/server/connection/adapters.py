@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Literal
 
+from libevrpc.clock import monotonic_s
 from libevrpc.config.inifile import nearest
 from libevrpc.errors import ConfigError
 from libevrpc.net.transport import reset_at_end
@@ -50,7 +51,7 @@ def _grpc(context: AdapterContext, routes: HttpRoutes | None = None) -> Protocol
     def open_engine() -> ServerEngine:
         from libevrpc.protocols.grpc.server import GrpcServer
 
-        return GrpcServer(context, routes)
+        return GrpcServer(context, routes, monotonic_s)
 
     return ProtocolAdapter("grpc", True, probe, open_engine)
 
