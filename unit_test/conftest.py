@@ -17,6 +17,7 @@ pytest_plugins = [
     "unit_test.support.services",
     "unit_test.support.skips",
     "unit_test.support.speed",
+    "unit_test.support.virtual.world",
     "unit_test.support.zone",
 ]
 

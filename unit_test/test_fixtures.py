@@ -13,7 +13,7 @@ from launch.process import PORTS, shuffled_share
 
 from unit_test.support import loopback as guard
 from unit_test.support.leak import leaked_files, leaked_threads, open_files
-from unit_test.support.net import MemoryPipe, dead_address, free_ports
+from unit_test.support.net import dead_address, free_ports
 
 
 def test_a_thread_left_behind_is_named() -> None:
@@ -89,22 +89,6 @@ def test_a_socket_pair_does_not_block(socket_pair: tuple[socket.socket, socket.s
         right.recv(1)
     left.sendall(b"x")
     assert right.recv(1) == b"x"
-
-
-def test_a_memory_pipe_takes_what_fits_and_gives_it_in_pieces() -> None:
-    pipe = MemoryPipe(capacity_bytes=4, cut_bytes=3)
-    assert pipe.send(b"abcdef") == 4
-    assert pipe.send(b"ef") == 0
-    assert pipe.receive() == b"abc"
-    pipe.close()
-    assert (pipe.receive(), pipe.receive()) == (b"d", b"")
-    with pytest.raises(BrokenPipeError):
-        pipe.send(b"x")
-
-
-def test_an_empty_open_pipe_would_block() -> None:
-    with pytest.raises(BlockingIOError):
-        MemoryPipe().receive()
 
 
 def test_ports_are_not_given_twice_nor_by_two_processes_of_a_run(

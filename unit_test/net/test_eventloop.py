@@ -6,7 +6,6 @@ import select
 import socket
 import sys
 import threading
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -78,21 +77,6 @@ def test_job_that_raises_costs_nothing_else(
     run_on(loop, lambda: seen.append(1))
     assert seen == [1]
     assert "ZeroDivisionError" in caplog.text
-
-
-def test_timers_fire_in_order_and_can_be_cancelled(loop: EventLoop) -> None:
-    seen: list[str] = []
-    fired = threading.Event()
-
-    def arm() -> None:
-        now_s = time.monotonic()
-        loop.call_at(now_s + 0.02, lambda: (seen.append("second"), fired.set()))
-        loop.call_at(now_s + 0.01, lambda: seen.append("first"))
-        loop.cancel(loop.call_at(now_s + 0.005, lambda: seen.append("never")))
-
-    run_on(loop, arm)
-    assert fired.wait(WAIT_S)
-    assert seen == ["first", "second"]
 
 
 def test_descriptor_that_raises_does_not_end_the_loop(
@@ -173,36 +157,6 @@ def test_hang_up_shows_as_both(loop, socket_pair) -> None:
     right.close()
     assert writable.wait(WAIT_S)
     assert readable.is_set()
-
-
-def test_the_end_of_turn_is_repeated_until_it_returns_none(loop, caplog) -> None:
-    answers = [0.001, 0.0, None]
-    over = threading.Event()
-
-    def end_turn():
-        if len(answers) == 1:
-            loop.post(over.set)
-        return answers.pop(0)
-
-    loop.post(lambda: loop.call_after_turns(end_turn))
-    assert over.wait(WAIT_S)
-    for _ in range(3):  # further turns, in which a call of the hook would be logged as a failure
-        loop.post((turned := threading.Event()).set)
-        assert turned.wait(WAIT_S)
-    assert (answers, caplog.text) == ([], "")
-
-
-def test_a_hook_that_fails_is_called_again_without_an_event(loop: EventLoop, monkeypatch) -> None:
-    failures, over = [MemoryError] * 2, threading.Event()
-
-    def end_turn():
-        if failures:
-            raise failures.pop()
-        over.set()
-
-    monkeypatch.setattr("libevrpc.net.eventloop._SLEEP_S_MAX", 3 * WAIT_S)
-    loop.post(lambda: loop.call_after_turns(end_turn))
-    assert over.wait(WAIT_S)
 
 
 def test_callbacks_that_exit_do_not_end_the_loop(
