@@ -147,6 +147,14 @@ nav:
           - reference/registries.md
           - reference/center-data.md
           - reference/glossary.md
+      - Exact behaviour:
+          - reference/server.md
+          - reference/handlers.md
+          - reference/calls.md
+          - reference/streams.md
+          - reference/interceptors.md
+          - reference/steering.md
+          - reference/access.md
       - Protocols:
           - reference/prpc.md
           - reference/grpc.md
@@ -161,3 +169,4 @@ nav:
   - Project:
       - CHANGELOG.md
       - contributing.md
+      - design-goals.md
