@@ -11,16 +11,18 @@ import dataclasses
 import re
 import sys
 import textwrap
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
 from libevrpc.config.loading import RULES_BY_METHOD
 from libevrpc.config.rules import CENTER_SPAN_MAX_S, FRAME_BYTES_MAX, KIB, MIB, SPAN_MAX_S, Rule
-from libevrpc.config.settings import KINDS, rules_of
+from libevrpc.config.settings import KINDS
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIG = ROOT / "config"
 PAGE = ROOT / "docs/reference/configuration.md"
+TOPICS = ROOT / "tools/generate/setting_topics.toml"
 TABLE = re.compile(r"(<!-- settings of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 """A part of the page that is generated."""
 UNITS = {"_s": "seconds", "_bytes": "bytes", "_bytes_max": "bytes", "_percent": "percent"}
@@ -80,37 +82,61 @@ def description_of(rule: Rule) -> str:
     return f"{rule.about[0].upper()}{rule.about[1:]}."
 
 
+def topics_of(section: str) -> dict[str, list[dataclasses.Field[object]]]:
+    """Return the settings of a section by topic; exit unless each has exactly one topic."""
+    topics = tomllib.loads(TOPICS.read_text())[section]
+    fields = {each.name: each for each in dataclasses.fields(KINDS[section])}
+    listed = [name for names in topics.values() for name in names]
+    wrong = [name for name in fields if listed.count(name) != 1]
+    wrong += [name for name in listed if name not in fields]
+    if wrong:
+        sys.exit(f"{TOPICS} must list each setting of [{section}] once: check {', '.join(wrong)}")
+    return {topic: [fields[name] for name in names] for topic, names in topics.items()}
+
+
+def entry_of(setting: dataclasses.Field[object]) -> Iterator[str]:
+    """Yield the lines of one setting in an ini file."""
+    rule = setting.metadata["rule"]
+    yield from textwrap.wrap(
+        description_of(rule), WIDTH, initial_indent="# ", subsequent_indent="# "
+    )
+    if values := values_text(setting.name, rule):
+        yield f"# {values}"
+    yield f"{setting.name} = {value_text(setting.name, setting.default)}".rstrip()
+
+
 def lines_of(section: str) -> Iterator[str]:
     """Yield the lines of one ini file."""
-    kind = KINDS[section]
     yield f"# Every setting of [{section}], with its default. Arguments and environment variables"
     yield f"# (LIBEVRPC_{section.upper()}_...) take precedence over this file."
     yield "# A comment may follow a value; ~ at the beginning of a path is the home folder. Put a"
     yield "# value that contains ` #` or ` ;` in quotes."
     yield ""
     yield f"[{section}]"
-    rules = rules_of(kind)
-    for each in dataclasses.fields(kind):
-        rule = rules[each.name]
+    for topic, settings in topics_of(section).items():
         yield ""
-        yield from textwrap.wrap(
-            description_of(rule), WIDTH, initial_indent="# ", subsequent_indent="# "
-        )
-        if values := values_text(each.name, rule):
-            yield f"# {values}"
-        yield f"{each.name} = {value_text(each.name, each.default)}".rstrip()
+        yield f"# --- {topic} ".ljust(WIDTH, "-")
+        for setting in settings:
+            yield ""
+            yield from entry_of(setting)
 
 
-def table_of(section: str) -> str:
-    """Return the table of one section for the page, in two columns to fit a narrow window."""
-    rows = ["| Setting | Description |", "| --- | --- |"]
-    rules = rules_of(KINDS[section])
-    for each in dataclasses.fields(KINDS[section]):
-        default = value_text(each.name, each.default)
-        shown, rule = f"`{default}`" if default else "empty", rules[each.name]
-        facts = f"Default: {shown}. {values_text(each.name, rule)}".rstrip()
-        rows.append(f"| `{each.name}` | {description_of(rule)}<br>{facts} |")
-    return "\n".join(rows) + "\n"
+def row_of(setting: dataclasses.Field[object]) -> str:
+    """Return the row of one setting on the page, in two columns to fit a narrow window."""
+    rule = setting.metadata["rule"]
+    default = value_text(setting.name, setting.default)
+    shown = f"`{default}`" if default else "empty"
+    facts = f"Default: {shown}. {values_text(setting.name, rule)}".rstrip()
+    return f"| `{setting.name}` | {description_of(rule)}<br>{facts} |"
+
+
+def tables_of(section: str) -> str:
+    """Return a heading and a table for each topic of a section."""
+    lines = []
+    for topic, settings in topics_of(section).items():
+        lines += ["", f"### {topic}", "", "| Setting | Description |", "| --- | --- |"]
+        lines += map(row_of, settings)
+    return "\n".join(lines) + "\n\n"
 
 
 def arguments_module() -> str:
@@ -140,7 +166,7 @@ def wanted_files() -> Iterator[tuple[Path, str]]:
     for section in KINDS:
         yield CONFIG / f"{section}.ini", "\n".join(lines_of(section)) + "\n"
     yield ROOT / "libevrpc/gen/arguments.py", arguments_module()
-    yield PAGE, TABLE.sub(lambda part: part[1] + table_of(part[2]) + part[3], PAGE.read_text())
+    yield PAGE, TABLE.sub(lambda part: part[1] + tables_of(part[2]) + part[3], PAGE.read_text())
 
 
 def main() -> int:

@@ -63,3 +63,15 @@ def test_generated_files_are_up_to_date_and_follow_the_settings(monkeypatch) -> 
     assert all(
         path.read_text() != text for path, text in gen_config.wanted_files() if path.suffix != ".py"
     )
+
+
+@pytest.mark.parametrize(
+    ("instead", "named"),
+    [("", "workers"), ('"workers", "workers",', "workers"), ('"workers", "wokers",', "wokers")],
+)
+def test_each_setting_needs_exactly_one_topic(instead, named, monkeypatch, tmp_path) -> None:
+    topics = tmp_path / "topics.toml"
+    topics.write_text(gen_config.TOPICS.read_text().replace('"workers",', instead))
+    monkeypatch.setattr(gen_config, "TOPICS", topics)
+    with pytest.raises(SystemExit, match=f"check {named}$"):
+        gen_config.topics_of("server")
