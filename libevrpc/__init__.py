@@ -47,6 +47,8 @@ if TYPE_CHECKING:
         Stub,
         StubMethod,
     )
+    from libevrpc.encoding.compress import CompressType
+    from libevrpc.encoding.protobufs import ContentType
     from libevrpc.encoding.typed.own_types import register_type
     from libevrpc.net.addresses import Endpoint
     from libevrpc.protocols.http.messages import HttpReply, HttpRequest
@@ -65,7 +67,9 @@ __all__ = [
     "CallFuture",
     "ClientController",
     "ClientStreamingMethod",
+    "CompressType",
     "ConfigError",
+    "ContentType",
     "Deferred",
     "Endpoint",
     "EndpointState",
@@ -110,6 +114,8 @@ _MODULES = {
     "CallFuture": "client.future",
     "ClientController": "client.controller",
     "ClientStreamingMethod": "client.stubs",
+    "CompressType": "encoding.compress",
+    "ContentType": "encoding.protobufs",
     "Deferred": "server.calls.controller",
     "Endpoint": "net.addresses",
     "EndpointState": "balancing.balancers",

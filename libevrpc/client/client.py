@@ -450,7 +450,7 @@ class RpcClient(ClientBase):
             controller: carries metadata and attachments, and records the outcome.
             key: calls with equal keys go to the same server until servers or weights change.
             idempotent: whether it is safe to execute the call twice.
-            content_type: 1001 for msgpack or 1 for JSON. Only PRPC and gRPC use it.
+            content_type: `ContentType.MSGPACK` or `ContentType.JSON`. Only PRPC and gRPC use it.
             result: a type to convert the result to, such as `list[str]` or a dataclass.
             **keywords: the method's keyword arguments.
 

@@ -58,7 +58,7 @@ class ClientController:
         self.log_id = 0
         """A number for the server's logs."""
         self.compress_type = 0
-        """How to compress the request: 0 none, 1 snappy, 2 gzip, 3 zlib."""
+        """How to compress the request, such as `CompressType.GZIP`."""
         self.reset()
 
     def reset(self) -> None:

@@ -141,7 +141,7 @@ class ServerSettings(Settings):
         "auto",
         "spelling of field names when a protobuf reply is sent as JSON. `proto` follows the"
         " .proto file, and `camel` is lowerCamelCase. `auto` uses `proto` for brpc's clients"
-        " (content type 1, or brpc's User-Agent over HTTP) and `camel` for all others",
+        " (ContentType.JSON, or brpc's User-Agent over HTTP) and `camel` for all others",
         choices=JSON_NAMES,
     )
     json_unknown: str = rules.setting(

@@ -19,12 +19,19 @@ _TAKE_BYTES = 64 * 1024
 
 
 class CompressType(IntEnum):
-    """RpcMeta.compress_type. lz4 (4) is not supported, snappy only with its extra."""
+    """Names the compression of a message, for a controller's `compress_type`.
+
+    The values are those of PRPC's header, and plain numbers work too. lz4 (4) is not supported.
+    """
 
     NONE = 0
+    """No compression. For a request, the client's `compress` setting still applies."""
     SNAPPY = 1
+    """Snappy, which needs the `snappy` extra and PRPC."""
     GZIP = 2
+    """gzip (RFC 1952)."""
     ZLIB = 3
+    """zlib (RFC 1950), which gRPC calls deflate."""
 
 
 _WINDOW_BITS: Mapping[int, int] = {CompressType.GZIP: 31, CompressType.ZLIB: 15}

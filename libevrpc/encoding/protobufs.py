@@ -21,13 +21,22 @@ from libevrpc.errors import Errno, RpcError, with_article
 
 
 class ContentType(IntEnum):
-    """RpcMeta.content_type: how a body is written."""
+    """Names the encoding of a message, for the call option `content_type`.
+
+    That option takes `MSGPACK` or `JSON`. The values are those of PRPC's header, and plain numbers
+    work too.
+    """
 
     PROTOBUF = 0
+    """Protobuf's binary format, which stubs send."""
     JSON = 1
+    """JSON."""
     PROTO_JSON = 2
+    """Protobuf's canonical JSON, which brpc's clients can send."""
     PROTO_TEXT = 3
+    """Protobuf's text format, which brpc's clients can send."""
     MSGPACK = 1001
+    """msgpack, the default for typed services and plain objects."""
 
 
 JSON_FOR_HTTP = -1

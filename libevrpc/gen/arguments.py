@@ -13,7 +13,7 @@ class ServerArguments(TypedDict, total=False):
     wires: str | Sequence[str] | None
     """Protocols to accept besides PRPC, on the same port. `all` means every installed protocol except `geerpc` and `mprpc-be`, which must be named. If empty, only PRPC is accepted."""
     json_names: str | None
-    """Spelling of field names when a protobuf reply is sent as JSON. `proto` follows the .proto file, and `camel` is lowerCamelCase. `auto` uses `proto` for brpc's clients (content type 1, or brpc's User-Agent over HTTP) and `camel` for all others."""
+    """Spelling of field names when a protobuf reply is sent as JSON. `proto` follows the .proto file, and `camel` is lowerCamelCase. `auto` uses `proto` for brpc's clients (ContentType.JSON, or brpc's User-Agent over HTTP) and `camel` for all others."""
     json_unknown: str | None
     """What to do with a JSON field that the protobuf message does not have."""
     call_timeout_max_s: float | None

@@ -56,7 +56,7 @@ class ServerController(GrpcioContext):
     response_attachment = b""
     """Raw bytes to send with the reply."""
     compress_type = 0
-    """How to compress the reply: 0 none, 1 snappy, 2 gzip, 3 zlib."""
+    """How to compress the reply, such as `CompressType.GZIP`."""
 
     def __init__(self, call: Controlled) -> None:
         self._call = call
