@@ -23,7 +23,8 @@ from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.controller import EndHooks, ServerController
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.calls.stream import ServerStream
-from libevrpc.server.server import RpcServer
+from libevrpc.server.parts import ServerParts
+from libevrpc.server.server import RpcServer, parts_of
 from libevrpc.server.services.methods import MethodEntry
 
 __all__ = ["Controller", "Faults", "Served", "serve"]
@@ -41,7 +42,7 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
         **settings: the server's settings.
     """
     defaults = asdict(ServerSettings(listen=("127.0.0.1:0",), drain_s=0.0, switch_interval_s=0.0))
-    server = _Server(interceptors, defaults | settings)
+    server = RpcServer(interceptors=interceptors, **(defaults | settings))
     for each in services:
         if isinstance(each, tuple) and isinstance(each[-1], type):
             server.add_object(*each)
@@ -51,7 +52,7 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
             server.add_service(each)
         else:
             server.add_object(each)
-    return Served(server, server.faults)
+    return Served(server, _FaultInjector(parts_of(server)).faults)
 
 
 class Served:
@@ -169,21 +170,23 @@ class Faults:
         return None
 
 
-class _Server(RpcServer):
-    def __init__(self, interceptors: Iterable[Interceptor], settings: dict[str, Any]) -> None:
-        super().__init__(interceptors=interceptors, **settings)
-        self.faults = Faults(lambda: self._methods.by_name.values(), self._intercept)
+class _FaultInjector:
+    """Applies `faults` to the calls of a server."""
+
+    def __init__(self, parts: ServerParts) -> None:
+        self._parts = parts
+        self.faults = Faults(parts.services.entries, self._intercept)
 
     def _intercept(self) -> None:
         """Pass all calls through the faults. Until the first fault, they run as in production."""
-        policy = self._policy
-        with self._change_lock:
+        policy = self._parts.policy
+        with self._parts.state.change_lock:
             if policy.gate is None:
                 policy.gate = self._refusal
                 policy.chain = Chain(
                     [*policy.chain.interceptors, lambda call: _Delay(call, self.faults)]
                 )
-                for entry in self._methods.by_name.values():
+                for entry in self._parts.services.entries():
                     entry.screened, entry.around = True, compose(entry, policy.chain)
 
     def _refusal(self, entry: MethodEntry, close: Callable[[str], None]) -> RpcError | None:

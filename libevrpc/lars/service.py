@@ -15,6 +15,7 @@ from libevrpc.net.listener import is_loopback
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
 from libevrpc.server.processes.signals import StopSignals
+from libevrpc.server.waiting import InterruptibleEvent
 
 log = get_logger("libevrpc.lars")
 
@@ -60,7 +61,7 @@ class Service(ABC):
     def __init__(self, counters: Counters | None = None) -> None:
         self.counters = counters or Counters()
         self._resources: ExitStack | None = None
-        self._stopping = threading.Event()
+        self._stopping = InterruptibleEvent()
 
     def start(self) -> Self:
         """Start on background threads, unless already running.
@@ -99,7 +100,7 @@ class Service(ABC):
         """
         with StopSignals(lambda: None) as signals, self:
             on_start()
-            signals.wait(self._stopping.is_set)
+            signals.wait(self._stopping)
 
     def statistics(self) -> Counter[str]:
         """Return the counters by name; one that is missing reads as 0. Any thread."""

@@ -134,6 +134,11 @@ class ConnectionTimers:
             return asked_s + TIMEOUT_NOTICE_S
         return max(idle_until_s, asked_s + TIMEOUT_NOTICE_S)
 
+    def limit_age(self, at_s: float) -> float:
+        """Have the connection replaced at this instant or before; return when it will be."""
+        self.old_at_s = min(self.old_at_s, at_s)
+        return self.old_at_s
+
     def skip_pause(self, now_s: float) -> None:
         """Leave out the time up to now: reading was paused, so silence is no fault of the peer.
 

@@ -24,13 +24,16 @@ class Ports:
     Args:
         authenticates: the server requires a token or a certificate.
 
+    Attributes:
+        may_be_public: addresses that other machines can reach are allowed.
+
     Raises:
         ConfigError: an address is wrong, or open to other machines without protection.
     """
 
     def __init__(self, settings: ServerSettings, authenticates: bool) -> None:
-        self._settings = settings
-        self._may_be_public = authenticates or settings.security == "none"
+        self.settings = settings
+        self.may_be_public = authenticates or settings.security == "none"
         self.endpoints = [parse_endpoint(each, listening=True) for each in settings.listen]
         for endpoint in self.endpoints:
             if not is_host_name(endpoint.host):  # a name is checked when it is bound
@@ -52,9 +55,9 @@ class Ports:
             self._check_security(endpoint, bound_host(sock))
             prepare_listener(sock, adapters)
 
-        with self._settings.located("listen"):
+        with self.settings.located("listen"):
             return bind_endpoints(
-                endpoints, prepare, reuse_port=self._settings.reuse_port and not own
+                endpoints, prepare, reuse_port=self.settings.reuse_port and not own
             )
 
     def open(self, adapters: Sequence[ProtocolAdapter]) -> Sockets:
@@ -67,7 +70,7 @@ class Ports:
         Raises:
             ConfigError: it has no such address.
         """
-        first, advertise = self.endpoints[0], self._settings.advertise
+        first, advertise = self.endpoints[0], self.settings.advertise
         if advertise and not (first.port or first.path):
             raise ConfigError(
                 f"advertise = {advertise}: with several processes, listen needs a port other than 0"
@@ -78,7 +81,7 @@ class Ports:
 
     def _check_security(self, endpoint: Endpoint, host: str) -> None:
         """Refuse an unprotected endpoint whose address `host` other machines can reach."""
-        if not (self._may_be_public or is_loopback(host)):
+        if not (self.may_be_public or is_loopback(host)):
             resolved = "" if host == endpoint.host else f" ({host})"
             raise ConfigError(
                 f"listen = {endpoint.address}{resolved}: reachable from other machines without"

@@ -8,19 +8,20 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
-from libevrpc.config.settings import tls_mode
+from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import RpcError
 from libevrpc.net.tls import ServerTls
 from libevrpc.protocols.detection import AdapterContext, NotAcceptingError, ProtocolAdapter
 from libevrpc.protocols.engine import ServerEngine
 from libevrpc.protocols.events import BOTH_STREAMS
-from libevrpc.server.calls.call import call_of
+from libevrpc.server.calls.call import ServerCall, call_of
 from libevrpc.server.calls.controller import ServerController
-from libevrpc.server.calls.table import CallTable
+from libevrpc.server.connection.adapters import open_adapters
 from libevrpc.server.connection.session import Session
-from libevrpc.server.server import RpcServer
+from libevrpc.server.parts import PartFactories
+from libevrpc.server.server import RpcServer, parts_of
 from libevrpc.server.services.methods import MethodEntry
 
 CONNECTION_AGE_S = 1800.0
@@ -41,13 +42,14 @@ class Subscriber:
 
     __slots__ = ("_session", "_stream", "is_overdue", "requests", "transport")
 
-    def __init__(self, requests: AsyncIterator[bytes], controller: ServerController) -> None:
-        call = call_of(controller)
+    def __init__(self, requests: AsyncIterator[bytes], call: ServerCall, session: Session) -> None:
         assert call.stream is not None
-        self._session = session = cast(Session, cast(CallTable, call.owner).owner)
-        self._stream, self.requests, self.transport = call.stream, requests, session.transport
-        session.timers.old_at_s = min(session.timers.old_at_s, call.arrived_s + CONNECTION_AGE_S)
-        self.is_overdue = call.arrived_s > session.timers.old_at_s + GOAWAY_GRACE_S
+        self._session = session
+        self._stream = call.stream
+        self.requests = requests
+        self.transport = session.transport
+        replaced_at_s = session.timers.limit_age(call.arrived_s + CONNECTION_AGE_S)
+        self.is_overdue = call.arrived_s > replaced_at_s + GOAWAY_GRACE_S
 
     @property
     def unsent_bytes(self) -> int:
@@ -102,13 +104,12 @@ class SubscriptionServer(RpcServer):
         **arguments: Any,
     ) -> None:
         arguments["wires"] = ("grpc", *arguments["wires"])
+        self._handler = handler
+        self._accepts = accepts
         super().__init__(**arguments)
-        self._adapters = tuple(
-            _gated(each, accepts) if each.name == "grpc" else each for each in self._adapters
-        )
         entry = MethodEntry(
             *method,
-            lambda requests, controller: handler(Subscriber(requests, controller)),
+            self._serve_subscriber,
             takes_controller=True,
             inline=False,
             decode=lambda data, _: data,
@@ -117,7 +118,15 @@ class SubscriptionServer(RpcServer):
             streams=BOTH_STREAMS,
         )
         entry.admits_certificates = True
-        self._add(entry.service, None, [entry])
+        parts_of(self).services.add(entry.service, None, [entry])
+
+    async def _serve_subscriber(
+        self, requests: AsyncIterator[bytes], controller: ServerController
+    ) -> None:
+        call = call_of(controller)
+        session = parts_of(self).threads.session_of(call)
+        if session is not None:  # Otherwise the connection has ended, and the call with it.
+            await self._handler(Subscriber(requests, call, session))
 
     @contextmanager
     def loops_paused(self, at_most_s: float) -> Iterator[None]:
@@ -127,22 +136,28 @@ class SubscriptionServer(RpcServer):
         subscribers, and the last ones would get their response twice as late.
         """
         resumed = threading.Event()
-        for thread in self._threads.pool:
+        for thread in parts_of(self).threads.pool:
             thread.loop.post(partial(resumed.wait, at_most_s))
         try:
             yield
         finally:
             resumed.set()
 
-    def _adapter_context(self) -> AdapterContext:
-        limit = self.settings.inflated_bytes_max
-        return replace(super()._adapter_context(), grpc_request_bytes_max=limit)
+    def part_factories(self) -> PartFactories:
+        """Supply a gRPC adapter that can refuse connections, and the TLS that goes with it."""
+        return PartFactories(tls=_make_tls, adapters=self._make_adapters)
 
-    def _open_tls(self, context: ssl.SSLContext | None) -> ServerTls | None:
-        """Prefer HTTP/1.1, so that browsers and probes get their pages while HTTP/2 is refused."""
-        if tls_mode(self.settings) == "off":
-            return None
-        return ServerTls(self.settings, context, alpn=("http/1.1", "h2", "baidu_std"))
+    def _make_adapters(
+        self, wires: Iterable[str], context: AdapterContext
+    ) -> list[ProtocolAdapter]:
+        context = replace(context, grpc_request_bytes_max=self.settings.inflated_bytes_max)
+        adapters = open_adapters(wires, context)
+        return [_gated(each, self._accepts) if each.name == "grpc" else each for each in adapters]
+
+
+def _make_tls(settings: ServerSettings, context: ssl.SSLContext | None) -> ServerTls:
+    """Prefer HTTP/1.1, so that browsers and probes get their pages while HTTP/2 is refused."""
+    return ServerTls(settings, context, alpn=("http/1.1", "h2", "baidu_std"))
 
 
 def _gated(adapter: ProtocolAdapter, accepts: Callable[[], bool]) -> ProtocolAdapter:

@@ -13,7 +13,7 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server.calls.authentication import Authenticator
-from libevrpc.server.calls.call import ServerCall
+from libevrpc.server.calls.call import CallOwner, ServerCall
 from libevrpc.server.calls.history import CallHistory
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.table import CallHost
@@ -63,6 +63,7 @@ class PoolThread:
         self._settings, self._tls = settings, tls
         self.loop = EventLoop(name)
         self.sessions: dict[Session, None] = {}
+        self._sessions_by_table: dict[CallOwner, Session] = {}
         self.accepted = self.closed = self.timed_out = 0
         self._executors = Executors(
             self.loop, workers, start_tasks, self._check_drained, lambda: self.calls.calls
@@ -106,14 +107,20 @@ class PoolThread:
         session = Session(self._host, transport)
         self.accepted += 1
         self.sessions[session] = None
+        self._sessions_by_table[session.calls] = session
         transport.start(TlsCheck(self._tls, secured, session) if self._tls and secured else session)
         session.lifetime.check_timers()
+
+    def session_of(self, call: ServerCall) -> Session | None:
+        """Return the connection of a call if it is open and belongs to this loop. Thread-safe."""
+        return self._sessions_by_table.get(call.owner)
 
     def _count_timed_out(self) -> None:
         self.timed_out += 1
 
     def _remove(self, session: Session, reason: str) -> None:
         self.sessions.pop(session, None)
+        self._sessions_by_table.pop(session.calls, None)
         self.closed += 1
         log.debug("connection closed peer=%s reason=%s", session.transport.peer, reason)
 
@@ -184,6 +191,7 @@ class PoolThread:
             session.calls.abandon()
             session.transport.abandon()
         self.sessions.clear()
+        self._sessions_by_table.clear()
 
     def _check_drained(self) -> float | None:
         """Go on with a drain; return when to check again, None if there is no drain."""

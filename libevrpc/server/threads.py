@@ -15,6 +15,7 @@ from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import ServerCall, running_call
 from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.connection.session import Session
 from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
 from libevrpc.server.executors.executors import calls_of
 from libevrpc.server.executors.forecast import Forecast
@@ -180,6 +181,13 @@ class ServerThreads:
         for thread in self.pool:
             thread.abandon()
         self._workers.abandon()
+
+    def session_of(self, call: ServerCall) -> Session | None:
+        """Return the connection of a call, or None if that has ended. Thread-safe."""
+        for thread in self.pool:
+            if (session := thread.session_of(call)) is not None:
+                return session
+        return None
 
     def statistics(self, methods: MethodTable) -> ServerStatistics:
         """Return a snapshot of the counters. Thread-safe."""

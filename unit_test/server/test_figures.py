@@ -14,6 +14,7 @@ from libevrpc.protocols.http import page_maker
 from libevrpc.server.monitoring.figures import Figures, ProcessRow, added
 from libevrpc.server.monitoring.own_pages import ChildPlace
 from libevrpc.server.processes.group import is_frozen
+from libevrpc.server.server import parts_of
 from unit_test.support.pages import get, report, samples
 
 pytestmark = pytest.mark.live
@@ -37,7 +38,7 @@ def test_the_pages_add_up_the_processes(monkeypatch):
     monkeypatch.setattr(page_maker, "AGE_MAX_S", 0.0)
     broken, settings = False, {"concurrency_max": "4"}
     with testing.serve(Work(), **settings) as one, testing.serve(Work(), **settings) as two:
-        pages = [each.server._own_pages for each in (one, two)]  # noqa: SLF001
+        pages = [parts_of(each.server).own_pages for each in (one, two)]
         assert pages[0].figures().state == "STARTING"
         for number, (served, each) in enumerate(zip((one, two), pages, strict=True), 1):
             each.child = ChildPlace(number, served.address, [], gather)

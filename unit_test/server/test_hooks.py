@@ -16,6 +16,7 @@ import libevrpc
 import libevrpc.grpc.aio
 from libevrpc import ConfigError, RpcClient, RpcServer, UsageError, on_start, on_stop, testing
 from libevrpc.server import threads
+from libevrpc.server.server import parts_of
 from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
@@ -175,7 +176,7 @@ def test_a_stop_during_the_start_closes_what_has_opened():
     class Stopping(Plain):
         def open(self):
             stop.start()
-            wait_until(lambda: server._hooks._stopped)  # noqa: SLF001
+            wait_until(lambda: parts_of(server).hooks._stopped)  # noqa: SLF001
             super().open()
 
         def close(self):

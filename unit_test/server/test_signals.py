@@ -14,7 +14,8 @@ import pytest
 
 import libevrpc.grpc
 from libevrpc import RpcServer, UsageError
-from libevrpc.server.processes.signals import InterruptibleEvent, StopSignals
+from libevrpc.server.processes.signals import StopSignals
+from libevrpc.server.waiting import InterruptibleEvent
 from unit_test.support.rpc import WAIT_S, wait_until
 
 
@@ -107,14 +108,14 @@ def test_a_signal_handler_may_stop_a_server_that_its_thread_is_stopping():
     returned, in_hook = threading.Event(), []
     server = RpcServer("127.0.0.1:0", on_stop=lambda: in_hook.append(returned.wait(WAIT_S)))
     server.start()
-    with signal_during("RpcServer._stop", stop_again, to_main=True):
+    with signal_during("Lifecycle._shut_down", stop_again, to_main=True):
         server.stop()
     assert in_hook == [True]
     assert server.wait(0.0)
 
 
 def test_an_interruptible_event_wakes_all_threads_that_wait(monkeypatch):
-    monkeypatch.setattr("libevrpc.server.processes.signals._HANDLER_DELAY_S", 10 * WAIT_S)
+    monkeypatch.setattr("libevrpc.server.waiting._HANDLER_DELAY_S", 10 * WAIT_S)
     event, results = InterruptibleEvent(), []
     assert [event.wait(timeout) for timeout in (-1.0, 0, 0.01)] == [False] * 3
     waiters = [

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
 from functools import partial
@@ -13,17 +13,18 @@ from typing import Any
 
 import grpc
 
+from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError, UsageError
 from libevrpc.grpc.options import Options
 from libevrpc.grpc.serving.credentials import ServerCredentials
 from libevrpc.grpc.serving.methods import Handler, Methods
 from libevrpc.grpc.serving.options import beneath, translate
 from libevrpc.grpc.serving.ports import AddedPorts
-from libevrpc.protocols.detection import AdapterContext
+from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.server.calls.limiter import Limiter
-from libevrpc.server.server import RpcServer
-from libevrpc.server.services.methods import MethodEntry
-from libevrpc.server.services.offers import Offer
+from libevrpc.server.connection.adapters import open_adapters
+from libevrpc.server.parts import PartFactories
+from libevrpc.server.server import RpcServer, parts_of
 
 log = logging.getLogger(__name__)
 
@@ -43,8 +44,6 @@ class Host(RpcServer):
         on_stopped: called once it has stopped, on any thread; perhaps several times.
     """
 
-    _ports: AddedPorts
-
     def __init__(
         self,
         pool: Executor | None,
@@ -62,16 +61,15 @@ class Host(RpcServer):
         calls, defaults = translate(pool, options, compression, on_loop)
         if theirs:  # they may authenticate callers, and would not guard addresses and error texts
             defaults["monitor_pages"] = False
-        self._has_their_interceptors = bool(theirs)
         self._receive_bytes_max = calls.receive_bytes_max
         super().__init__(interceptors=ours, **beneath(defaults, settings))
+        self.parts = parts_of(self)
         # The handlers may authenticate callers too, so error texts are shown only on request.
         if beneath({"monitor_pages": False}, settings).get("monitor_pages") is False:
-            self._own_pages.shows_error_texts = False
-        tls = self._threads.tls
-        authenticates = bool(self.settings.token_file or (tls and tls.authenticates))
-        self._ports = AddedPorts(self.settings, authenticates)
-        self._handlers = Methods(calls, theirs, self._json)
+            self.parts.own_pages.shows_error_texts = False
+        if theirs:
+            self.parts.services.on_object_added = _warn_of_skipped_interceptors
+        self._handlers = Methods(calls, theirs, self.parts.services.json_rules)
         self._handlers_lock = threading.Lock()
         limit = maximum_concurrent_rpcs
         self._limiter = None if limit is None else Limiter(limit, "the server")
@@ -79,18 +77,22 @@ class Host(RpcServer):
         self.started = False
         self.on_stopped: Callable[[], object] = lambda: None
 
-    def _adapter_context(self) -> AdapterContext:
-        # A proxy that was set up for grpcio does not know that `x-meta-NAME` stands for NAME.
-        context = replace(super()._adapter_context(), takes_http2_metadata=False)
-        return replace(context, grpc_request_bytes_max=self._receive_bytes_max)
+    def part_factories(self) -> PartFactories:
+        """Supply ports that are added one by one, and adapters with grpcio's limits."""
+        return PartFactories(ports=self._make_ports, adapters=self._make_adapters)
 
-    def _add_with_hooks(
-        self, target: object, services: list[tuple[str, Offer, list[MethodEntry]]]
-    ) -> None:
-        super()._add_with_hooks(target, services)
-        if self._has_their_interceptors:
-            text = "grpcio's interceptors do not see the calls of %s, which was added to rpc_server"
-            log.warning(text, ", ".join(name for name, _, _ in services))
+    def _make_ports(self, settings: ServerSettings, authenticates: bool) -> AddedPorts:
+        self._ports = AddedPorts(settings, authenticates)
+        return self._ports
+
+    def _make_adapters(
+        self, wires: Iterable[str], context: AdapterContext
+    ) -> Sequence[ProtocolAdapter]:
+        # A proxy that was set up for grpcio does not know that `x-meta-NAME` stands for NAME.
+        context = replace(
+            context, takes_http2_metadata=False, grpc_request_bytes_max=self._receive_bytes_max
+        )
+        return open_adapters(wires, context)
 
     def remove_service(self, name: str) -> None:
         """See `RpcServer.remove_service`; its generic handlers are not asked any more either."""
@@ -116,7 +118,7 @@ class Host(RpcServer):
         for name, offer, entries in self._handlers.take_new():
             for entry in entries:
                 entry.limiter = self._limiter
-            self._add(name, offer, entries)
+            self.parts.services.add(name, offer, entries)
 
     def add_port(self, address: str, credentials: object) -> int:
         """Listen on an address; return the port.
@@ -132,14 +134,14 @@ class Host(RpcServer):
                 " local_server_credentials"
             )
         try:
-            if self.started or self._stopping():
+            if self.started or self.parts.state.is_stopping:
                 raise ConfigError("ports are added before start()")
-            if credentials.tls is not None and self._threads.tls is not None:
+            if credentials.tls is not None and self.parts.threads.tls is not None:
                 raise ConfigError(
                     "the settings have TLS for all ports: use add_insecure_port, which they encrypt"
                     " too, or keep your credentials with tls = off and registry_tls = required"
                 )
-            return self._ports.add(address, credentials, self._adapters)
+            return self._ports.add(address, credentials, self.parts.adapters)
         except ConfigError as exc:
             raise RuntimeError(f"port {address} cannot be added: {exc}") from None
 
@@ -147,87 +149,90 @@ class Host(RpcServer):
         """Run the async handlers on the program's loop; raise UsageError with several processes."""
         if self.settings.processes > 1:
             raise UsageError("a running asyncio loop cannot be forked: leave processes out")
-        self._threads.start_runner(loop)
+        self.parts.threads.start_runner(loop)
 
     async def start_hooks(self) -> None:
         """Run the start hooks of the added objects, on the loop of `use_loop`."""
-        await self._hooks.start_async()
+        await self.parts.hooks.start_async()
 
     def start(self) -> None:
         """See `RpcServer.start`."""
-        if self.started or self._stopping():
+        if self.started or self.parts.state.is_stopping:
             raise UsageError("start() is for a server that was never started")
         if not self._ports.endpoints and (self.settings.registry or self.settings.processes > 1):
             raise UsageError("the server has no port: call add_insecure_port or add_secure_port")
         with self._handlers_lock:
             self._serve_new()
             self.started = True
-        self._threads.tls = self._threads.tls or self._ports.tls()
+        self.parts.threads.tls = self.parts.threads.tls or self._ports.tls()
         super().start()
 
     def stop(self, drain_s: float | None = None) -> None:
         """See `RpcServer.stop`."""
         self._ports.close()
-        if drain_s == 0 and not self._threads.statistics(self._methods).in_flight:
+        if drain_s == 0 and self._is_idle():
             drain_s = _GOAWAY_S
         super().stop(drain_s)
         self.on_stopped()
 
+    def _is_idle(self) -> bool:
+        return not self.parts.threads.statistics(self.parts.services.methods).in_flight
+
     def stop_now(self) -> threading.Event:
         """Cancel all calls and stop, also during a grace period; return the event of the end."""
         if not self._is_first_stop():
-            self._stop_now.set()
+            self.parts.lifecycle.hurry.set()
         self.stop(0.0)
-        return self._stopped
+        return self.parts.lifecycle.stopped
 
     def begin_stop(self, grace_s: float) -> threading.Event:
         """Stop on another thread; return the event of its end. The shortest grace period holds."""
 
         def hurry() -> None:
             if not self.wait(min(grace_s, threading.TIMEOUT_MAX)):
-                self._stop_now.set()
+                self.parts.lifecycle.hurry.set()
 
-        self._policy.callbacks.excuse_caller()
+        self.parts.policy.callbacks.excuse_caller()
         job = partial(self.stop, grace_s) if self._is_first_stop() else hurry
         # Not a daemon: a program that ends meanwhile waits for its calls, as with grpcio.
         threading.Thread(target=job, name="libevrpc-stop").start()
-        return self._stopped
+        return self.parts.lifecycle.stopped
 
     def _is_first_stop(self) -> bool:
-        return self._first_stop.acquire(blocking=False) and not self._stopping()
+        return self._first_stop.acquire(blocking=False) and not self.parts.state.is_stopping
 
     def wait_until_refusing(self) -> None:
         """Wait a moment until a stop has closed the ports."""
         if self.started:
-            self._policy.stop_notice.wait(_REFUSING_WAIT_S)
+            self.parts.policy.stop_notice.wait(_REFUSING_WAIT_S)
 
 
 class ServerBase:
     """The methods that the plain and the async server have in common."""
 
     def __init__(self, host: Host) -> None:
-        self._host = host
+        self.host = host
 
     @property
     def rpc_server(self) -> RpcServer:
         """The underlying server, which offers `statistics`, `drain`, `add_object` and more."""
-        return self._host
+        return self.host
 
     def add_generic_rpc_handlers(
         self, generic_rpc_handlers: Iterable[grpc.GenericRpcHandler]
     ) -> None:
         """Add handlers that are asked for each call whose method has no registered one."""
-        self._host.add_generic(generic_rpc_handlers)
+        self.host.add_generic(generic_rpc_handlers)
 
     def add_registered_method_handlers(
         self, service_name: str, method_handlers: Mapping[str, Handler]
     ) -> None:
         """Add the handlers of a service by the names of their methods."""
-        self._host.add_registered(service_name, method_handlers)
+        self.host.add_registered(service_name, method_handlers)
 
     def add_insecure_port(self, address: str) -> int:
         """Listen on an address, and return the port; raise RuntimeError if that fails."""
-        return self._host.add_port(address, ServerCredentials())
+        return self.host.add_port(address, ServerCredentials())
 
     def add_secure_port(self, address: str, server_credentials: object) -> int:
         """Listen on an address with credentials, and return the port.
@@ -236,7 +241,12 @@ class ServerBase:
             RuntimeError: the server cannot listen on the address.
             TypeError: the credentials do not come from `libevrpc.grpc`.
         """
-        return self._host.add_port(address, server_credentials)
+        return self.host.add_port(address, server_credentials)
+
+
+def _warn_of_skipped_interceptors(services: list[str]) -> None:
+    text = "grpcio's interceptors do not see the calls of %s, which was added to rpc_server"
+    log.warning(text, ", ".join(services))
 
 
 def _sorted(interceptors: Iterable[Any], on_loop: bool) -> tuple[list[Any], list[Any]]:

@@ -42,7 +42,7 @@ class AddedPorts(Ports):
         """
         endpoint = parse_endpoint(_respelled(address), listening=True)
         checks_clients = credentials.tls is not None and credentials.tls.authenticates
-        ports = Ports(self._settings, self._authenticates or checks_clients)
+        ports = Ports(self.settings, self._authenticates or checks_clients)
         sockets = ports.bind([endpoint], adapters)
         try:
             for sock, _ in sockets:
@@ -52,7 +52,7 @@ class AddedPorts(Ports):
                 unbind(*each)
             raise
         if not self.endpoints:  # the own ports of several processes are like the first one
-            self._may_be_public |= checks_clients
+            self.may_be_public |= checks_clients
         self.endpoints.append(endpoint)
         self._sockets += sockets
         self._credentials |= {_address_of(sock): credentials for sock, _ in sockets}

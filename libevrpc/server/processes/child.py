@@ -33,13 +33,12 @@ from libevrpc.server.hooks import StartInterrupted
 from libevrpc.server.membership.steering import Steering
 from libevrpc.server.monitoring.figures import Figures
 from libevrpc.server.processes.forks import reset_signals_in_children
+from libevrpc.server.waiting import InterruptibleEvent, SignalPipe, waking
 
 log = get_logger(__name__)
 
 REPORT_S = 1.0
 """How often a child sends its figures unasked, and how long the parent waits for new ones."""
-CHECK_S = 0.1
-"""How often a child checks for SIGTERM and for the end of its server."""
 _STEER_S, _GATHER_S = 60.0, 5.0
 """How long a child waits for the parent to carry out a command, and to ask all children."""
 
@@ -60,6 +59,7 @@ class ChildServer:
         ended: called in the parent with the number of a child that has ended.
         release: closes this process's descriptors of the common listening sockets.
         steering: that of a child passes commands on to that of the parent.
+        stop_begun, stopped: see `Lifecycle`.
     """
 
     start_hooks: Callable[[], None]
@@ -76,6 +76,8 @@ class ChildServer:
     ended: Callable[[int], None]
     release: Callable[[], None]
     steering: Steering
+    stop_begun: InterruptibleEvent
+    stopped: InterruptibleEvent
 
     def stop_aside(self, drain_s: float | None) -> None:
         """Call `stop` on a thread of its own."""
@@ -146,42 +148,59 @@ class _Child:
     def __init__(self, server: ChildServer, number: int, sock: socket.socket) -> None:
         self._server, self._number, self._sock, self._parent = server, number, sock, Parent(sock)
         self._stops: list[float | None] = []  # requests to stop, each with its `drain_s`
-        self._started = self._stopping = False
+        self._started = False
+        self._stopping = False
+        self._abort_at_s = inf
+        self._pipe = SignalPipe()
         # The program's collectors may be slow, and a silent main thread counts as frozen.
         self._collecting = SerialThread("libevrpc-metrics")
         server.steering.ask_parent = self._parent.steer
 
     def run(self) -> None:
-        server, sock = self._server, self._sock
         signal.signal(signal.SIGTERM, self._on_sigterm)
-        poll, unpacker = select.poll(), msgpack.Unpacker()
-        poll.register(sock, select.POLLIN)
-        report_at_s, abort_at_s = 0.0, inf
-        while not (self._stopping and server.wait(0.0)):
-            if poll.poll(CHECK_S * 1000.0):
+        stop_events = [self._server.stop_begun, self._server.stopped]
+        with contextlib.closing(self._pipe), waking(stop_events, self._pipe.wake):
+            self._serve_parent()
+
+    def _serve_parent(self) -> None:
+        unpacker = msgpack.Unpacker()
+        poll = select.poll()
+        poll.register(self._sock, select.POLLIN)
+        poll.register(self._pipe.read_fd, select.POLLIN)
+        report_at_s = monotonic_s() + REPORT_S
+        while not (self._stopping and self._server.wait(0.0)):
+            readable = dict(poll.poll(max(0.0, report_at_s - monotonic_s()) * 1000.0))
+            self._pipe.clear()
+            if self._sock.fileno() in readable:
                 data = b""
                 with contextlib.suppress(ConnectionError):
-                    data = sock.recv(65536)
+                    data = self._sock.recv(65536)
                 unpacker.feed(data)
-                if not data:
-                    poll.unregister(sock)
+                if not data:  # The parent has ended.
+                    poll.unregister(self._sock)
                     self._stops.append(None)
             if not all(map(self._take, unpacker)):
                 return
-            if not self._stopping and server.stop_drain_s() is not None:
-                self._stopping = True  # a handler stops the whole server
-                self._parent.send("stopping", server.stop_drain_s())
-            elif not self._stopping and self._stops:
-                self._stopping = True
-                server.stop_aside(self._stops[0])
-            if (drain_s := server.stop_drain_s()) is not None:  # the parent may not know of it
-                abort_at_s = min(abort_at_s, monotonic_s() + drain_s + server.exit_s)
-                if monotonic_s() >= abort_at_s:
-                    server.abort()
+            self._advance_stop()
             if monotonic_s() >= report_at_s:
                 report_at_s = monotonic_s() + REPORT_S
                 self._report(0)
         self._report(0)
+
+    def _advance_stop(self) -> None:
+        """Begin a stop that was requested, and abort one that has taken too long."""
+        server = self._server
+        drain_s = server.stop_drain_s()
+        if not self._stopping and drain_s is not None:  # A handler stops the whole server.
+            self._stopping = True
+            self._parent.send("stopping", drain_s)
+        elif not self._stopping and self._stops:
+            self._stopping = True
+            server.stop_aside(self._stops[0])
+        if drain_s is not None:  # The parent may not know of this stop, so the child limits it.
+            self._abort_at_s = min(self._abort_at_s, monotonic_s() + drain_s + server.exit_s)
+            if monotonic_s() >= self._abort_at_s:
+                server.abort()
 
     def _take(self, message: list[Any]) -> bool:
         """Act on a message of the parent; return False if the server cannot start."""
@@ -203,6 +222,7 @@ class _Child:
 
     def _on_sigterm(self, *_: object) -> None:
         self._stops.append(None)
+        self._pipe.wake()
         self._server.interrupt_hooks()
 
     def _start(self) -> bool:
@@ -211,6 +231,7 @@ class _Child:
             send("hooks", True)
             self._server.start_hooks()
             send("hooks", False)
+            self._pipe.receive_signals()  # Before the hooks, their asyncio loops could undo this.
             address = self._server.start(self._number, self._parent)
             self._report(0)  # The parent needs a last report of each child that listens.
             send("ready", address)

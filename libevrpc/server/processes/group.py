@@ -30,13 +30,16 @@ from libevrpc.net.transport import Transport
 from libevrpc.observe.metrics import Family, joined_families
 from libevrpc.server.calls.internal import outcome_of
 from libevrpc.server.monitoring.figures import Figures, ProcessRow, added
-from libevrpc.server.processes.child import CHECK_S, REPORT_S, ChildServer, run_child
+from libevrpc.server.processes.child import REPORT_S, ChildServer, run_child
 from libevrpc.server.processes.fork_server import ForkServer
+from libevrpc.server.waiting import InterruptibleEvent, wait_until
 
 log = logging.getLogger(__name__)
 
 _START_S = 30.0
 """How long a child may be silent until it listens, beside its start hooks."""
+_CHECK_S = 0.1
+"""How often the parent looks for a signal while children are starting."""
 _TURN_S = 0.5
 """How often the parent looks for frozen children."""
 _SILENT_S = 2.0
@@ -147,6 +150,7 @@ class ProcessGroup:
         self._loop = EventLoop("libevrpc-processes")
         self._commands = SerialThread("libevrpc-commands")
         self._pages = SerialThread("libevrpc-pages")
+        self._child_ended = InterruptibleEvent()  # It is set again for each child.
         self._changed = threading.Condition()  # of all that follows
         self._state = state
         self._children: dict[int, _Child] = {}
@@ -167,7 +171,7 @@ class ProcessGroup:
         self._loop.post(self._check_silence)
         with self._changed:
             while not (self.failure or len(self.addresses()) == self._size or interrupted()):
-                self._changed.wait(CHECK_S)
+                self._changed.wait(_CHECK_S)
             if self.failure:
                 raise ConfigError(self.failure)
             self._started = True
@@ -208,18 +212,22 @@ class ProcessGroup:
             families = joined_families({each.number: each.families for each in children})
         return replace(total, families=families if with_families else (), processes=rows)
 
-    def stop(self, drain_s: float, abort: threading.Event) -> None:
+    def stop(self, drain_s: float, abort: InterruptibleEvent) -> None:
         """Drain all children together, until `abort` is set; kill those that do not end. Once."""
         with self._changed:
             self._stopping = True
             self._loop.post(self._forks.release)
             self._send("stop", drain_s)
             until_s = monotonic_s() + drain_s + self._server.exit_s
-            while self._children and not abort.is_set() and monotonic_s() < until_s:
+            while self._has_starting_child() and not abort.is_set() and monotonic_s() < until_s:
                 for child in self._children.values():
                     if child.in_hooks:  # it reads no message before they return
                         self._forks.terminate(child.pid)
-                self._changed.wait(CHECK_S)
+                self._changed.wait(_CHECK_S)
+        wait_until(
+            lambda: abort.is_set() or not self._children, [abort, self._child_ended], until_s
+        )
+        with self._changed:
             self._send("abort")
             self._changed.wait_for(lambda: not self._children, _ABORT_S)
             for child in self._children.values():
@@ -227,6 +235,9 @@ class ProcessGroup:
                 child.transport.close("it has not ended")
         self._loop.stop()
         self._forks.close()
+
+    def _has_starting_child(self) -> bool:
+        return any(not child.address for child in self._children.values())
 
     def abandon(self) -> None:
         """Leave the children to the parent. In a process that the program has forked."""
@@ -318,8 +329,10 @@ class ProcessGroup:
         pause of a container, the clock would show a long one for every child.
         """
         with self._changed:
+            if self._stopping:
+                return
             for child in list(self._children.values()):
-                if self._stopping or child.in_hooks:  # a hook may load a model for minutes
+                if child.in_hooks:  # a hook may load a model for minutes
                     continue
                 child.silent_s += _TURN_S
                 if child.silent_s < _SILENT_S:
@@ -340,6 +353,7 @@ class ProcessGroup:
         self._server.ended(child.number)
         with self._changed:
             del self._children[child.number]
+            self._child_ended.set()
             self._totals = added([self._totals, child.figures.ended()])
             self._changed.notify_all()
             drained = child.address and how == "exit status 0"

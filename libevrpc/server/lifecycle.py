@@ -1,0 +1,247 @@
+"""`Lifecycle`: starts and stops a server. `state.py` lists the states."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import logging
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+
+from libevrpc.errors import UsageError
+from libevrpc.net.eventloop import on_any_loop
+from libevrpc.net.listener import unbind
+from libevrpc.protocols.detection import ProtocolAdapter
+from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.dispatch_thread import SharedPort
+from libevrpc.server.hooks import IN_STOP_HOOK, Hooks
+from libevrpc.server.membership.membership import Membership
+from libevrpc.server.monitoring.totals import Totals, read_totals
+from libevrpc.server.ports import Ports, Sockets, bound_addresses
+from libevrpc.server.service_table import ServiceTable
+from libevrpc.server.state import PublicServer, ServerState
+from libevrpc.server.threads import ServerThreads
+from libevrpc.server.waiting import InterruptibleEvent
+
+log = logging.getLogger("libevrpc.server.server")  # Programs configure the logger by this name.
+
+_started_servers: weakref.WeakSet[PublicServer] = weakref.WeakSet()
+
+
+def _in_child() -> None:
+    """Close the ports and connections of the parent process in a forked child."""
+    for server in list(_started_servers):
+        server.after_fork()
+
+
+os.register_at_fork(after_in_child=_in_child)
+
+
+class Lifecycle:
+    """Runs the hooks, ports, threads and membership of a server in order. Thread-safe.
+
+    Attributes:
+        stop_begun: set by the first `stop`.
+        hurry: once it is set, a stop no longer waits for running calls.
+        stopped: set when the stop is complete.
+    """
+
+    def __init__(
+        self,
+        server: PublicServer,
+        state: ServerState,
+        *,
+        policy: CallPolicy,
+        hooks: Hooks,
+        ports: Ports,
+        adapters: Sequence[ProtocolAdapter],
+        threads: ServerThreads,
+        services: ServiceTable,
+        membership: Membership,
+    ) -> None:
+        self._server = server
+        self._state = state
+        self._policy = policy
+        self._hooks = hooks
+        self._ports = ports
+        self._adapters = adapters
+        self._threads = threads
+        self._services = services
+        self._membership = membership
+        self._threads_in_stop: set[int] = set()
+        self.stop_begun = InterruptibleEvent()
+        self.hurry = InterruptibleEvent()
+        self.stopped = InterruptibleEvent()
+
+    # -- starting -----------------------------------------------------------------------
+
+    def check_start(self) -> None:
+        """Raise UsageError if the server is not new, and ConfigError if a rule seems misspelt."""
+        if self._state.has_started or self.stopped.is_set():
+            raise UsageError("start() is for a server that was never started")
+        self._policy.check_services(self._services.entries())
+
+    def start(self) -> None:
+        """Start a server of one process."""
+        # The ports stay closed during the hooks: a refused connection sends clients elsewhere.
+        self.run_start_hooks()
+        with self._stopping_on_error():
+            sockets = self._ports.open(self._adapters)
+            self.prepare_registration(sockets, self._server.settings.advertise)
+            self._state.addresses = bound_addresses(sockets)
+            self.serve(sockets)
+
+    async def start_on_loop(self) -> None:
+        """Start, with the running asyncio loop for the async hooks and handlers."""
+        import asyncio
+
+        if self._server.settings.processes > 1:
+            raise UsageError("a running asyncio loop cannot be forked: use run() with processes")
+        self.check_start()
+        self._threads.start_runner(asyncio.get_running_loop())
+        try:
+            await self._hooks.start_async()
+            self._server.start()
+        except BaseException:
+            if self._hooks.have_run:
+                await self._server.stop_async(0.0)
+            raise
+
+    def run_start_hooks(self) -> None:
+        """Run the start hooks; if one raises, stop the server and pass the exception on."""
+        with self._stopping_on_error():
+            self._hooks.start(self._threads.wait_for)
+
+    @contextlib.contextmanager
+    def _stopping_on_error(self) -> Iterator[None]:
+        """Stop a server that cannot start if its hooks have run. Any other may be started again."""
+        try:
+            yield
+        except BaseException:
+            # On the asyncio loop, `stop` would wait for itself, so `start_on_loop` stops instead.
+            if self._hooks.have_run and not self._is_on_asyncio_loop():
+                self._server.stop(0.0)
+            raise
+
+    def _is_on_asyncio_loop(self) -> bool:
+        runner = self._threads.runner
+        return runner is not None and runner.is_current()
+
+    def prepare_registration(self, sockets: Sockets, advertise: str) -> None:
+        """Make the registration of the first address; close the sockets if that fails."""
+        try:
+            self._membership.prepare(sockets, advertise, self._read_totals)
+        except BaseException:
+            for sock, endpoint in sockets:
+                unbind(sock, endpoint)
+            raise
+
+    def _read_totals(self) -> Totals:
+        return read_totals(self._threads.pool, self._services.methods)
+
+    def serve(self, sockets: Sockets, common: SharedPort | None = None) -> None:
+        """Start the threads of this process, and register."""
+        self.mark_serving(self._shut_down)
+        self._threads.start(sockets, common, self._services.methods, self._adapters)
+        self._membership.join(self._threads.wait_for)
+
+    def mark_serving(self, shut_down: Callable[[float], None]) -> None:
+        """Note that the server is serving, and which function the first `stop` calls."""
+        _started_servers.add(self._server)
+        self._state.shut_down = shut_down
+
+    # -- stopping -----------------------------------------------------------------------
+
+    def stop(self, drain_s: float | None) -> None:
+        """Stop the server, or wait for the thread that does; see `RpcServer.stop`."""
+        if sys.is_finalizing():  # The server's threads no longer run, so they cannot be waited for.
+            return
+        thread = threading.get_ident()
+        is_stop_hook = IN_STOP_HOOK.get() is self._hooks
+        is_signal_during_stop = thread in self._threads_in_stop
+        if is_stop_hook or is_signal_during_stop:  # The caller would wait for itself.
+            return
+        if on_any_loop():
+            raise UsageError("stop() waits for the loops: call it on another thread")
+        if self._is_on_asyncio_loop() and not self.stopped.is_set():
+            raise UsageError("stop() waits for the async handlers: await server.stop_async()")
+        if drain_s is None:
+            drain_s = self._server.settings.drain_s
+        self._policy.callbacks.excuse_caller()
+        self._threads_in_stop.add(thread)
+        try:
+            self._stop_or_wait(drain_s)
+        finally:
+            self._threads_in_stop.discard(thread)
+
+    def _stop_or_wait(self, drain_s: float) -> None:
+        state = self._state
+        with state.change_lock:
+            shut_down = state.shut_down
+            state.shut_down = None
+            another_thread_stops = state.is_stopping
+            if state.drain_s is None:
+                state.drain_s = drain_s
+        self.stop_begun.set()
+        if shut_down is not None:
+            try:
+                shut_down(state.drain_s)
+            finally:
+                self.stopped.set()
+        elif another_thread_stops:
+            self.stopped.wait()
+        else:
+            start_has_failed = self._hooks.have_run and not self.stopped.is_set()
+            if start_has_failed:
+                self._threads.stop(0.0, self.hurry, self._run_stop_hooks)
+            self.stopped.set()
+
+    def _shut_down(self, drain_s: float) -> None:
+        self._membership.leave()
+        self._threads.stop(drain_s, self.hurry, self._run_stop_hooks)
+        log.info("stopped")
+
+    def _run_stop_hooks(self) -> None:
+        self._hooks.stop(self._threads.wait_for)
+
+    async def stop_async(self, drain_s: float | None) -> None:
+        """Stop the server on a thread of its own, and wait for that thread."""
+        from libevrpc.net.asyncio_bridge import Waiter
+
+        def stop() -> None:
+            try:
+                self._server.stop(drain_s)
+            finally:
+                waiter.wake()
+
+        waiter = Waiter()
+        context = contextvars.copy_context()
+        # The loop's executor cannot run `stop`: the server's own loop waits for its executor when
+        # it ends, and `stop` waits for that loop.
+        threading.Thread(target=context.run, args=(stop,), name="libevrpc-stop").start()
+        await waiter
+
+    def abort(self) -> None:
+        """Let a stop end at once, without its hooks. A signal handler may call it."""
+        self._hooks.abandoned.set()
+        self.hurry.set()
+        self._hooks.interrupt(again=True)
+
+    def after_fork(self) -> None:
+        """Leave the server to the parent process, and count it as stopped. In a forked child."""
+        state = self._state
+        self._threads.abandon()
+        if state.group is not None:
+            state.group.abandon()
+        state.group = None
+        state.shut_down = None
+        self._membership.after_fork()
+        # Threads of the parent may have held these locks and events at the fork.
+        state.change_lock = threading.Lock()
+        self.stop_begun = InterruptibleEvent()
+        self.hurry = InterruptibleEvent()
+        self.stopped = InterruptibleEvent()
+        self.stopped.set()

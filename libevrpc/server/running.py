@@ -1,0 +1,92 @@
+"""Serve on the main thread until a signal arrives or the server is stopped."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+from libevrpc.errors import EvrpcError
+from libevrpc.server.hooks import StartInterrupted
+from libevrpc.server.lifecycle import log
+from libevrpc.server.parts import ServerParts
+from libevrpc.server.processes.signals import StopSignals
+from libevrpc.server.waiting import SignalPipe, waking
+
+
+def run_until_signal(parts: ServerParts, started: Callable[[], object] | None) -> None:
+    """Start, wait and stop; see `RpcServer.run`."""
+    lifecycle = parts.lifecycle
+    with StopSignals(lifecycle.abort, on_first=parts.hooks.interrupt) as signals:
+        if not parts.state.has_started:
+            with contextlib.suppress(StartInterrupted):
+                parts.server.start()
+        try:
+            if started is not None and not signals.received:
+                started()
+            signals.wait(lifecycle.stop_begun)
+        finally:
+            log.info("stopping")
+            parts.server.stop()
+    group = parts.state.group
+    if group is not None and group.failure:
+        raise EvrpcError(group.failure)
+
+
+async def run_on_loop_until_signal(parts: ServerParts) -> None:
+    """Start, wait and stop on the running asyncio loop; see `RpcServer.run_async`."""
+    import asyncio
+
+    def interrupt_start() -> None:
+        parts.hooks.interrupt()
+        loop.call_soon_threadsafe(cancel_async_hook)
+
+    def cancel_async_hook() -> None:
+        is_starting = not (parts.state.has_started or parts.state.is_stopping)
+        if task is not None and is_starting:
+            task.cancel()
+
+    task = asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    with (
+        StopSignals(parts.lifecycle.abort, on_first=interrupt_start) as signals,
+        contextlib.closing(SignalPipe()) as pipe,
+    ):
+        woken = asyncio.Event()
+
+        def wake() -> None:
+            pipe.clear()
+            woken.set()
+
+        # If the wakeup descriptor is taken, the loop has taken it, and wakes for signals itself.
+        pipe.receive_signals()
+        loop.add_reader(pipe.read_fd, wake)
+        try:
+            await _start_unless_signalled(parts, signals)
+            try:
+                with waking([signals.arrived, parts.lifecycle.stop_begun], pipe.wake):
+                    while not (signals.received or parts.state.is_stopping):
+                        await woken.wait()
+                        woken.clear()
+            finally:
+                log.info("stopping")
+                await parts.server.stop_async()
+        finally:
+            loop.remove_reader(pipe.read_fd)
+
+
+async def _start_unless_signalled(parts: ServerParts, signals: StopSignals) -> None:
+    """Start the server if it is new. It is no error if a signal ends the start hooks."""
+    import asyncio
+
+    try:
+        if not parts.state.has_started:
+            await parts.server.__aenter__()
+    except StartInterrupted:
+        pass
+    except asyncio.CancelledError:
+        task = asyncio.current_task()
+        if task is None or not signals.received:
+            raise
+        other_cancellations = task.uncancel()
+        if other_cancellations:
+            raise
