@@ -33,7 +33,7 @@ from libevrpc.client.attempts import Attempts
 from libevrpc.client.broadcast import Mode, broadcast, refuse_key
 from libevrpc.client.client import ClientBase
 from libevrpc.client.drivers import LoopDriver, send_oneway
-from libevrpc.client.future import CallFuture, Request, Response, cancel_error
+from libevrpc.client.future import Completion, Request, Response, cancel_error
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import new_call, run_async
 from libevrpc.client.proxy import Parameters, Proxy, ProxyArguments, Reraise, Result, Service
@@ -59,7 +59,7 @@ __all__ = [
 ]
 
 
-async def _awaited(future: CallFuture[Any]) -> Any:
+async def _awaited(future: Completion[Any]) -> Any:
     """Return the result of a call; cancel it if this task is cancelled."""
     future.add_done_callback((waiter := Waiter()).wake)
     try:

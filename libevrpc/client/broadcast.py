@@ -11,7 +11,7 @@ from typing import Any, Literal, cast
 from libevrpc.channel.channel import Channel
 from libevrpc.client.attempts import no_server_error
 from libevrpc.client.drivers import start_future
-from libevrpc.client.future import CallFuture
+from libevrpc.client.future import Completion
 from libevrpc.client.options import CallOptions
 from libevrpc.client.router import Router
 from libevrpc.clock import monotonic_s
@@ -88,7 +88,7 @@ class Broadcast:
         self._first_error_ends = mode == "first_error"
         self._lock = threading.Lock()
         self._waiting: deque[Endpoint] = deque()
-        self._running: dict[str, CallFuture | None] = {}  # None: it is being started
+        self._running: dict[str, Completion | None] = {}  # None: it is being started
         self._outcomes: dict[str, Any] = {}
         self._error: RpcError | None = None
         self._ended = threading.Event()
@@ -147,7 +147,7 @@ class Broadcast:
                 call.cancel()
             call.add_done_callback(self._on_done(endpoint.address))
 
-    def _call(self, endpoint: Endpoint) -> CallFuture:
+    def _call(self, endpoint: Endpoint) -> Completion:
         options = copy(self._options)
         options.controller = options.end = None
         options.set_timeout(self._deadline_s - monotonic_s())
@@ -155,10 +155,10 @@ class Broadcast:
         options.hedged = False
         return start_future(options, self._payload)
 
-    def _on_done(self, address: str) -> Callable[[CallFuture], None]:
+    def _on_done(self, address: str) -> Callable[[Completion], None]:
         """Return the callback of the call to `address`."""
 
-        def on_done(call: CallFuture) -> None:
+        def on_done(call: Completion) -> None:
             error = call.exception()
             with self._lock:
                 self._running.pop(address, None)

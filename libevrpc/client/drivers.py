@@ -14,7 +14,7 @@ from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import CallLoop, ClientCall
 from libevrpc.channel.stream import ClientStream
 from libevrpc.client.attempts import Attempts, Step, Wait
-from libevrpc.client.future import CallFuture, cancel_error, settle, waited
+from libevrpc.client.future import Completion, cancel_error, waited
 from libevrpc.client.options import CallOptions
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
@@ -104,15 +104,20 @@ def start_future(
     payload: Any,
     stream: ClientStream | None = None,
     loop: CallLoop | None = None,
-) -> CallFuture[Any]:
-    """Start a call and return its future. On `loop`, which then drives it; else on any thread."""
-    future: CallFuture[Any] = CallFuture()
+    future: Completion[Any] | None = None,
+) -> Completion[Any]:
+    """Start a call and return its completion, which is `future` if that is given.
+
+    Call it on `loop`, which then drives the call. Without a loop, call it on any thread.
+    """
+    if future is None:
+        future = Completion()
     try:
         attempts = Attempts(options, payload, monotonic_s(), stream)
     except RpcError as error:
-        settle(future, None, error)
+        future.settle(None, error)
     else:
-        driver = LoopDriver(attempts, loop, partial(settle, future))
+        driver = LoopDriver(attempts, loop, future.settle)
         future.on_cancel = driver.cancel
         if stream is not None and stream.closed:  # the handler that makes the call is cancelled
             driver.cancel()
@@ -124,7 +129,7 @@ def start_future(
 def when_over(
     options: CallOptions,
     deadline_s: float | None,
-    future: CallFuture[Any],
+    future: Completion[Any],
     action: Callable[[Errno], object],
 ) -> None:
     """Unless `future` is done before, call `action` at the deadline, or when the client closes."""

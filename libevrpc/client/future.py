@@ -1,6 +1,10 @@
-"""`CallFuture`: the result of a call that was started without waiting."""
+"""The results of calls that were started without waiting.
 
-# ruff: noqa: SLF001 - the functions of this file end a future, which its users must not
+The library passes them on in a `Completion`. Only a program gets a `CallFuture`, because the lock
+and the condition of a `concurrent.futures.Future` cost several times as much, and one stream needs
+three or four completions.
+"""
+
 from __future__ import annotations
 
 import contextlib
@@ -10,7 +14,7 @@ import typing
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self
 
 from libevrpc.errors import EvrpcError, RpcError, StatusCode, UsageError
 from libevrpc.net import background_loop
@@ -23,7 +27,8 @@ if TYPE_CHECKING:  # with defaults, which Python 3.11 lacks, the types may be le
     Request = TypeVar("Request", default=Any)
     Response = TypeVar("Response", default=Any)
 else:
-    Request, Response = typing.TypeVar("Request"), typing.TypeVar("Response")
+    Request = typing.TypeVar("Request")
+    Response = typing.TypeVar("Response")
 
 log = get_logger(__name__)
 
@@ -31,38 +36,27 @@ _BY_CALLER = "cancelled_by_caller"
 """An attribute of the errors of `cancel_error`: a server may send the status CANCELLED too."""
 
 
-class CallFuture(Future[Response]):
-    """Holds the eventual result of a call that has started. It is thread-safe.
+class Completion(Generic[Response]):
+    """Holds the eventual result or error of a call, or of one of its steps. Thread-safe.
 
-    It is a `concurrent.futures.Future`, so it works with `concurrent.futures.wait` and
-    `as_completed`. Coroutines can await it. Unlike other futures, it raises `RpcError` after it has
-    been cancelled.
+    It takes no lock, so neither Ctrl-C nor a fork can leave one held.
 
-    Callbacks run on the client's loop thread, or immediately on the caller's thread if the call is
-    already done. They must not block, but they may start further calls.
+    Attributes:
+        on_cancel: cancels the call, and returns the result of `cancel`.
     """
 
-    # The attributes of `Future` are made only where `concurrent.futures` reads them: its lock and
-    # condition for each call would take six times the time and ten times the memory.
-    # The client sets `on_cancel`, which cancels the call and returns the result of `cancel`.
-
-    _done = False
-    _error: EvrpcError | None = None
-    _value: Any = None
-    on_cancel: Callable[[], object] | None = None
-
     def __init__(self) -> None:
-        self._callbacks: list[Callable[[CallFuture], object]] = []
-        self._unsettled = [None]  # popping is atomic
+        self.on_cancel: Callable[[], object] | None = None
+        self._done = False
+        self._value: Response | None = None
+        self._error: EvrpcError | None = None
+        self._callbacks: list[Callable[[Any], object]] = []
+        self._unsettled = [None]  # popping is atomic, so only one thread sets the outcome
         self._process = background_loop.process
 
     def done(self) -> bool:
         """Return True once there is a result or an error."""
         return self._done
-
-    def running(self) -> bool:
-        """Return True until there is a result or an error."""
-        return not self._done
 
     def result(self, timeout: float | None = None, *, timeout_s: float | None = None) -> Response:
         """Wait for the response and return it.
@@ -79,25 +73,23 @@ class CallFuture(Future[Response]):
             self._wait_done(timeout if timeout_s is None else timeout_s)
         if self._error is not None:
             raise self._error
-        return self._value  # type: ignore[no-any-return]
+        return self._value  # type: ignore[return-value]  # `settle` has set it
 
     def exception(
         self, timeout: float | None = None, *, timeout_s: float | None = None
     ) -> EvrpcError | None:
         """Wait like `result`, and return the call's error, or None if it succeeded."""
-        self._wait_done(timeout if timeout_s is None else timeout_s)
+        if not self._done:
+            self._wait_done(timeout if timeout_s is None else timeout_s)
         return self._error
 
-    def add_done_callback(self, fn: Callable[[CallFuture], object]) -> None:
+    def add_done_callback(self, fn: Callable[[Self], object]) -> None:
         """Call `fn` with this future once it is done. Exceptions of `fn` are logged."""
-        # asyncio.wait() accepts any future, and expects its callbacks on the loop that runs it
-        if getattr(fn, "__module__", None) == "asyncio.tasks":
-            fn = _AsyncioCallback(fn)
         self._callbacks.append(fn)
-        if self._done:
-            self._end()
+        if self.done():
+            self._run_callbacks()
 
-    def remove_done_callback(self, fn: Callable[[CallFuture], object]) -> int:
+    def remove_done_callback(self, fn: Callable[[Self], object]) -> int:
         """Remove a callback that has not run, and return the number of entries removed."""
         found = [each for each in self._callbacks if each == fn]
         for each in found:
@@ -112,36 +104,41 @@ class CallFuture(Future[Response]):
             True if the call ends as cancelled. False if it has ended or is just ending.
         """
         on_cancel = self.on_cancel
-        return on_cancel is not None and not (self._done or is_orphaned(self)) and bool(on_cancel())
+        if on_cancel is None or self._done or self.is_orphaned():
+            return False
+        return bool(on_cancel())
 
     def cancelled(self) -> bool:
         """Return True if the call ended by `cancel`."""
-        return hasattr(self._error, _BY_CALLER)
+        return hasattr(self._error, _BY_CALLER) and self.done()
 
-    def __await__(self) -> Generator[Any, None, Response]:
-        """Wait in a coroutine of asyncio; cancelling its task cancels the call."""
-        import asyncio
+    def settle(self, value: Response | None, error: Any) -> None:
+        """Set the result or the error; the first call counts. Not for users."""
+        try:
+            self._unsettled.pop()
+        except IndexError:
+            return
+        self._value = value
+        self._error = error
+        self.on_cancel = None
+        self._publish()
+        self._done = True
+        if self._callbacks:
+            self._run_callbacks()
 
-        return asyncio.wrap_future(self).__await__()
+    def is_orphaned(self) -> bool:
+        """Return True in a forked child and at the interpreter's exit. Not for users.
 
-    def __repr__(self) -> str:
-        state = "pending" if not self._done else "finished"
-        if self._error is not None:
-            state = repr(self._error)
-        return f"<{type(self).__name__} {state}>"
+        No thread drives the call there, and those that did may have left its locks held.
+        """
+        return self._process != background_loop.process or sys.is_finalizing()
 
-    def set_result(self, result: Any) -> NoReturn:
-        """Raise: only the call itself sets its result. Not for users."""
-        raise InvalidStateError("only the call itself ends its future")
+    def _publish(self) -> None:
+        """Let a subclass pass the outcome on, before any callback runs."""
 
-    def set_exception(self, exception: BaseException | None) -> NoReturn:
-        """Raise: only the call itself sets its error. Not for users."""
-        raise InvalidStateError("only the call itself ends its future")
-
-    def _end(self) -> None:
-        """Run the callbacks of a future that is done. Any number of times."""
-        # `_done` is set before the list is read here, and a callback is added before `_done` is
-        # read there: one of the two threads takes each callback from the list.
+    def _run_callbacks(self) -> None:
+        # `settle` sets `_done` before it reads the list, and `add_done_callback` appends before it
+        # reads `_done`. So one of the two threads takes each callback from the list.
         while self._callbacks:
             try:
                 callback = self._callbacks.pop(0)
@@ -153,9 +150,9 @@ class CallFuture(Future[Response]):
                 log.exception("callback of a call failed callback=%r", callback)
 
     def _wait_done(self, timeout_s: float | None) -> None:
-        if self._done:
+        if self.done():
             return
-        if is_orphaned(self):
+        if self.is_orphaned():
             raise UsageError(
                 "this call belongs to the parent process, or the interpreter is exiting"
             )
@@ -167,7 +164,7 @@ class CallFuture(Future[Response]):
         gate = threading.Lock()
         gate.acquire()
 
-        def open_gate(_: CallFuture) -> None:
+        def open_gate(_: object) -> None:
             gate.release()
 
         self.add_done_callback(open_gate)
@@ -176,66 +173,81 @@ class CallFuture(Future[Response]):
                 self._callbacks.remove(open_gate)
             raise TimeoutError(f"call is not done after {timeout_s:g} s")
 
-    # -- what `concurrent.futures` reads ------------------------------------------------
 
-    def _wait_state(self) -> _WaitState:
-        """Return the state that `concurrent.futures` reads, made at the first look."""
-        found: _WaitState | None = self.__dict__.get("_state_to_wait_for")
-        if found is None:
-            made = _WaitState()
-            found = self.__dict__.setdefault("_state_to_wait_for", made)
-            if found is made:
-                self.add_done_callback(made.on_done)
-        return found
+class CallFuture(Completion[Response], Future[Response]):
+    """Holds the eventual result of a call that has started. It is thread-safe.
 
-    # These three are attributes that `Future.__init__` would set.
+    It is a `concurrent.futures.Future`, so it works with `concurrent.futures.wait` and
+    `as_completed`. Coroutines can await it. Unlike other futures, it raises `RpcError` after it has
+    been cancelled.
 
-    @property
-    def _condition(self) -> threading.Condition:  # type: ignore[override]
-        return self._wait_state().condition
-
-    @property
-    def _state(self) -> str:  # type: ignore[override]
-        return self._wait_state().state
-
-    @property
-    def _waiters(self) -> list[Any]:  # type: ignore[override]
-        return self._wait_state().waiters
-
-
-class _WaitState:
-    """State of a future for `concurrent.futures.wait` and `as_completed`. Under `condition`.
-
-    They read `state` and add themselves to `waiters` while they hold the condition of every future.
+    Callbacks run on the client's loop thread, or immediately on the caller's thread if the call is
+    already done. They must not block, but they may start further calls.
     """
 
-    __slots__ = ("condition", "state", "waiters")
+    # `Future` gets the outcome as it would from an executor, for asyncio and `concurrent.futures`.
+    # Until then it stays pending, because a running `Future` cannot be cancelled.
 
     def __init__(self) -> None:
-        self.condition = threading.Condition()
-        self.state = "RUNNING"
-        self.waiters: list[Any] = []
+        Completion.__init__(self)
+        Future.__init__(self)
 
-    def on_done(self, future: CallFuture) -> None:
-        """Set the final state and notify the waiters. A callback of the future."""
-        error = future.exception()
-        with self.condition:
-            cancelled = future.cancelled()
-            self.state = "CANCELLED_AND_NOTIFIED" if cancelled else "FINISHED"
-            for waiter in self.waiters:
-                if cancelled:
-                    waiter.add_cancelled(future)
-                elif error is not None:
-                    waiter.add_exception(future)
-                else:
-                    waiter.add_result(future)
-            self.condition.notify_all()
+    def done(self) -> bool:
+        """Return True once there is a result or an error."""
+        if self._done:
+            return True
+        if self._unsettled or self.is_orphaned():
+            return False
+        return Future.done(self)  # `_publish` wakes `concurrent.futures.wait` before `_done` is set
+
+    def running(self) -> bool:
+        """Return True until there is a result or an error."""
+        return not self.done()
+
+    def add_done_callback(self, fn: Callable[[Self], object]) -> None:
+        """Call `fn` with this future once it is done. Exceptions of `fn` are logged."""
+        # asyncio.wait() accepts any future, and expects its callbacks on the loop that runs it.
+        if getattr(fn, "__module__", None) == "asyncio.tasks":
+            fn = _AsyncioCallback(fn)
+        Completion.add_done_callback(self, fn)
+
+    def __await__(self) -> Generator[Any, None, Response]:
+        """Wait in a coroutine of asyncio; cancelling its task cancels the call."""
+        import asyncio
+
+        return asyncio.wrap_future(self).__await__()
+
+    def __repr__(self) -> str:
+        if not self.done():
+            state = "pending"
+        elif self._error is None:
+            state = "finished"
+        else:
+            state = repr(self._error)
+        return f"<{type(self).__name__} {state}>"
+
+    def set_result(self, result: Any) -> NoReturn:
+        """Raise: only the call itself sets its result. Not for users."""
+        raise InvalidStateError("only the call itself ends its future")
+
+    def set_exception(self, exception: BaseException | None) -> NoReturn:
+        """Raise: only the call itself sets its error. Not for users."""
+        raise InvalidStateError("only the call itself ends its future")
+
+    def _publish(self) -> None:
+        if self._error is None:
+            Future.set_result(self, self._value)
+        elif hasattr(self._error, _BY_CALLER):
+            Future.cancel(self)
+            Future.set_running_or_notify_cancel(self)  # this wakes `wait` and `as_completed`
+        else:
+            Future.set_exception(self, self._error)
 
 
 class _AsyncioCallback:
     """Runs a callback on the asyncio loop that ran where it was added. Equals its callback."""
 
-    def __init__(self, callback: Callable[[CallFuture], object]) -> None:
+    def __init__(self, callback: Callable[[Any], object]) -> None:
         import asyncio
 
         self._callback = callback
@@ -251,25 +263,6 @@ class _AsyncioCallback:
     __hash__ = None  # type: ignore[assignment]
 
 
-def settle(future: CallFuture[Any], value: Any, error: Any) -> None:
-    """Set the result or the error of a future; the first call counts. Any thread."""
-    try:
-        future._unsettled.pop()
-    except IndexError:
-        return
-    future._value, future._error, future.on_cancel, future._done = value, error, None, True
-    if future._callbacks:
-        future._end()
-
-
-def is_orphaned(future: CallFuture[Any]) -> bool:
-    """Return True in a forked child and at the interpreter's exit.
-
-    No thread drives the call there, and those that did may have left its locks held.
-    """
-    return future._process != background_loop.process or sys.is_finalizing()
-
-
 def cancel_error() -> RpcError:
     """Return the error of a call that its caller has cancelled."""
     error = RpcError(StatusCode.CANCELLED, "cancelled by the caller")
@@ -277,7 +270,7 @@ def cancel_error() -> RpcError:
     return error
 
 
-def waited(future: CallFuture[Any]) -> Any:
+def waited(future: Completion[Response]) -> Response:
     """Return the result of a call; cancel it if the wait is interrupted."""
     try:
         return future.result()

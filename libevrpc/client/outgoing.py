@@ -13,12 +13,14 @@ from typing import Any
 from libevrpc.call.interception import Call
 from libevrpc.client.controller import check_controller, check_metadata
 from libevrpc.client.drivers import run_blocking, start_future
-from libevrpc.client.future import CallFuture, cancel_error, settle
+from libevrpc.client.future import CallFuture, Completion, cancel_error
 from libevrpc.client.options import CallOptions
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import UsageError
 
 Action = Callable[[CallOptions, Any], Any]
+Start = Callable[[CallOptions, Any], Completion[Any]]
+"""An action that does not wait."""
 
 
 def new_call(options: CallOptions, request: Any, repeatable: bool = False) -> Call:
@@ -78,32 +80,37 @@ async def run_async(
 
 def start(options: CallOptions, request: Any) -> CallFuture[Any]:
     """Start a unary call, and return its future."""
+    future: CallFuture[Any] = CallFuture()
     if options.settings.intercepted:
-        return start_intercepted(options, new_call(options, request, True), start_future)
-    return start_future(options, options.spec.encode(request))
+        start_intercepted(options, new_call(options, request, True), start_future, future)
+    else:
+        start_future(options, options.spec.encode(request), None, None, future)
+    return future
 
 
-def start_intercepted(options: CallOptions, call: Call, action: Action) -> CallFuture[Any]:
-    """Start a call. Its interceptors end on the thread that ends it, in their context.
+def start_intercepted(
+    options: CallOptions, call: Call, action: Start, outcome: Completion[Any]
+) -> None:
+    """Start a call that ends `outcome`. Its interceptors end on that thread, in their context.
 
     Raises:
         Exception: the request cannot be encoded, as without interceptors; or a `UsageError`.
     """
-    started = _Started(options, call, action)
-    started.go_on(None)
-    return started.future
+    _Started(options, call, action, outcome).go_on(None)
 
 
 class _Started:
     """A call whose action returns a future."""
 
-    def __init__(self, options: CallOptions, call: Call, action: Action) -> None:
-        self.future: CallFuture[Any] = CallFuture()
+    def __init__(
+        self, options: CallOptions, call: Call, action: Start, outcome: Completion[Any]
+    ) -> None:
+        self._outcome = outcome
         self._options, self._call, self._action = options, call, action
         self._context = contextvars.copy_context()
         self._cancelled = self._preparing = False
 
-    def go_on(self, done: CallFuture[Any] | None) -> None:
+    def go_on(self, done: Completion[Any] | None) -> None:
         """Begin, or go on after the try that is `done`."""
         try:
             inner = self._context.run(self._advance, done)
@@ -111,12 +118,12 @@ class _Started:
             wrong = isinstance(exc, UsageError) or self._preparing
             if done is None and (wrong or not isinstance(exc, Exception)):
                 raise
-            settle(self.future, None, exc)
+            self._outcome.settle(None, exc)
             return
         if inner is None:
-            settle(self.future, self._call.response, None)
+            self._outcome.settle(self._call.response, None)
             return
-        self._inner, self.future.on_cancel = inner, self._cancel
+        self._inner, self._outcome.on_cancel = inner, self._cancel
         if self._cancelled:
             inner.cancel()
         inner.add_done_callback(self.go_on)
@@ -125,7 +132,7 @@ class _Started:
         self._cancelled = True  # a call that an interceptor repeats meanwhile reads this
         return self._inner.cancel()
 
-    def _advance(self, done: CallFuture[Any] | None) -> CallFuture[Any] | None:
+    def _advance(self, done: Completion[Any] | None) -> Completion[Any] | None:
         """Return the next try, or None at the end."""
         call, chain, again = self._call, self._options.settings.chain, True
         while again:
@@ -138,7 +145,7 @@ class _Started:
                         raise cancel_error()
                     self._preparing = True
                     payload, self._preparing = _prepare(self._options, call), False
-                    return self._action(self._options, payload)  # type: ignore[no-any-return]
+                    return self._action(self._options, payload)
             except BaseException as exc:  # noqa: BLE001 - raised again, unless it is caught there
                 again = chain.leave(call, exc)
             else:

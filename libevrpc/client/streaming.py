@@ -13,11 +13,10 @@ from libevrpc.channel.stream import ClientStream
 from libevrpc.client.drivers import start_future
 from libevrpc.client.future import (
     CallFuture,
+    Completion,
     Request,
     Response,
     cancel_error,
-    is_orphaned,
-    settle,
 )
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import new_call, start_intercepted
@@ -40,7 +39,7 @@ def new_stream(options: CallOptions) -> ClientStream:
     return ClientStream(spec.streams, limit)
 
 
-def offer_stream(stream: ClientStream, options: CallOptions, payload: bytes) -> CallFuture[Any]:
+def offer_stream(stream: ClientStream, options: CallOptions, payload: bytes) -> Completion[Any]:
     """Start the call that offers a stream. Its end ends the stream, unless a raw one begins."""
     return _Offer(stream, options, payload).future
 
@@ -73,7 +72,7 @@ class _Offer:
         if any(self._stream.streams) or not self._stream.connected:
             self.future.cancel()
 
-    def _on_done(self, done: CallFuture[Any]) -> None:
+    def _on_done(self, done: Completion[Any]) -> None:
         error = done.exception()
         if error is not None or self._stream.streams != UNARY:
             self._stream.end(error if isinstance(error, RpcError) else None)
@@ -90,15 +89,16 @@ class Exchange:
     def __init__(self, options: CallOptions, request: Any) -> None:
         self.stream = new_stream(options)
         self.options, self.call = options, new_call(options, request)
-        self.ended: CallFuture[Any] = CallFuture()
+        self.ended: Completion[Any] = Completion()
         self.ended.on_cancel = self.cancel
         self.stream.on_end.append(self._on_stream_end)
 
-    def begin(self) -> CallFuture[Any]:
-        """Pass the call through the interceptors to `start`; return its outcome."""
-        return start_intercepted(self.options, self.call, self.start)
+    def begin(self, outcome: Completion[Any]) -> None:
+        """Pass the call through the interceptors to `start`; `outcome` gets what they return."""
+        start_intercepted(self.options, self.call, self.start, outcome)
+        outcome.add_done_callback(self.cancel)
 
-    def start(self, options: CallOptions, payload: bytes) -> CallFuture[Any]:
+    def start(self, options: CallOptions, payload: bytes) -> Completion[Any]:
         """Send the request that opens the stream; return `ended`."""
         if not self.ended.done():
             offer = offer_stream(self.stream, options, payload)
@@ -148,30 +148,35 @@ class Exchange:
 
     def finish(self, error: BaseException | None) -> None:
         """End the call, at the server too if it runs there. The first reason counts."""
-        settle(self.ended, None, error)
+        self.ended.settle(None, error)
         self.stream.end(cancel_error(), drop=True)
 
     def cancel(self, _: object = None) -> bool:
         """Cancel the call; return False if it has ended otherwise."""
-        if not is_orphaned(self.ended):
+        if not self.ended.is_orphaned():
             self.finish(cancel_error())
         return self.ended.cancelled()
 
     def _on_stream_end(self, error: RpcError | None) -> None:
         if error is not None and not self.stream.streams[1]:
-            settle(self.ended, None, error)
+            self.ended.settle(None, error)
 
-    def _on_response(self, offer: CallFuture[Any]) -> None:
+    def _on_response(self, offer: Completion[Any]) -> None:
         error = offer.exception()
-        settle(self.ended, None if error else offer.result(), error)
+        self.ended.settle(None if error else offer.result(), error)
 
 
 def start_upload(exchange: Exchange, requests: Iterable[Any], here: bool) -> CallFuture[Any]:
     """Start a call with a stream of requests, which this thread sends if `here`, else another."""
-    messages, outcome = iter(requests), exchange.begin()
-    outcome.add_done_callback(exchange.cancel)
-    if not outcome.done():
-        (exchange.send_all if here else exchange.send_on_thread)(messages)
+    messages = iter(requests)
+    outcome: CallFuture[Any] = CallFuture()
+    exchange.begin(outcome)
+    if outcome.done():
+        return outcome
+    if here:
+        exchange.send_all(messages)
+    else:
+        exchange.send_on_thread(messages)
     return outcome
 
 
@@ -189,7 +194,7 @@ class StreamHandle:
         return self._exchange.cancel()
 
     def __del__(self) -> None:
-        if not (self._exchange.ended.done() or is_orphaned(self._exchange.ended)):
+        if not (self._exchange.ended.done() or self._exchange.ended.is_orphaned()):
             # On a thread of its own: the last reference may be dropped under any lock.
             with contextlib.suppress(RuntimeError):
                 threading.Thread(
@@ -206,8 +211,8 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
 
     def __init__(self, exchange: Exchange, requests: Iterable[Request] | None = None) -> None:
         super().__init__(exchange, requests)
-        self._outcome = exchange.begin()
-        self._outcome.add_done_callback(exchange.cancel)
+        self._outcome: Completion[Any] = Completion()
+        exchange.begin(self._outcome)
         if requests is not None:
             exchange.send_on_thread(iter(requests))
 

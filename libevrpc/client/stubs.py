@@ -240,7 +240,7 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
             RpcError: the call failed.
         """
         here = type(requests) in (list, tuple) or compat.like_0_1()
-        return waited(self._start(requests, here, options))  # type: ignore[no-any-return]
+        return waited(self._start(requests, here, options))
 
     def future(
         self, requests: Iterable[Request], **options: Unpack[StreamArguments]

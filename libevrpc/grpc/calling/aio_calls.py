@@ -20,7 +20,7 @@ import grpc
 from grpc import aio
 
 from libevrpc.aio import send_all
-from libevrpc.client.future import CallFuture, cancel_error
+from libevrpc.client.future import Completion, cancel_error
 from libevrpc.client.streaming import Exchange, StreamHandle
 from libevrpc.errors import RpcError
 from libevrpc.grpc.calling.calls import END, NO_CALL_CREDENTIALS, Arguments, CallState, Method
@@ -262,7 +262,7 @@ class Call(BaseCall):
         await self._wait(self._state.outcome)
         return self._state
 
-    async def _wait(self, future: CallFuture[Any]) -> None:
+    async def _wait(self, future: Completion[Any]) -> None:
         if future.done():
             return
         woken = self._loop.loop.create_future()

@@ -13,7 +13,7 @@ import grpc
 from libevrpc.channel.pending import CallLoop
 from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import start_future, when_over
-from libevrpc.client.future import CallFuture, cancel_error, is_orphaned, settle
+from libevrpc.client.future import Completion, cancel_error
 from libevrpc.client.options import CallOptions
 from libevrpc.client.streaming import Exchange
 from libevrpc.clock import monotonic_s
@@ -111,17 +111,17 @@ class Method:
             raise RpcError(StatusCode.UNAUTHENTICATED, NO_CALL_CREDENTIALS)
         return (*(metadata or ()), *both.pairs), both.plugins
 
-    def authenticate(self, options: CallOptions, plugins: tuple[Plugin, ...]) -> CallFuture[Any]:
+    def authenticate(self, options: CallOptions, plugins: tuple[Plugin, ...]) -> Completion[Any]:
         """Ask the plugins; if the future succeeds, the options have their metadata."""
         spec, deadline_s = self.spec, monotonic_s() + options.timeout_s
         context = PluginContext(self.client.service_url(spec.service), spec.method)
-        asked, ready = ask_plugins(plugins, context, options), CallFuture[None]()
+        asked, ready = ask_plugins(plugins, context, options), Completion[None]()
 
         def add(_: object) -> None:
             if (error := asked.exception()) is None:
                 options.metadata = merged(options.metadata or {}, asked.result())
                 options.set_timeout(deadline_s - monotonic_s())
-            settle(ready, None, error)
+            ready.settle(None, error)
 
         ready.on_cancel = asked.cancel
         asked.add_done_callback(add)
@@ -222,13 +222,13 @@ class CallState:
     """
 
     def __init__(self, method: Method, controller: ClientController | None = None) -> None:
-        self.outcome: CallFuture[Any] = CallFuture()
-        self.headers: CallFuture[Mapping[str, str]] = CallFuture()
+        self.outcome: Completion[Any] = Completion()
+        self.headers: Completion[Mapping[str, str]] = Completion()
         self.exchange: Exchange | None = None
         self._method, self._controller = method, controller or ClientController()
         self._deadline_s: float | None = None
-        self._running: CallFuture[Any] | None = None  # the plugins, then a call without a stream
-        self._stream_ended: CallFuture[None] | None = None  # of a stream of responses
+        self._running: Completion[Any] | None = None  # the plugins, then a call without a stream
+        self._stream_ended: Completion[None] | None = None  # of a stream of responses
         self._read_error: RpcError | None = None
 
     def start(self, request: Any, arguments: Arguments, loop: CallLoop | None = None) -> None:
@@ -242,13 +242,13 @@ class CallState:
         payload = b"" if spec.streams[0] else spec.encode(request)
         self.set_deadline(options.timeout_s, monotonic_s())
         if spec.streams == UNARY:
-            options.on_headers = partial(settle, self.headers, error=None)
+            options.on_headers = partial(self.headers.settle, error=None)
         else:
             self._open(options)
         send = partial(self._send, options, payload, loop)
         send_soon = send if loop is None else partial(loop.post, send)
 
-        def go_on(asked: CallFuture[Any]) -> None:
+        def go_on(asked: Completion[Any]) -> None:
             if isinstance(error := asked.exception(), RpcError):
                 self.abort(error)
             else:
@@ -274,14 +274,14 @@ class CallState:
 
         def on_end(error: RpcError | None) -> None:
             if stream.drained or stream.aborted:
-                settle(exchange.ended, None, error)
+                exchange.ended.settle(None, error)
             else:  # by a weak reference: the program may still drop the call with its responses
                 end = partial(_settle_if_kept, weakref.ref(exchange.ended), error)
                 when_over(options, self._deadline_s, exchange.ended, end)
-            settle(ended, None, None)
+            ended.settle(None, None)
 
         if stream.streams[1]:
-            ended = self._stream_ended = CallFuture()
+            ended = self._stream_ended = Completion()
             stream.on_end.append(on_end)
 
     def _send(self, options: CallOptions, payload: bytes, loop: CallLoop | None) -> None:
@@ -293,14 +293,14 @@ class CallState:
             if self.outcome.done():  # `abort` may have come before there was this future
                 running.cancel()
 
-    def _on_response(self, running: CallFuture[Any]) -> None:
+    def _on_response(self, running: Completion[Any]) -> None:
         error = running.exception()
         self.end(None if error else running.result(), error)
 
     def end(self, response: Any, error: Exception | None) -> None:
         """Set the outcome of a call without a stream; the first one counts."""
-        settle(self.headers, {}, None)
-        settle(self.outcome, response, error)
+        self.headers.settle({}, None)
+        self.outcome.settle(response, error)
 
     def abort(self, error: RpcError) -> None:
         """End the call at both ends, unless it has ended."""
@@ -313,7 +313,7 @@ class CallState:
 
     def cancel(self) -> bool:
         """Cancel the call; return False if it is done already."""
-        if self.outcome.done() or is_orphaned(self.outcome):
+        if self.outcome.done() or self.outcome.is_orphaned():
             return False
         self.abort(cancel_error())
         return self.outcome.cancelled()
@@ -356,7 +356,7 @@ class CallState:
         """Let the call be done once its stream has ended, since the program waits for the end."""
         if self._stream_ended is not None and self.exchange is not None:
             outcome, stream = self.outcome, self.exchange.stream
-            self._stream_ended.add_done_callback(lambda _: settle(outcome, None, stream.error))
+            self._stream_ended.add_done_callback(lambda _: outcome.settle(None, stream.error))
 
     # -- once it is done ----------------------------------------------------------------
 
@@ -396,6 +396,6 @@ class CallState:
         return f"{self._method.path} {self.code()}: {self.details()}".removesuffix(": ")
 
 
-def _settle_if_kept(kept: weakref.ref[CallFuture[Any]], error: RpcError | None, _: Errno) -> None:
+def _settle_if_kept(kept: weakref.ref[Completion[Any]], error: RpcError | None, _: Errno) -> None:
     if (outcome := kept()) is not None:
-        settle(outcome, None, error)
+        outcome.settle(None, error)

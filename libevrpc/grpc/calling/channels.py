@@ -9,7 +9,7 @@ import grpc
 
 from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import run_blocking
-from libevrpc.client.future import settle, waited
+from libevrpc.client.future import waited
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.grpc.calling.calls import Arguments, CallState, ChannelBase, Method
@@ -228,7 +228,7 @@ class _UnaryUnary(_MultiCallable):
     def _ended(
         self, state: CallState, headers: dict[str, str], response: Any, error: RpcError | None
     ) -> Call:
-        settle(state.headers, headers, None)
+        state.headers.settle(headers, None)
         state.end(response, error)
         return Call(state, self._method.client.call_callbacks)
 

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 import grpc
 
 from libevrpc.client.drivers import when_over
-from libevrpc.client.future import CallFuture, settle
+from libevrpc.client.future import Completion
 from libevrpc.client.options import CallOptions
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, with_article
@@ -147,12 +147,12 @@ class PluginContext(NamedTuple):
 
 def ask_plugins(
     plugins: tuple[Plugin, ...], context: PluginContext, options: CallOptions
-) -> CallFuture[dict[str, str]]:
+) -> Completion[dict[str, str]]:
     """Return the future of the plugins' metadata. The call's deadline ends it, or the client's end.
 
     The plugins run on a thread of their own, since they may block while they renew a token.
     """
-    fields: CallFuture[dict[str, str]] = CallFuture()
+    fields: Completion[dict[str, str]] = Completion()
 
     def ask(left: tuple[Plugin, ...], pairs: tuple[Any, ...]) -> None:
         def answer(metadata: Any, error: object) -> None:
@@ -165,17 +165,17 @@ def ask_plugins(
             if left:
                 left[0](context, answer)
             else:
-                settle(fields, checked_fields(pairs), None)
+                fields.settle(checked_fields(pairs), None)
         except Exception as exc:  # noqa: BLE001 - the caller gets it
             refuse(exc)
 
     def refuse(cause: object) -> None:
         # UNAUTHENTICATED by gRPC's "statuscodes".
         text = f"the credentials have given no metadata: {cause}"
-        settle(fields, None, RpcError(StatusCode.UNAUTHENTICATED, text))
+        fields.settle(None, RpcError(StatusCode.UNAUTHENTICATED, text))
 
     def give_up(errno: Errno) -> None:
-        settle(fields, None, RpcError.from_errno(errno, "the credentials have not answered"))
+        fields.settle(None, RpcError.from_errno(errno, "the credentials have not answered"))
 
     when_over(options, monotonic_s() + options.timeout_s, fields, give_up)
     fields.on_cancel = partial(give_up, Errno.CANCELLED)

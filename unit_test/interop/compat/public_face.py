@@ -70,6 +70,7 @@ INTERNAL = {
     " counts_every_call faults prefer_tags",
     "libevrpc.Call": "passed",
     "libevrpc.CallFuture": "avoid_servers_of run run_after servers set_exception set_result start"
+    " is_orphaned settle"
     " on_cancel",
     "libevrpc.ClientController": "note_end note_error note_reply take_outcome",
     "libevrpc.EndpointState": "add_latency add_wait breaker forget_latency peak_s results tier"
