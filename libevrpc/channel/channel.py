@@ -103,7 +103,8 @@ class Channel:
         """End all connections, for good; calls in flight and later ones fail with `text`."""
         with self._dial_lock:
             self._closed = True
-            connection, self.current = self.current, None
+            connection = self.current
+            self.current = None
             open_still = [*self._retired] if connection is None else [connection, *self._retired]
         for each in open_still:
             each.close(text)
@@ -131,7 +132,8 @@ class Channel:
 
     def _new_connection(self) -> ClientConnection:
         made = self._factory(self.endpoint, self._loop, self._options.renewed(), self._report_down)
-        made.on_answer, made.on_late = self._report_change, self.on_late
+        made.on_answer = self._report_change
+        made.on_late = self.on_late
         return made
 
     def _report_change(self) -> None:
@@ -168,7 +170,8 @@ class Channel:
         with self._dial_lock:
             if self._closed or self._probed is not None or self.current is not silent:
                 return
-            made = self._probed = self._new_connection()
+            made = self._new_connection()
+            self._probed = made
             self._retired[made] = None
 
         def done(call: ClientCall) -> None:
@@ -178,7 +181,8 @@ class Channel:
                 if call.failure is None and self.current is silent:
                     self._retired.pop(made, None)
                     self._keep_retired(silent)
-                    self.current, unused = made, silent
+                    self.current = made
+                    unused = silent
             unused.retire()
             self._report_change()
 

@@ -75,12 +75,17 @@ class Connection(ConnectionState):
         make_engine: MakeEngine = _prpc_engine,
     ) -> None:
         super().__init__()
-        self.peer, self.stale = endpoint.address, False
+        self.peer = endpoint.address
+        self.stale = False
         self.pending = PendingCalls(self, loop, options.calls_max)
-        self._endpoint, self._loop, self._options, self._on_down = endpoint, loop, options, on_down
+        self._endpoint = endpoint
+        self._loop = loop
+        self._options = options
+        self._on_down = on_down
         self._engine = make_engine(endpoint, options)
         self._reader = SharedReader(self, loop, self.pending)
-        self.run, self.pending.read_arrived = self._reader.run, self._reader.read_arrived
+        self.run = self._reader.run
+        self.pending.read_arrived = self._reader.read_arrived
         self._heartbeats = Heartbeats(self, loop, self.pending, self._reader)
         self._unanswered = Unanswered(self, self._engine, self.pending, options.on_stream_lost)
         self._state_lock = threading.RLock()  # of the next two, `down` and `pending.transport`
@@ -100,7 +105,8 @@ class Connection(ConnectionState):
 
     def send_oneway(self, call: ClientCall, frame: Sized) -> bool:
         """See `ClientConnection`."""
-        self._unanswered.has_calls = self._heartbeats.sent_oneway = True
+        self._unanswered.has_calls = True
+        self._heartbeats.sent_oneway = True
         if (binding := self._binding) is None:  # its caller goes on, however soon the dial fails
             self.start(call, frame)
             return False
@@ -158,7 +164,8 @@ class Connection(ConnectionState):
         if broken:  # the loop may notice that later, and a retry must not get this connection again
             text = f"connection to {self.peer} is broken"
             self.end(CallFailure(Errno.FAILED_SOCKET, text, sent=True))
-        away, stale = self.going_away, self.stale
+        away = self.going_away
+        stale = self.stale
         failure = send_failure(self.peer, self.down, going_away=away, broken=broken, stale=stale)
         self._close_if_drained()
         return failure
@@ -212,18 +219,21 @@ class Connection(ConnectionState):
 
     def on_bytes(self, data: bytes) -> None:
         """Take what the loop has read; see `TransportOwner`."""
-        pending, transport = self.pending, self._reader.transport
+        pending = self.pending
+        transport = self._reader.transport
         if pending.futures:  # the requests that their callbacks make are sent together
             transport.corked = True
             self._loop.poller.corked.append(transport)
         self._reader.take(data)
-        callers_wait = not pending.futures and (pending.waiters or self._heartbeats.has_new_calls)
-        if callers_wait and self._reader.let_callers_read():
+        # Callers that have waited since the last check would only give the reading back.
+        callers_are_active = not pending.futures and self._heartbeats.has_new_calls
+        if callers_are_active and self._reader.let_callers_read():
             self._heartbeats.check_soon()
 
     def receive(self, data: bytes) -> None:
         """See `ReaderOwner`."""
-        binding, engine = self._binding, self._engine
+        binding = self._binding
+        engine = self._engine
         assert binding is not None
         if data:
             self.on_events(binding, binding.receive(data))
@@ -340,7 +350,9 @@ class Connection(ConnectionState):
         with self._state_lock:
             if self.down is not None:
                 return
-            self.down, self.pending.transport, self._reader.wanted = failure, None, True
+            self.down = failure
+            self.pending.transport = None
+            self._reader.wanted = True
             self._queued.clear()
         self._dial.abort()
         if (binding := self._binding) is not None:
@@ -358,7 +370,8 @@ class Connection(ConnectionState):
 
     def _refuse_calls(self) -> None:
         with self._state_lock:
-            self.going_away, self.pending.transport = True, None
+            self.going_away = True
+            self.pending.transport = None
 
     def _close_if_drained(self) -> None:
         """End a connection that takes no more calls and has none in flight."""
@@ -368,7 +381,8 @@ class Connection(ConnectionState):
             text = f"{self.peer} is not used any more"
             self.end(CallFailure(Errno.STOPPING, text, sent=False, stale=self.stale))
         elif not self._drain_timer_set:  # each read comes here, and must not add a timer
-            self._drain_timer_set, loop = True, self._loop
+            self._drain_timer_set = True
+            loop = self._loop
             loop.post(lambda: loop.call_at(loop.now_s + IDLE_S, self._on_drain_timer))
 
     def _on_drain_timer(self) -> None:
@@ -407,7 +421,8 @@ class Connection(ConnectionState):
         watch_forks(transport)
         transport.start(self, reading=False)
         self._reader.begin(transport)
-        binding, calls = Binding(self._engine, transport, self), self.pending.calls
+        binding = Binding(self._engine, transport, self)
+        calls = self.pending.calls
         with self._state_lock:
             queued = {
                 call: frame for call, frame in self._queued.items() if call.correlation_id in calls
@@ -418,7 +433,8 @@ class Connection(ConnectionState):
             sent = {call for call, frame in queued.items() if self._send_on(binding, call, frame)}
             transport.uncork()
             # Callers send from here on, and a closing client waits for what has been sent.
-            self._binding = self._unanswered.binding = binding
+            self._binding = binding
+            self._unanswered.binding = binding
             self.open = True
         for call, frame in queued.items():
             done = self._is_done_when_sent(call, frame)

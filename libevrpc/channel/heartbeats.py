@@ -100,11 +100,14 @@ class Heartbeats:
         self, connection: Watched, loop: EventLoop, pending: PendingCalls, reader: SharedReader
     ) -> None:
         self.sent_oneway = False
-        self._connection, self._loop = connection, loop
-        self._pending, self._reader = pending, reader
+        self._connection = connection
+        self._loop = loop
+        self._pending = pending
+        self._reader = reader
         self._schedule: HeartbeatClient | None = None
         self._timer: Timer | None = None
-        self._stopped = self._checking = False
+        self._stopped = False
+        self._checking = False
         self._launched = 0  # calls at the last check
         self._read_before_s = 0.0
 
@@ -134,7 +137,9 @@ class Heartbeats:
 
     def _check(self) -> None:
         """Make the loop the reader if the connection is idle; send a heartbeat if one is due."""
-        reader, schedule, now_s = self._reader, self._schedule, self._loop.now_s
+        reader = self._reader
+        schedule = self._schedule
+        now_s = self._loop.now_s
         # One-way callers do not read, and the asyncio loop of an awaited call may be blocked.
         unread = self.sent_oneway or bool(self._pending.awaited)
         if not self.has_new_calls or (unread and now_s - reader.last_read_s >= IDLE_S):
@@ -166,7 +171,8 @@ class Heartbeats:
 
         if not self._ask(judge):
             # Without pings, a server is silent if no byte has come since the last unanswered call.
-            before_s, self._read_before_s = self._read_before_s, self._reader.last_read_s
+            before_s = self._read_before_s
+            self._read_before_s = self._reader.last_read_s
             judge(self._read_before_s == before_s)
 
     def check_retired_server(self) -> None:

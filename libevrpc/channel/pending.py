@@ -1,4 +1,17 @@
-"""The calls in flight on one connection of a client, and how each of them ends."""
+"""The calls in flight on one connection of a client, and how each of them ends.
+
+A `ClientCall` is one attempt on one connection. It passes through these states:
+
+    new -> in flight -> taken -> done
+
+- *New*: only its caller knows it. If `launch` refuses it, it is done at once.
+- *In flight*: it is in `PendingCalls.calls`. Its request is sent, or queued until the dial ends.
+- *Taken*: a reply, its deadline, a cancellation or the end of the connection has removed it from
+  `calls`. Removing is atomic, so only one thread goes on to set `reply` or `failure`.
+- *Done*: `done` is set. Then the caller's thread is woken, or `on_done` runs on the call's loop.
+
+Meanwhile `CallStage` records what the thread of a blocking caller does; see `shared_reader`.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +23,7 @@ from math import inf
 from typing import Any, Protocol
 
 from libevrpc.call.deadlines import Deadlines
+from libevrpc.channel.stream import ClientStream
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.native import replaceable
@@ -69,6 +83,13 @@ class CallStage(Enum):
     INTERRUPTED = "was interrupted while running"
 
 
+# Each blocking call uses these, and Python 3.11 is slow to look up the member of an enum.
+RUNNING = CallStage.RUNNING
+READING = CallStage.READING
+WAITING = CallStage.WAITING
+FINISHED = CallStage.FINISHED
+
+
 class CallLoop(Protocol):
     """The loop that runs `on_done` of a call: the background loop, or one of asyncio."""
 
@@ -93,7 +114,7 @@ class ClientCall:
         loop: None: the background loop.
         oneway: it is `done` as soon as its request is sent, where the protocol allows that.
         repeatable: it is idempotent and has a retry left, so it may leave a silent server.
-        stream: the `ClientStream` that its request offers.
+        stream: the stream that its request offers.
         endpoint, started_s, dialled: set and read by its caller: the server, when the request was
             made, and whether it had to wait for a socket.
         reply: the server's answer, once `done` without `failure`.
@@ -106,7 +127,7 @@ class ClientCall:
         on_headers: gets the server's initial metadata, on the reader's thread.
         has_headers: that metadata has arrived.
         pinned: it must stay with its server, like the calls of a broadcast.
-        drain_ends_s: if it was recalled from a stopping server: when the drain of that ends.
+        drain_ends_s: if it was recalled from a stopping server: when that server's drain ends.
     """
 
     correlation_id: int
@@ -115,7 +136,7 @@ class ClientCall:
     loop: CallLoop | None = None
     oneway: bool = False
     repeatable: bool = False
-    stream: Any = None
+    stream: ClientStream | None = None
     endpoint: Endpoint = field(init=False)
     started_s: float = field(init=False)
     dialled: bool = field(init=False)
@@ -131,9 +152,17 @@ class ClientCall:
     pinned: bool = False
     drain_ends_s: float = 0.0
 
+    def wake(self) -> None:
+        """Wake the waiting caller, after `done` or `made_reader` was set."""
+        assert self.wakeup is not None
+        try:
+            self.wakeup.release()
+        except RuntimeError:
+            return  # an interrupted thread has woken all callers
+
 
 NEW_CALL = ClientCall(0, 0.0)
-"""The data plane copies this one."""
+"""The data plane makes its calls as copies of this call."""
 
 
 class PendingOwner(Protocol):
@@ -173,7 +202,8 @@ class PendingCore:
 
     def __init__(self, calls_max: int) -> None:
         self.calls: dict[int, ClientCall] = {}
-        self.calls_max, self.launched = calls_max, 0
+        self.calls_max = calls_max
+        self.launched = 0
         self.transport: Transport | None = None
 
     def launch(self, call: ClientCall, frame: Sized, /) -> bool:
@@ -181,22 +211,23 @@ class PendingCore:
         self.launched += 1
         if len(self.calls) >= self.calls_max:
             return self.refuse(call, True)
-        # Entered first, then `transport` is read. A thread that ends or retires the connection
-        # clears that first, then looks for calls. So one of the two notices the other.
+        # The call is entered before `transport` is read. A thread that ends or retires the
+        # connection clears `transport` before it looks for calls. So one thread notices the other.
         self.calls[call.correlation_id] = call
         transport = self.transport
         if transport is not None and type(frame) is bytes:
-            return transport.send(frame, call) or self.refuse(call, False)
-        return self.send(call, frame) or self.refuse(call, False)
+            accepted = transport.send(frame, call)
+        else:
+            accepted = self.send(call, frame)
+        return accepted or self.refuse(call, False)
 
     def answer(self, reply: Reply, /) -> None:
-        """Complete the call of a reply, unless that has ended."""
+        """Complete the call of a reply, unless the call has ended."""
         call = self.calls.pop(reply.correlation_id, None)
         if call is not None:
             call.reply = reply
-            if call.on_done is None and call.wakeup is None:
-                call.done = True
-            else:
+            call.done = True  # before `wakeup` is read: a reader may just become a waiter
+            if call.on_done is not None or call.wakeup is not None:
                 self.complete(call)
 
 
@@ -217,15 +248,19 @@ class PendingCalls(PendingCore):
         self.waiters: dict[ClientCall, None] = {}
         self.futures: dict[int, ClientCall] = {}
         self.awaited: dict[int, ClientCall] = {}
-        self._owner, self._loop = owner, loop
+        self._owner = owner
+        self._loop = loop
         self._untimed: dict[int, ClientCall] = {}  # not yet in `_deadlines`
         self._deadlines = Deadlines(self.calls)
         self._timer: Timer | None = None
         self._expires_s = inf
 
     def start(self, call: ClientCall, frame: Sized | None) -> bool:
-        """Do `launch` for a call with `on_done`; if it returns False, that is not called."""
-        (self.futures if call.loop is None else self.awaited)[call.correlation_id] = call
+        """Do `launch` for a call with `on_done`, which is not called if this returns False."""
+        if call.loop is None:
+            self.futures[call.correlation_id] = call
+        else:
+            self.awaited[call.correlation_id] = call
         self._untimed[call.correlation_id] = call
         if not self.launch(call, frame):  # type: ignore[arg-type]  # None: the owner's ping
             self.forget(call)
@@ -246,12 +281,12 @@ class PendingCalls(PendingCore):
         elif self.take(call):
             call.failure = self._owner.send_failure()
         else:
-            return True  # the connection has ended meanwhile: the thread that ended it fails this
+            return True  # the thread that has just ended the connection fails the call
         call.done = True
         return False
 
     def note_headers(self, headers: Headers) -> None:
-        """Pass initial metadata to its call, unless that has ended."""
+        """Pass initial metadata to its call, unless the call has ended."""
         if (call := self.calls.get(headers.stream_id)) is not None:
             call.has_headers = True
             if call.on_headers is not None:
@@ -277,7 +312,10 @@ class PendingCalls(PendingCore):
 
     def forget(self, call: ClientCall) -> None:
         """Stop reading and timing for a call with `on_done`."""
-        (self.futures if call.loop is None else self.awaited).pop(call.correlation_id, None)
+        if call.loop is None:
+            self.futures.pop(call.correlation_id, None)
+        else:
+            self.awaited.pop(call.correlation_id, None)
         self._untimed.pop(call.correlation_id, None)
 
     def complete(self, call: ClientCall) -> None:
@@ -290,7 +328,7 @@ class PendingCalls(PendingCore):
             else:
                 self.post_done(call)
         elif call.wakeup is not None and self.waiters.pop(call, self) is None:
-            call.wakeup.release()
+            call.wake()
 
     def post_done(self, call: ClientCall) -> None:
         """Call `on_done` in a later turn of its loop."""
@@ -314,8 +352,10 @@ class PendingCalls(PendingCore):
             if call_id in self.calls and (call := self._untimed.pop(call_id, None)) is not None:
                 self._deadlines.add(call_id, call.deadline_s)
         waiting_s = min((call.deadline_s for call in list(self._untimed.values())), default=inf)
-        if (earliest_s := min(self._deadlines.earliest_s(), waiting_s)) < inf:
-            self._expires_s, self._timer = earliest_s, self._loop.call_at(earliest_s, self._expire)
+        earliest_s = min(self._deadlines.earliest_s(), waiting_s)
+        if earliest_s < inf:
+            self._timer = self._loop.call_at(earliest_s, self._expire)
+            self._expires_s = earliest_s
 
     def _expire(self) -> None:
         self._expires_s = inf  # if this method fails, the next call sets the timer again

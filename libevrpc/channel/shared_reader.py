@@ -7,6 +7,8 @@ thread.
   hands the reading over.
 - A caller that finds a reader joins the waiters and sleeps. It is woken when its call is done, or
   when it is made the reader.
+- A caller that has read for `_TURN_S` makes the background loop the reader, and joins the waiters.
+  From then on no thread wakes, except for bytes, heartbeats and deadlines.
 - The background loop is the reader while futures are pending: their `on_done` runs there. It is
   also the reader of an idle connection, so that a GOAWAY or the end is noticed.
 - An asyncio loop watches the socket, and is the reader only for one read at a time. If that loop is
@@ -23,18 +25,28 @@ The code depends on these rules:
 
 An exception such as Ctrl-C may interrupt a caller anywhere; `ClientCall.stage` says where. If the
 thread slept, its call is removed, and it hands over if it was the reader. If it ran, shared state
-may be half changed, and the connection ends.
+may be half changed, so the connection ends and all sleeping callers are woken.
 """
 
 from __future__ import annotations
 
 import select
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Sized
-from typing import Any, Protocol
+from typing import Protocol, cast
 
-from libevrpc.channel.pending import CallFailure, CallStage, ClientCall, PendingCalls
+from libevrpc.channel.pending import (
+    FINISHED,
+    READING,
+    RUNNING,
+    WAITING,
+    CallFailure,
+    CallStage,
+    ClientCall,
+    PendingCalls,
+)
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.native import Lock, replaceable
@@ -45,8 +57,9 @@ from libevrpc.protocols.events import Reply
 
 _FRESH_S = 0.001
 """A connection that was read this recently is not read again before a request is sent."""
-_WAKE_S = 0.5
-"""How often a reader or a waiter checks whether another thread has ended its call."""
+_TURN_S = 0.5
+"""How long a caller reads at most. Only the socket can wake a reader, so one whose call another
+thread has ended returns this much later at most. A waiter can be woken at any time."""
 _READS_MAX = 16
 """The socket is read at most this often before calls expire: the loop has other connections too."""
 _INTERRUPTED = CallFailure(Errno.FAILED_SOCKET, "a caller or reader was interrupted", sent=True)
@@ -73,13 +86,25 @@ class ReaderOwner(Protocol):
         """End the connection."""
 
 
+class Watcher(Protocol):
+    """An asyncio loop that watches sockets; see `AsyncioLoop`."""
+
+    def prepare(self) -> object:
+        """Let any thread call `watch` from now on."""
+
+    def watch(self, fd: int, reader: SharedReader) -> None:
+        """Call `reader.on_readable` while `fd` is readable."""
+
+    def unwatch(self, fd: int) -> None:
+        """Stop watching `fd`."""
+
+
 @replaceable
 class ReaderCore:
     """What a caller does that finds no other reader.
 
     Args:
-        stages: RUNNING, READING and FINISHED.
-        times_s: `_FRESH_S` and `_WAKE_S`.
+        fresh_s, turn_s: see `_FRESH_S` and `_TURN_S`.
 
     Attributes:
         transport, fd: set before `lock` is first released.
@@ -90,9 +115,9 @@ class ReaderCore:
     """
 
     __slots__ = (
+        "_fresh_s",
         "_poll",
-        "_stages",
-        "_times_s",
+        "_turn_s",
         "fd",
         "frames",
         "last_read_s",
@@ -109,20 +134,22 @@ class ReaderCore:
 
     # What the subclass does for the other cases:
     run_as_waiter: Callable[[ClientCall, Sized], None]
+    wait_for_loop: Callable[[ClientCall], None]
     hand_over: Callable[[], None]
     expire: Callable[[ClientCall], None]
 
     def __init__(
-        self,
-        pending: PendingCalls,
-        lock: threading.Lock,
-        stages: tuple[CallStage, CallStage, CallStage],
-        times_s: tuple[float, float],
+        self, pending: PendingCalls, lock: threading.Lock, fresh_s: float, turn_s: float
     ) -> None:
-        self.pending, self.lock, self._stages, self._times_s = pending, lock, stages, times_s
+        self.pending = pending
+        self.lock = lock
+        self._fresh_s = fresh_s
+        self._turn_s = turn_s
         self.frames: PlainFrames | None = None
         self.reader: ClientCall | None = None
-        self.last_read_s, self.fd, self.wanted = 0.0, -1, False
+        self.last_read_s = 0.0
+        self.fd = -1
+        self.wanted = False
         self._poll: select.poll | None = None
 
     def run(self, call: ClientCall, frame: Sized, /) -> None:
@@ -133,37 +160,48 @@ class ReaderCore:
                 return
             self.reader = call
             # What has arrived since the last call may be a GOAWAY, or the end.
-            if monotonic_s() - self.last_read_s > self._times_s[0] and self._is_readable(0.0):
+            was_idle = monotonic_s() - self.last_read_s > self._fresh_s
+            if was_idle and self._is_readable(0.0):
                 self.read()
-            if self.pending.launch(call, frame):
-                self.read_until_done(call)
-            else:
+            if not self.pending.launch(call, frame):
                 self.hand_over()
+            elif not self.read_until_done(call):
+                self.wait_for_loop(call)
         except BaseException:  # Ctrl-C, or another exception of a signal handler
             self.owner.abandon(call)
             raise
 
-    def read_until_done(self, call: ClientCall, /) -> None:
-        """Read until `call` is done or its deadline has come, then hand the reading over."""
-        running, reading, finished = self._stages
+    def read_until_done(self, call: ClientCall, /) -> bool:
+        """Read until `call` is done or its deadline has come, then hand the reading over.
+
+        Returns:
+            False if the caller's turn has ended first. Its thread is still the reader then.
+        """
         self.reader = call
+        turn_ends_s = 0.0
         while not call.done:
-            wait_s = call.deadline_s - monotonic_s()
-            if wait_s <= 0.0:
+            now_s = monotonic_s()
+            if now_s >= call.deadline_s:
                 self.expire(call)
                 break
-            call.stage = reading
-            ready = self._is_readable(min(wait_s, self._times_s[1]))
-            call.stage = running
+            if not turn_ends_s:
+                turn_ends_s = now_s + self._turn_s
+            elif now_s >= turn_ends_s:
+                return False
+            call.stage = READING
+            ready = self._is_readable(min(call.deadline_s, turn_ends_s) - now_s)
+            call.stage = RUNNING
             if ready:
                 self.read()
         self.release()
-        call.stage = finished
+        call.stage = FINISHED
+        return True
 
     def release(self) -> None:
         """Stop being the reader; see rule 3."""
         if not self.wanted:
-            reader, self.reader = self.reader, None
+            reader = self.reader
+            self.reader = None
             self.lock.release()
             if not (self.wanted and self.lock.acquire(False)):  # type: ignore[unreachable]
                 return
@@ -182,7 +220,9 @@ class ReaderCore:
         """Complete the calls whose replies are in `data`. The reader."""
         self.last_read_s = monotonic_s()
         replies: list[Reply] = []
-        end = 0 if self.frames is None else self.frames.cut(data, 0, replies)
+        end = 0
+        if self.frames is not None:
+            end = self.frames.cut(data, 0, replies)
         for reply in replies:
             self.pending.answer(reply)
         if end < len(data) or self.pending.transport is None:
@@ -203,17 +243,19 @@ class SharedReader(ReaderCore):
     """
 
     def __init__(self, owner: ReaderOwner, loop: EventLoop, pending: PendingCalls) -> None:
-        stages = CallStage.RUNNING, CallStage.READING, CallStage.FINISHED
-        super().__init__(pending, Lock(), stages, (_FRESH_S, _WAKE_S))
+        super().__init__(pending, Lock(), _FRESH_S, _TURN_S)
         self.lock.acquire()
         self.loop_reads = False
-        self.owner, self._loop = owner, loop
+        self.owner = owner
+        self._loop = loop
         self._reading_over = False  # no thread will read again
         self._shut = False  # the transport has shut the socket
+        # Unlike in `waiters`, a call stays here until its own thread is awake again.
+        self._sleepers: dict[ClientCall, None] = {}
         self._choice_lock = threading.RLock()  # reentrant for signal handlers that make calls
-        self._watch_lock = threading.Lock()  # of the next two, and of closing the descriptor
-        self._watchers: weakref.WeakSet[Any] = weakref.WeakSet()  # asyncio loops
-        self._paused_watchers: weakref.WeakSet[Any] = weakref.WeakSet()  # they found a reader
+        self._watch_lock = threading.Lock()  # guards the watchers, `fd` and `_shut`
+        self._watchers: weakref.WeakSet[Watcher] = weakref.WeakSet()
+        self._paused_watchers: weakref.WeakSet[Watcher] = weakref.WeakSet()  # they found a reader
 
     def expire(self, call: ClientCall) -> None:
         """Fail the call of this thread at its deadline."""
@@ -227,24 +269,18 @@ class SharedReader(ReaderCore):
         while True:
             self.wanted = False  # before the reasons are read
             if self.owner.down is not None:
-                self._reading_over = self.wanted = True
+                self._reading_over = True
+                self.wanted = True
                 if not self._loop.post(self._close_descriptor):  # the last client has closed
                     self._close_descriptor()
                 return
             if pending.waiters:
                 self.wanted = True
-                with self._choice_lock:  # a waiter that leaves meanwhile must find `made_reader`
-                    try:
-                        waiter, _ = pending.waiters.popitem()
-                    except KeyError:  # the last one has just left
-                        continue
-                    self.reader, waiter.made_reader = None, True
-                assert waiter.wakeup is not None
-                waiter.wakeup.release()
-                if waiter.stage is CallStage.INTERRUPTED:
-                    continue
-                return
-            reader, self.reader = self.reader, None
+                if self._make_waiter_read():
+                    return
+                continue
+            reader = self.reader
+            self.reader = None
             if pending.futures and self._loop.post(self._read_on_loop):
                 return
             self.lock.release()
@@ -254,72 +290,118 @@ class SharedReader(ReaderCore):
                 return
             self.reader = reader  # this thread is the reader again
 
+    def _make_waiter_read(self) -> bool:
+        """Make the newest waiter the reader; return False if it has left meanwhile."""
+        try:
+            with self._choice_lock:  # a waiter that leaves meanwhile must find `made_reader`
+                waiter, _ = self.pending.waiters.popitem()
+                self.reader = None
+                waiter.made_reader = True
+            waiter.wake()
+        except KeyError:
+            return False
+        except BaseException:  # such as Ctrl-C
+            self._end_after_interrupt()
+            raise
+        return waiter.stage is not CallStage.INTERRUPTED
+
     # -- callers that wait --------------------------------------------------------------
 
     def run_as_waiter(self, call: ClientCall, frame: Sized) -> None:
         """Do `run` while another thread is the reader."""
-        call.wakeup = wakeup = threading.Lock()
+        self._join_waiters(call)
+        if not self.pending.launch(call, frame):
+            self._leave_waiters(call)
+            if call.made_reader:
+                self.hand_over()
+            return
+        if self.lock.acquire(False):  # the last reader had not seen this waiter
+            self.reader = call
+            self._leave_waiters(call)
+        elif not self._sleep(call):
+            return
+        if not self.read_until_done(call):
+            self.wait_for_loop(call)
+
+    def wait_for_loop(self, call: ClientCall) -> None:
+        """Make the loop the reader in place of this thread, and wait until `call` is done."""
+        while True:
+            self._join_waiters(call)
+            self.reader = None
+            loop_runs = not sys.is_finalizing() and self._loop.post(self._read_on_loop)
+            if not loop_runs:
+                self.hand_over()
+            reads_again = self._sleep(call)
+            if not reads_again or self.read_until_done(call):
+                return
+
+    def _join_waiters(self, call: ClientCall) -> None:
+        wakeup = threading.Lock()
         wakeup.acquire()
+        call.wakeup = wakeup
+        self._sleepers[call] = None
         self.pending.waiters[call] = None
         self.wanted = True
-        if not self.pending.launch(call, frame):
-            if not self._leave_waiters(call) and call.made_reader:
-                self.hand_over()
-        elif self.lock.acquire(False):  # the last reader had not seen this waiter
-            if self._leave_waiters(call):
-                self.read_until_done(call)
-            else:  # its call is done; no other thread can have made it the reader
-                self.hand_over()
+
+    def _sleep(self, call: ClientCall) -> bool:
+        """Sleep until `call` is done; return True if this thread was made the reader first."""
+        assert call.wakeup is not None
+        left_s = min(max(0.0, call.deadline_s - monotonic_s()), threading.TIMEOUT_MAX)
+        call.stage = WAITING
+        # No thread wakes a call that was done before it joined the waiters.
+        woken = not call.done and call.wakeup.acquire(timeout=left_s)
+        call.stage = RUNNING
+        if woken:
+            del self._sleepers[call]
         else:
-            call.stage = CallStage.WAITING
-            while True:  # in steps: the thread that has to wake this one may be interrupted
-                left_s = max(0.0, call.deadline_s - monotonic_s())
-                woken = wakeup.acquire(timeout=min(left_s, _WAKE_S))
-                if woken or call.done or left_s <= _WAKE_S:
-                    break
-            call.stage = CallStage.RUNNING
-            if not woken and self._leave_waiters(call) and not call.done:
-                self.expire(call)
-            elif call.made_reader:
-                self.reader, call.made_reader = call, False
-                self.read_until_done(call)
-            call.stage = CallStage.FINISHED
+            self._leave_waiters(call)
+        if call.made_reader:
+            self.reader = call
+            call.made_reader = False
+            return True
+        if not call.done:
+            self.expire(call)
+        call.stage = FINISHED
+        return False
 
-    def _leave_waiters(self, call: ClientCall) -> bool:
-        """Remove the call from the waiters; return False if another thread already did.
-
-        Then `done` or `made_reader` is set when this returns. To wait for `wakeup` alone would not
-        do: the other thread may be interrupted before it releases it. In that case the connection
-        ends, which sets `done`.
-        """
+    def _leave_waiters(self, call: ClientCall) -> None:
+        """Remove the call from the waiters. Afterwards no thread changes its `made_reader`."""
+        self._sleepers.pop(call, None)
         # Outside of the lock: a signal handler that makes a call here would block the reader.
         if self.pending.waiters.pop(call, self) is None:
-            return True
-        with self._choice_lock:  # wait until a thread that has chosen it has set `made_reader`
-            assert call.wakeup is not None
-        while not (call.done or call.made_reader):
-            call.wakeup.acquire(timeout=0.001)
-        return False
+            return
+        with self._choice_lock:  # a thread that has chosen the call holds it until `made_reader`
+            return
 
     def clean_up(self, call: ClientCall) -> None:
         """Remove a call whose thread was interrupted by an exception, wherever that was."""
         self.pending.take(call)
-        if call.stage is CallStage.FINISHED:
+        self._sleepers.pop(call, None)
+        if call.stage is FINISHED:
             return
-        if call.stage is CallStage.RUNNING:
-            # Data may be read and not decoded, or a hand-over be done in part.
-            self.owner.end(_INTERRUPTED)
+        if call.stage is RUNNING:
+            self._end_after_interrupt()
             # The call may be a waiter or not. If another thread makes it the reader now, that
             # thread finds INTERRUPTED and hands over itself. This thread may do so as
             # well: on a connection that has ended, a second hand-over changes nothing.
             call.stage = CallStage.INTERRUPTED
             self.pending.waiters.pop(call, None)
-            if self.reader is call or call.made_reader:
-                self.hand_over()
-        elif self.reader is call or (
-            call.wakeup is not None and not self._leave_waiters(call) and call.made_reader
-        ):
+        elif call.stage is WAITING:
+            self._leave_waiters(call)
+        if self.reader is call or call.made_reader:
             self.hand_over()
+
+    def _end_after_interrupt(self) -> None:
+        """End the connection: data may be read and not decoded, or a hand-over be done in part."""
+        self.owner.end(_INTERRUPTED)
+        # This thread may have taken a call from `calls` or `waiters` without waking its caller.
+        with self._choice_lock:
+            for call in list(self._sleepers):
+                if call.reply is None and call.failure is None:
+                    call.failure = _INTERRUPTED
+                call.done = True
+                self.pending.waiters.pop(call, None)
+                call.wake()
 
     # -- calls that no thread waits for -------------------------------------------------
 
@@ -327,13 +409,13 @@ class SharedReader(ReaderCore):
         """Make sure that the reply to a call with `on_done` is read. On its loop, if it has one."""
         if call.loop is not None:
             if call.loop not in self._watchers:
-                self._watch(call.loop)
+                self._watch(cast("Watcher", call.loop))
         elif not self.loop_reads:
             self.wanted = True
             if self.lock.acquire(False):
                 self.hand_over()
 
-    def on_readable(self, loop: Any) -> None:
+    def on_readable(self, loop: Watcher) -> None:
         """Read once for an asyncio loop that watches the socket, unless there is a reader."""
         if not self.lock.acquire(False):
             with self._watch_lock:  # while it watches, the loop would spin until the reader reads
@@ -345,13 +427,13 @@ class SharedReader(ReaderCore):
             return
         try:
             self.read()
-        except BaseException:  # see `clean_up`
-            self.owner.end(_INTERRUPTED)
+        except BaseException:  # such as Ctrl-C
+            self._end_after_interrupt()
             raise
         finally:
             self.release()
 
-    def _watch(self, loop: Any) -> None:
+    def _watch(self, loop: Watcher) -> None:
         with self._watch_lock:
             if self.fd < 0:  # there is no socket yet: the first hand-over resumes it
                 loop.prepare()
@@ -361,7 +443,7 @@ class SharedReader(ReaderCore):
                 self._watchers.add(loop)
                 loop.watch(self.fd, self)
 
-    def _unwatch(self, loop: Any) -> None:
+    def _unwatch(self, loop: Watcher) -> None:
         if loop in self._watchers:
             self._watchers.discard(loop)
             loop.unwatch(self.fd)
@@ -370,14 +452,16 @@ class SharedReader(ReaderCore):
         with self._watch_lock:
             loops = list(self._paused_watchers)
             self._paused_watchers.clear()
-        for loop in loops if self.pending.awaited else ():
-            self._watch(loop)
+        if self.pending.awaited:
+            for loop in loops:
+                self._watch(loop)
 
     # -- the background loop: loop thread -----------------------------------------------
 
     def begin(self, transport: Transport) -> None:
         """Take the socket; `hand_over` follows."""
-        self.transport, self.last_read_s = transport, monotonic_s()
+        self.transport = transport
+        self.last_read_s = monotonic_s()
         with self._watch_lock:
             self.fd = transport.sock.fileno()
 
@@ -395,14 +479,14 @@ class SharedReader(ReaderCore):
                     self.read()
                     if self.last_read_s == before_s or self.owner.down is not None:
                         break
-            except BaseException:  # see `clean_up`
-                self.owner.end(_INTERRUPTED)
+            except BaseException:  # such as Ctrl-C
+                self._end_after_interrupt()
                 raise
             finally:
                 self.release()
 
     def let_callers_read(self) -> bool:
-        """Hand the reading over from the loop; return False if that is not the reader."""
+        """Hand the reading over from the loop; return False if the loop is not the reader."""
         if not self.loop_reads or self.owner.down is not None:
             return False
         self.loop_reads = False
@@ -413,11 +497,13 @@ class SharedReader(ReaderCore):
     def on_shut(self) -> None:
         """Close the descriptor as soon as no thread reads it any more."""
         with self._watch_lock:
-            self._shut = self.wanted = True
+            self._shut = True
+            self.wanted = True
             for loop in list(self._watchers):
                 self._unwatch(loop)
         if self.loop_reads or self.lock.acquire(False):
-            self.loop_reads, self._reading_over = False, True
+            self.loop_reads = False
+            self._reading_over = True
         self._close_descriptor()
 
     def _read_on_loop(self) -> None:

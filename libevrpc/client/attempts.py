@@ -1,7 +1,17 @@
 """`Attempts`: the deadline, retries and hedging of one call.
 
 It reads no clock and does not wait. A driver passes it the time and the outcome of each try, and
-gets the next step.
+gets the next step. A call has these states:
+
+    state     the driver                              next state
+    routing   calls `route`                           trying, pausing or ending
+    trying    sends the `request`, then asks `after`  pausing or ending
+    pausing   waits as a `Retry` or `Wait` says       routing, or ending if `after_wait` gives up
+    ending    calls `finish` or `fail`, once
+
+A hedged call can have two tries at once; the first reply ends it. A cancellation leads to `fail`
+from any state. Each try is reported to the router once, by `after` or by `abandon`.
+`libevrpc.channel.pending` has the states of one try.
 """
 
 from __future__ import annotations
@@ -13,10 +23,11 @@ from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
-from libevrpc.balancing.retry import FailureKind, GiveUp, Retry, kind_of
+from libevrpc.balancing.retry import FailureKind, Retry, kind_of
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
 from libevrpc.channel.stream import ClientStream
+from libevrpc.client.connectivity import Connectivity
 from libevrpc.client.missing_service import reports_missing
 from libevrpc.client.options import CallOptions
 from libevrpc.encoding.compress import compress, decompress
@@ -32,8 +43,11 @@ _INHERITED = (
     "; the deadline was inherited from the call that the handler serves (see libevrpc.detached)"
 )
 _READY_WAIT_S = 5.0
-"""A call waits for a ready server in steps of this length, since the timer of a wait holds the
-request, and the deadline may never come."""
+"""How long a call that waits for a ready server tolerates a refused token, or waits for a registry
+before it tries the cached servers again."""
+_UNCHOSEN_RETRY_S = 0.01
+"""The pause after a balancer has chosen none of the listed servers. No event announces that a
+program's own balancer would choose one now."""
 _WAITING_MAX = 100_000
 """Futures and coroutines that may wait for one service to be ready; further ones fail."""
 _READY_RETRY_S = 0.05
@@ -76,12 +90,15 @@ class Attempts:
 
     stream: ClientStream | None = None
     oneway = False
-    _retries = 0
-    _free_retries = 0  # after tries on unlisted endpoints; `retries_max` does not count them
-    _status_retries = 0  # by the method's own policy; `retries_max` does not count them either
+    _retries = 0  # of all kinds
+    # The retries that `retries_max` does not count: after a server that is unlisted, unreachable
+    # (`fails_fast`), stopping or without the service, and those of `_further_retry`.
+    _free_retries = 0
+    _status_retries = 0  # the free retries by the method's own policy
     _refusals = 0  # by servers that lack the service
     _drain_ends_s = 0.0  # of the server from which the call was recalled
     _idle_connection_met = False
+    _found_no_server = False
     _tried: tuple[Endpoint, ...] = ()
     _extras: RequestExtras | None = None
     _log: ClientCallLog | None = None
@@ -95,30 +112,38 @@ class Attempts:
         stream: ClientStream | None = None,
         oneway: bool = False,
     ) -> None:
-        self.options, self.started_s = options, now_s
+        self.options = options
+        self.started_s = now_s
         self.deadline_s = now_s + options.timeout_s
         self._payload = payload
-        settings = options.settings
-        if not options.plain or oneway or stream or len(payload) > settings.request_bytes_max:
-            self.stream, self.oneway = stream, oneway
+        may_be_too_long = len(payload) > options.settings.request_bytes_max
+        if options.needs_attempts or may_be_too_long or oneway or stream:
+            self.stream = stream
+            self.oneway = oneway
             self._prepare()
 
     def _prepare(self) -> None:
         """Log, compress and check a request."""
-        options, now_s = self.options, self.started_s
-        settings, controller = options.settings, options.controller
+        options = self.options
+        now_s = self.started_s
+        settings = options.settings
+        controller = options.controller
         if settings.log_calls:
             self._log = ClientCallLog(options.spec.service, options.spec.method)
-        attachment, compress_type, log_id = b"", settings.compress_type, 0
+        attachment = b""
+        compress_type = settings.compress_type
+        log_id = 0
         if controller is not None:
-            attachment, log_id = controller.attachment, controller.log_id
+            attachment = controller.attachment
+            log_id = controller.log_id
             compress_type = controller.compress_type or compress_type
         if options.timeout_s <= 0.0:  # what is left of a deadline that has passed
             text = "the deadline had passed before the call was made"
             raise self.fail(RpcError.from_errno(Errno.TIMED_OUT, text), now_s)
         if compress_type:
             self._payload = compress(compress_type, self._payload)
-        if (size := len(self._payload) + len(attachment)) > settings.request_bytes_max:
+        size = len(self._payload) + len(attachment)
+        if size > settings.request_bytes_max:
             text = f"request of {size} bytes, limit {settings.request_bytes_max} (body_bytes_max)"
             error = RpcError.from_errno(Errno.BAD_REQUEST, text)
             raise self.fail(error.over_grpc(StatusCode.RESOURCE_EXHAUSTED), now_s)
@@ -133,12 +158,10 @@ class Attempts:
     def route(self, now_s: float) -> tuple[Endpoint, Channel] | Retry | Wait | RpcError:
         """Choose the server of the next try."""
         router = self.options.router
-        if self.options.waits_for is not None and not router.ready.is_set():
-            if router.waiting >= _WAITING_MAX:
-                text = f"{_WAITING_MAX} calls wait for a server already"
-                return RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
-            self.options.waits_for.connect()
-            return self._wait(router.ready, None, now_s)
+        if self.options.waits_for is not None:
+            step = self._wait_for_ready(self.options.waits_for, now_s)
+            if step is not None:
+                return step
         if self._status_retries and now_s >= self.deadline_s:
             return RpcError.from_errno(Errno.TIMED_OUT, "deadline reached before the next retry")
         try:
@@ -151,11 +174,33 @@ class Attempts:
             return self._pause_recalled(now_s) or error
         if picked is not None:
             return picked
-        if pause := self._pause_recalled(now_s):
-            return pause
-        # The event is set already if the balancer chooses none of the endpoints.
-        wait = self._wait(router.has_endpoints, None, now_s)
-        return wait if now_s < wait.until_s else self.wait_error(wait)
+        return self._pause_recalled(now_s) or self._wait_for_endpoints(now_s)
+
+    def _wait_for_ready(self, connectivity: Connectivity, now_s: float) -> Wait | RpcError | None:
+        """Return the next step of a call that needs a connected server; None if there is one."""
+        router = self.options.router
+        event = router.connect_ended  # before `ready` is read, so that no change is missed
+        if router.ready or router.closed:
+            return None
+        if router.waiting >= _WAITING_MAX:
+            text = f"{_WAITING_MAX} calls wait for a server already"
+            return RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
+        connectivity.connect()
+        tolerant_until_s = self.started_s + _READY_WAIT_S
+        if now_s < tolerant_until_s:
+            return Wait(event, None, min(tolerant_until_s, self.deadline_s))
+        return copy(connectivity.auth_error()) or Wait(event, None, self.deadline_s)
+
+    def _wait_for_endpoints(self, now_s: float) -> Retry | Wait | RpcError:
+        """Return the next step of a call for which the router has chosen no server."""
+        wait = self._wait(self.options.router.has_endpoints, None, now_s)
+        if now_s >= wait.until_s:
+            return self.wait_error(wait)
+        # The first time, the event may be set because the endpoints have just arrived.
+        if self._found_no_server and wait.event.is_set():
+            return Retry(min(_UNCHOSEN_RETRY_S, wait.until_s - now_s))
+        self._found_no_server = True
+        return wait
 
     def _wait(self, event: threading.Event, error: RpcError | None, now_s: float) -> Wait:
         until_s = self.started_s + self.options.settings.server_wait_s
@@ -169,18 +214,22 @@ class Attempts:
         Raises:
             RpcError: the request cannot be encoded, or is too long.
         """
-        options, extras = self.options, self._extras
-        call.endpoint = self._endpoint = endpoint
-        call.started_s, call.dialled = now_s, not is_open
+        options = self.options
+        extras = self._extras
+        call.endpoint = endpoint
+        self._endpoint = endpoint
+        call.started_s = now_s
+        call.dialled = not is_open
         call.on_headers = options.on_headers
         timeout_ms = options.timeout_ms
         if now_s != self.started_s:
             timeout_ms = max(1, math.ceil((self.deadline_s - now_s) * 1000.0))
         if options.idempotent:  # the last try stays with a silent server
-            call.repeatable = self._retries - self._free_retries < options.router.retries_max
+            call.repeatable = self._has_retries_left()
         call.pinned = not options.router.retries_max
         if extras is not None:
-            call.oneway, call.stream = self.oneway, self.stream
+            call.oneway = self.oneway
+            call.stream = self.stream
         if self._log is not None:
             extras = extras or RequestExtras()
             size = len(self._payload) + len(extras.attachment)
@@ -189,8 +238,8 @@ class Attempts:
             frame = options.spec.encoder.encode(
                 call.correlation_id, self._payload, timeout_ms, options.metadata, self._extras
             )
-            if options.metadata and len(frame) > (limit := options.settings.frame_bytes_max):
-                text = f"request of {len(frame)} bytes, limit {limit}"
+            if options.metadata and len(frame) > options.settings.frame_bytes_max:
+                text = f"request of {len(frame)} bytes, limit {options.settings.frame_bytes_max}"
                 error = RpcError.from_errno(Errno.BAD_REQUEST, text)
                 raise error.over_grpc(StatusCode.RESOURCE_EXHAUSTED)
         except RpcError as error:
@@ -205,7 +254,8 @@ class Attempts:
 
     def after(self, call: ClientCall, now_s: float) -> Step:
         """Report a try that is done to the router, and return what follows from it."""
-        reply, stream = call.reply, self.stream
+        reply = call.reply
+        stream = self.stream
         if reply is None or call.failure is not None or reply.error_code or self.oneway:
             self._endpoint = self._endpoint or call.endpoint
             step = self._after_failure(call, now_s)
@@ -214,10 +264,13 @@ class Attempts:
             return step
         # Neither the time of a dial nor that of a stream predicts how long the next call takes.
         waited_s = now_s - call.started_s
-        latency_s = waited_s if not call.dialled and stream is None else 0.0
+        latency_s = waited_s
+        if call.dialled or stream is not None:
+            latency_s = 0.0
         if stream is not None:
             waited_s = stream.waited_s(self.started_s, now_s, True)
-        self._endpoint, label = call.endpoint, self.options.spec.label
+        self._endpoint = call.endpoint
+        label = self.options.spec.label
         self.options.router.succeeded(call.endpoint, now_s, latency_s, label, waited_s)
         if stream is not None and not stream.connected:
             text = f"{label} has answered without accepting the stream"
@@ -225,11 +278,12 @@ class Attempts:
         return reply
 
     def _after_failure(self, call: ClientCall, now_s: float) -> Step:
-        failure, reply = call.failure, call.reply
+        failure = call.failure
+        reply = call.reply
         if failure is None and reply is not None and reply.error_code:
             error = RpcError.from_errno(reply.error_code, reply.error_text, reply.user_fields)
-            if not self.oneway or error.errno == Errno.STOPPING:
-                stopping = error.errno == Errno.STOPPING
+            stopping = error.errno == Errno.STOPPING
+            if stopping or not self.oneway:
                 sent = not self.oneway or error.code is not StatusCode.UNAVAILABLE
                 return self._after_error(call, error, sent, stopping, now_s)
         if failure is None or (self.oneway and failure.sent):
@@ -256,35 +310,28 @@ class Attempts:
             sent: the request may have reached the server.
             broken: the connection failed, or the server is stopping.
         """
-        options, router, endpoint = self.options, self.options.router, call.endpoint
+        options = self.options
+        router = self.options.router
+        endpoint = call.endpoint
         if reports_missing(options.spec.service, error.errno, error.text):
             return self._after_missing(call, error, now_s)
-        waited_s = latency_s = 0.0 if self.oneway else now_s - call.started_s
-        if self.stream is not None:
-            waited_s, latency_s = self.stream.waited_s(self.started_s, now_s, False), 0.0
-        if self._is_cut_short(error, now_s):
-            router.cut_short(endpoint, options.spec.label, now_s, waited_s, options.own_timeout_s)
-        else:
-            router.failed(endpoint, error, now_s, latency_s, broken)
-        if broken and not sent and not router.is_listed(endpoint):
+        self._report_failure(call, error, broken, now_s)
+        not_delivered = broken and not sent
+        if not_delivered and not router.is_listed(endpoint):
             # The endpoint comes from the cache, or has left the list meanwhile: the server is
-            # probably gone. This try costs the call none of its retries.
-            self._free_retries += 1
-            self._note_retry(endpoint, error)
+            # probably gone.
+            self._note_retry(endpoint, error, free=True)
             if router.has_untried(self._tried):
                 return Retry(0.0)
             return self._wait(router.registry_answered, error, now_s)
         if retry := self._retry_recalled(call, kind_of(error, sent), now_s):
-            self._free_retries += 1
-            self._note_retry(endpoint, error)
+            self._note_retry(endpoint, error, free=True)
             return retry
-        unreached = call.dialled and not sent and error.errno != Errno.STOPPING
-        unreached = unreached and options.settings.fails_fast
-        # An endpoint that comes again ends the call: the balancer may choose no other.
-        is_new = unreached and endpoint not in self._tried and now_s < self.deadline_s
-        if is_new and not router.closed and router.has_untried((*self._tried, endpoint)):
-            self._free_retries += 1  # grpcio's programs expect any server that can be connected
-            self._note_retry(endpoint, error)
+        dial_failed = call.dialled and not sent and error.errno != Errno.STOPPING
+        fails_fast = dial_failed and options.settings.fails_fast
+        if fails_fast and self._may_dial_another(endpoint, now_s):
+            # grpcio's programs expect any server that can be connected.
+            self._note_retry(endpoint, error, free=True)
             return Retry(0.0)
         step = router.next_step(
             error,
@@ -294,12 +341,46 @@ class Attempts:
             now_s=now_s,
             deadline_s=self.deadline_s,
         )
-        if not isinstance(step, Retry) or unreached:
-            step = self._further_retry(call, error, sent, now_s) or GiveUp("no further retry")
-        if isinstance(step, Retry):
-            self._note_retry(endpoint, error)
+        if isinstance(step, Retry) and not fails_fast:
+            self._note_retry(endpoint, error, free=False)
             return step
-        return _joined(error, router.registry_error() if broken and not sent else None)
+        if retry := self._further_retry(call, error, sent, now_s):
+            self._note_retry(endpoint, error, free=True)
+            return retry
+        if not_delivered:
+            return _joined(error, router.registry_error())
+        return error
+
+    def _report_failure(
+        self, call: ClientCall, error: RpcError, broken: bool, now_s: float
+    ) -> None:
+        """Report a failed try to the router, with the time for which its server is responsible."""
+        options = self.options
+        router = options.router
+        waited_s = 0.0
+        latency_s = 0.0
+        if self.stream is not None:
+            waited_s = self.stream.waited_s(self.started_s, now_s, False)
+        elif not self.oneway:
+            waited_s = now_s - call.started_s
+            latency_s = waited_s
+        if self._is_cut_short(error, now_s):
+            router.cut_short(
+                call.endpoint, options.spec.label, now_s, waited_s, options.own_timeout_s
+            )
+        else:
+            router.failed(call.endpoint, error, now_s, latency_s, broken)
+
+    def _may_dial_another(self, unreachable: Endpoint, now_s: float) -> bool:
+        router = self.options.router
+        # An endpoint that comes again ends the call: the balancer may choose no other.
+        if unreachable in self._tried or now_s >= self.deadline_s or router.closed:
+            return False
+        return router.has_untried((*self._tried, unreachable))
+
+    def _is_committed(self, call: ClientCall) -> bool:
+        """Return True if the server has begun to answer, after which gRPC allows no retry."""
+        return call.has_headers or (self.stream is not None and self.stream.connected)
 
     def _retry_recalled(self, call: ClientCall, kind: FailureKind, now_s: float) -> Retry | None:
         """Return the free retry of a call that was recalled from a stopping server."""
@@ -316,24 +397,26 @@ class Attempts:
         if now_s >= self._drain_ends_s or router.closed:
             return None
         delay_s = _RECALLED_RETRY_S * (0.5 + router.random())
-        return Retry(delay_s) if now_s + delay_s < self.deadline_s else None
+        if now_s + delay_s >= self.deadline_s:
+            return None
+        return Retry(delay_s)
 
     def _further_retry(
         self, call: ClientCall, error: RpcError, sent: bool, now_s: float
     ) -> Retry | None:
         """Return the retry that the call or its method asks for beyond the client's policy."""
-        options, delay_s = self.options, None
-        # gRPC commits a call to a server once that has sent initial metadata.
-        if options.router.closed or call.has_headers or (self.stream and self.stream.connected):
+        options = self.options
+        delay_s = None
+        policy = options.spec.status_retries
+        if options.router.closed or self._is_committed(call):
             return None
         if options.waits_for is not None and kind_of(error, sent) is FailureKind.NEVER_EXECUTED:
             delay_s = _READY_RETRY_S
-        elif (policy := options.spec.status_retries) is not None and now_s < self.deadline_s:
+        elif policy is not None and now_s < self.deadline_s:
             delay_s = policy.delay_s(error, self._status_retries, options.router.random())
             self._status_retries += 1
         if delay_s is None:
             return None
-        self._free_retries += 1
         return Retry(min(delay_s, max(0.0, self.deadline_s - now_s)))
 
     def _is_cut_short(self, error: RpcError, now_s: float) -> bool:
@@ -341,11 +424,16 @@ class Attempts:
         expired = self.options.own_timeout_s > 0.0 and now_s >= self.deadline_s - _EARLY_S
         return expired and error.code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
 
-    def _note_retry(self, endpoint: Endpoint, error: RpcError) -> None:
+    def _note_retry(self, endpoint: Endpoint, error: RpcError, *, free: bool) -> None:
         if self._log is not None:
             self._log.on_retry(error)
         self._retries += 1
+        if free:
+            self._free_retries += 1
         self._avoid(endpoint)
+
+    def _has_retries_left(self) -> bool:
+        return self._retries - self._free_retries < self.options.router.retries_max
 
     def _avoid(self, endpoint: Endpoint) -> None:
         if endpoint not in self._tried:
@@ -362,13 +450,12 @@ class Attempts:
         """Return what follows from a wait whose event has not come."""
         if self.options.waits_for is None or wait.until_s >= self.deadline_s:
             return self.wait_error(wait)
-        # A server of PRPC refuses a wrong token with the whole connection, which is never ready.
-        error = self.options.waits_for.last_error()
-        return copy(error) if error and error.code is StatusCode.UNAUTHENTICATED else Retry(0.0)
+        return Retry(0.0)
 
     def wait_error(self, wait: Wait) -> RpcError:
         """Return the error of a call that waits no longer."""
-        options, registry_error = self.options, self.options.router.registry_error()
+        options = self.options
+        registry_error = self.options.router.registry_error()
         if last := wait.error or (options.waits_for and options.waits_for.last_error()):
             error = _joined(last, registry_error)
         else:
@@ -383,30 +470,30 @@ class Attempts:
 
     def _after_missing(self, call: ClientCall, error: RpcError, now_s: float) -> Step:
         """Return what follows from a server's report that it lacks the service."""
-        options, router, endpoint = self.options, self.options.router, call.endpoint
+        options = self.options
+        router = self.options.router
+        endpoint = call.endpoint
         self.abandon(call, now_s)
         router.ask_registry(now_s)
         others_may_have_it = router.note_lacking(endpoint, options.spec.service, now_s)
         refused = call.reply is not None and call.reply.payload == NO_SERVICE_MARK
-        retries = 0 if refused else self._retries - self._free_retries
-        may_retry = (
-            (refused or options.idempotent)
-            and retries < router.retries_max
-            and not (call.has_headers or (self.stream and self.stream.connected))
-            and now_s < self.deadline_s
-        )
+        if refused:
+            may_repeat = router.retries_max > 0
+        else:
+            may_repeat = options.idempotent and self._has_retries_left()
         # A refusal costs no retry, so the number of servers has to end the search.
-        may_retry = may_retry and self._refusals <= len(router.endpoints())
+        search_is_over = self._refusals > len(router.endpoints()) or now_s >= self.deadline_s
+        may_retry = may_repeat and not search_is_over and not self._is_committed(call)
         if may_retry and (others_may_have_it or not router.is_listed(endpoint)):
-            self._refusals += refused
-            self._free_retries += refused
-            self._note_retry(endpoint, error)
+            if refused:
+                self._refusals += 1
+            self._note_retry(endpoint, error, free=refused)
             if others_may_have_it:
                 return Retry(0.0)
             return self._wait(router.registry_answered, error, now_s)  # the list may be the cache's
         if (retry := self._further_retry(call, error, True, now_s)) is None:
             return error
-        self._note_retry(endpoint, error)
+        self._note_retry(endpoint, error, free=True)
         return retry
 
     # -- the end ------------------------------------------------------------------------
@@ -417,9 +504,12 @@ class Attempts:
         Raises:
             RpcError: 2002, the reply cannot be decoded.
         """
-        options, payload = self.options, reply.payload
+        options = self.options
+        payload = reply.payload
         if reply is _SENT:
-            return None if self._log is None else self._log.on_no_reply("")
+            if self._log is not None:
+                self._log.on_no_reply("")
+            return None
         try:
             if reply.compress_type:
                 limit = options.settings.inflated_bytes_max
@@ -430,7 +520,7 @@ class Attempts:
         except RpcError as exc:
             error = RpcError.from_errno(Errno.BAD_RESPONSE, exc.text)
             raise self.fail(error.over_grpc(exc.grpc_code or error.code), now_s) from None
-        if options.controller is not None or options.end is not None:
+        if options.controller is not None or options.settings.intercepted:
             self._note_end(reply, now_s)
         if self._log is not None:
             sized = isinstance(payload, bytes)  # TinyRPC's payloads have no length
@@ -438,7 +528,7 @@ class Attempts:
         return response
 
     def fail(self, error: RpcError, now_s: float) -> RpcError:
-        """End the call with an error, and return that as the caller gets it."""
+        """End the call with an error, and return the error as the caller gets it."""
         if self._is_cut_short(error, now_s) and _INHERITED not in error.text:
             text = error.text + _INHERITED
             error = RpcError(error.code, text, errno=error.errno, details=error.details)
@@ -448,13 +538,11 @@ class Attempts:
         return error
 
     def _note_end(self, outcome: Reply | RpcError, now_s: float) -> None:
-        options, end = (
-            self.options,
-            (outcome, self._endpoint, self._retries, now_s - self.started_s),
-        )
+        options = self.options
+        end = (outcome, self._endpoint, self._retries, now_s - self.started_s)
         if options.controller is not None:
             options.controller.note_end(*end)
-        elif options.end is not None:
+        elif options.settings.intercepted:
             options.end = end
 
 

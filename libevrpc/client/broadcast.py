@@ -149,10 +149,11 @@ class Broadcast:
 
     def _call(self, endpoint: Endpoint) -> Completion:
         options = copy(self._options)
-        options.controller = options.end = None
+        options.controller = None
         options.set_timeout(self._deadline_s - monotonic_s())
         options.router = cast("Router", _OneServerRouter(options.router, endpoint))
         options.hedged = False
+        options.choose_path()
         return start_future(options, self._payload)
 
     def _on_done(self, address: str) -> Callable[[Completion], None]:

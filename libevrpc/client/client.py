@@ -261,22 +261,32 @@ class ClientBase:
         Raises:
             UsageError: an option is wrong, the client is closed, or the call `waits` on a loop.
         """
-        if waits and get_ident() in LOOP_THREADS and on_any_loop():  # the second test saves a call
+        # Most threads have never run a loop, and the look at `LOOP_THREADS` saves them a call.
+        if waits and get_ident() in LOOP_THREADS and on_any_loop():
             raise UsageError(_WOULD_BLOCK)
         defaults, scope = self.default_options.get(spec), current_scope()
         if defaults is None or defaults.timeout_s != self.timeout_s:
             defaults = self._make_defaults(spec)
-        given = metadata is not None or timeout_s is not None or controller is not None
-        if given or key is not None or idempotent is not None or scope or defaults.end is not None:
+        has_own_options = (
+            metadata is not None
+            or timeout_s is not None
+            or controller is not None
+            or key is not None
+            or idempotent is not None
+        )
+        if has_own_options or scope or defaults.settings.intercepted:
             return parse_options(
                 defaults, timeout_s, controller, key, idempotent, metadata, scope, oneway
             )
         return defaults
 
     def _make_defaults(self, spec: MethodSpec) -> CallOptions:
-        kept, unary = self.default_options, spec.streams == UNARY  # `close` replaces it
-        defaults = CallOptions.defaults(spec, *self.route(spec.lookup))
-        defaults.set_timeout(self.timeout_s if unary else self.settings.stream_timeout_s)
+        # `close` replaces the dict, so defaults that are made meanwhile go to the discarded one.
+        kept = self.default_options
+        unary = spec.streams == UNARY
+        timeout_s = self.timeout_s if unary else self.settings.stream_timeout_s
+        router, settings = self.route(spec.lookup)
+        defaults = CallOptions.defaults(spec, router, settings, timeout_s)
         if len(kept) >= _SPECS_KEPT_MAX:
             kept.clear()
         if unary:

@@ -12,7 +12,7 @@ from libevrpc.balancing.backoff import Backoff, BackoffPolicy
 from libevrpc.channel.pending import ClientCall
 from libevrpc.client.router import Router
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import Errno, RpcError
+from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
@@ -54,12 +54,15 @@ class Connectivity:
         backoff: BackoffPolicy,
         on_change: Callable[[], object],
     ) -> None:
-        self._router, self._loop, self._on_change = router, loop, on_change
+        self._router = router
+        self._loop = loop
+        self._on_change = on_change
         self._backoff = Backoff(backoff, Random())
-        self._connecting = self._probing = False
+        self._connecting = False
+        self._probing = False
         self._pause: Timer | None = None
         self._tried: tuple[Endpoint, ...] = ()  # in this round
-        self._listed: tuple[Endpoint, ...] = ()  # when that began
+        self._listed: tuple[Endpoint, ...] = ()  # at the latest probe
         self._error: RpcError | None = None  # of the latest probe
         router.on_change = partial(loop.post, self._update)
         router.on_change()
@@ -89,17 +92,33 @@ class Connectivity:
             return None
         return self._error or RpcError.from_errno(Errno.FAILED_SOCKET, "no server has answered yet")
 
+    def auth_error(self) -> RpcError | None:
+        """Return `last_error` if it is the refusal of the client's token.
+
+        A server of PRPC refuses a wrong token with the whole connection, which is never ready.
+        """
+        error = self.last_error()
+        if error is not None and error.code is StatusCode.UNAUTHENTICATED:
+            return error
+        return None
+
     def _begin(self) -> None:
         self._connecting = True
         self._update()
 
     def _update(self) -> None:
         state = self.state()
-        self._router.set_ready(state is State.READY)
         over = state in (State.READY, State.SHUTDOWN)
         if over:
-            self._connecting, self._tried, self._error = False, (), None
+            self._connecting = False
+            self._tried = ()
+            self._error = None
             self._backoff.succeeded()
+        # This follows the reset of `_connecting`: a woken call may have to `connect` again.
+        was_ready = self._router.ready
+        self._router.ready = state is State.READY
+        if self._router.ready and not was_ready:
+            self._router.end_connect_wait()
         if self._pause is not None and (over or self._listed != self._router.endpoints()):
             self._loop.cancel(self._pause)
             self._pause = None
@@ -108,7 +127,9 @@ class Connectivity:
         self._on_change()
 
     def _try_next(self) -> None:
-        router, now_s, picked = self._router, monotonic_s(), None
+        router = self._router
+        now_s = monotonic_s()
+        picked = None
         self._listed = router.endpoints()
         if not (self._listed or router.registry_answered.is_set()):
             return  # the registry's first answer brings the next update
@@ -116,16 +137,24 @@ class Connectivity:
             # It raises once the client is closed, and while all servers are at their limits.
             with contextlib.suppress(RpcError):
                 picked = router.pick(None, self._tried, now_s)
-        if picked is not None and picked[0] in self._tried:  # the balancer avoids all others
-            router.released(picked[0], now_s)
-            picked = None
         if picked is None:
-            self._tried = ()
-            self._pause = self._loop.call_at(now_s + self._backoff.failed(), self._resume)
+            self._end_round(now_s)
             return
-        self._probing, connection = True, picked[1].connection()
-        done = partial(self._probed, picked[0])
+        endpoint, channel = picked
+        if endpoint in self._tried:  # the balancer avoids all others
+            router.released(endpoint, now_s)
+            self._end_round(now_s)
+            return
+        connection = channel.connection()
+        self._probing = True
+        done = partial(self._probed, endpoint)
         connection.probe(ClientCall(connection.next_id(), now_s + _ANSWER_S, done))
+
+    def _end_round(self, now_s: float) -> None:
+        self._tried = ()
+        self._pause = self._loop.call_at(now_s + self._backoff.failed(), self._resume)
+        if self.auth_error() is not None:
+            self._router.end_connect_wait()
 
     def _probed(self, endpoint: Endpoint, call: ClientCall) -> None:
         self._tried += (endpoint,)
@@ -137,5 +166,6 @@ class Connectivity:
         self._loop.post(self._resume)  # the connection counts as answered only after this read
 
     def _resume(self) -> None:
-        self._pause, self._probing = None, False
+        self._pause = None
+        self._probing = False
         self._update()

@@ -1,15 +1,20 @@
-"""The two drivers that execute `Attempts`: the caller's thread, and a loop."""
+"""The two drivers that execute `Attempts`: the caller's thread, and a loop.
+
+`attempts` lists the states of a call. On a loop, a reply, an error and a cancellation can race to
+end it. The one that claims `on_end` wins, and stops the other tries and pauses.
+"""
 
 from __future__ import annotations
 
 import os
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from functools import partial
 from typing import Any
 
 from libevrpc.balancing.retry import Retry
+from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import CallLoop, ClientCall
 from libevrpc.channel.stream import ClientStream
@@ -19,7 +24,9 @@ from libevrpc.client.options import CallOptions
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import accelerated
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.serial_thread import SerialThread
+from libevrpc.net.timers import Timer
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.events import Reply
 
@@ -53,13 +60,18 @@ def run_blocking(
         return waited(start_future(options, payload))
     now_s = monotonic_s() if call is None else call.started_s
     attempts = Attempts(options, payload, now_s) if oneway is None else oneway.attempts
+    step: Step | tuple[Endpoint, Channel]
     while True:
-        step: Any = call or attempts.route(now_s)
-        if type(step) is tuple:
-            connection = step[1].connection()
+        if call is None:
+            step = attempts.route(now_s)
+            if not isinstance(step, tuple):
+                now_s = _pause_or_fail(attempts, step, now_s)
+                continue
+            endpoint, channel = step
+            connection = channel.connection()
             call = ClientCall(connection.next_id(), attempts.deadline_s)
             try:
-                frame = attempts.request(call, step[0], connection.open, now_s)
+                frame = attempts.request(call, endpoint, connection.open, now_s)
             except RpcError as error:
                 raise attempts.fail(error, now_s) from None
             try:
@@ -70,17 +82,23 @@ def run_blocking(
             except BaseException:  # Ctrl-C, or what another signal handler raises
                 attempts.abandon(call, now_s)
                 raise
-        if call is not None:
-            step, call = attempts.after(call, now_s := monotonic_s()), None
-            if type(step) is Reply:
-                return attempts.finish(step, now_s)
-        if isinstance(step, Wait) and not step.event.wait(max(0.0, step.until_s - now_s)):
-            step = attempts.after_wait(step)
-        if isinstance(step, RpcError):
-            raise attempts.fail(step, monotonic_s())
-        if isinstance(step, Retry) and step.delay_s:
-            options.router.client_closed.wait(step.delay_s)
         now_s = monotonic_s()
+        step = attempts.after(call, now_s)
+        if isinstance(step, Reply):
+            return attempts.finish(step, now_s)
+        call = None
+        now_s = _pause_or_fail(attempts, step, now_s)
+
+
+def _pause_or_fail(attempts: Attempts, step: Retry | Wait | RpcError, now_s: float) -> float:
+    """Block until the next try is due and return the time, or raise the call's error."""
+    if isinstance(step, Wait) and not step.event.wait(max(0.0, step.until_s - now_s)):
+        step = attempts.after_wait(step)
+    if isinstance(step, RpcError):
+        raise attempts.fail(step, monotonic_s())
+    if isinstance(step, Retry) and step.delay_s:
+        attempts.options.router.client_closed.wait(step.delay_s)
+    return monotonic_s()
 
 
 def send_oneway(options: CallOptions, payload: Any) -> None:
@@ -133,7 +151,8 @@ def when_over(
     action: Callable[[Errno], object],
 ) -> None:
     """Unless `future` is done before, call `action` at the deadline, or when the client closes."""
-    router, loop = options.router, options.settings.loop
+    router = options.router
+    loop = options.settings.loop
 
     def arm(at_s: float) -> None:
         timer = loop.call_at(at_s, partial(action, Errno.TIMED_OUT))
@@ -141,7 +160,8 @@ def when_over(
 
     if deadline_s is not None:
         loop.post(partial(arm, deadline_s))
-    router.call_when(router.client_closed, on_close := partial(action, Errno.CLOSED))
+    on_close = partial(action, Errno.CLOSED)
+    router.call_when(router.client_closed, on_close)
     future.add_done_callback(lambda _: router.forget_callback(on_close))
 
 
@@ -153,23 +173,22 @@ class LoopDriver:
         on_end: called once, on the loop, or within `start`.
     """
 
-    __slots__ = ("__weakref__", "_loop", "_on_end", "_own_loop", "_running", "attempts")
+    __slots__ = ("__weakref__", "_loop", "_on_end", "_own_loop", "_pauses", "_running", "attempts")
 
     def __init__(self, attempts: Attempts, loop: CallLoop | None, on_end: OnEnd) -> None:
-        self.attempts, self._own_loop = attempts, loop
+        self.attempts = attempts
+        self._own_loop = loop
         self._loop: CallLoop = loop or attempts.options.settings.loop
         self._on_end = [on_end]  # popping is atomic, and the thread that pops it ends the call
         self._running: dict[ClientCall, ClientConnection] = {}
+        self._pauses: tuple[_Pause, ...] = ()  # a hedged call can have two
 
     def start(self) -> None:
         """Begin the first try. Any thread for the background loop."""
         attempts = self.attempts
         self._try(attempts.started_s)
         if attempts.options.hedged and attempts.stream is None:  # a stream has one server
-            attempts.options.router.count_hedged(attempts.started_s)
-            hedge = weakref.WeakMethod(self._hedge)  # the timer must not keep an answered request
-            at_s = attempts.started_s + attempts.options.settings.hedge_after_s
-            self._call_at(at_s, lambda: (step := hedge()) and step())
+            self._plan_hedge()
 
     def cancel(self) -> bool:
         """End the call as cancelled; return False if it ends otherwise. Any thread."""
@@ -184,7 +203,7 @@ class LoopDriver:
             end()
         return True
 
-    def send(self, connection: ClientConnection, call: ClientCall, frame: Any) -> bool:
+    def send(self, connection: ClientConnection, call: ClientCall, frame: Sized) -> bool:
         """Send a one-way request; return True if its call is done already. Any thread."""
         call.on_done = self._on_done
         if done := connection.send_oneway(call, frame):
@@ -193,32 +212,33 @@ class LoopDriver:
 
     def _try(self, now_s: float) -> None:
         attempts = self.attempts
-        step: Any = attempts.route(now_s)
-        if type(step) is tuple:
-            connection = step[1].connection()
-            call = ClientCall(
-                connection.next_id(), attempts.deadline_s, self._on_done, self._own_loop
-            )
-            try:
-                frame = attempts.request(call, step[0], connection.open, now_s)
-            except RpcError as error:
-                step = error
-            else:
-                if not attempts.oneway:
-                    self._running[call] = connection
-                    connection.start(call, frame)
-                    if not self._on_end:  # `cancel` may have come before there was this try
-                        connection.cancel(call)
-                elif self.send(connection, call, frame):
-                    self._on_done(call)
-                return
-        self._go_on(step, now_s)
+        step = attempts.route(now_s)
+        if not isinstance(step, tuple):
+            self._go_on(step, now_s)
+            return
+        endpoint, channel = step
+        connection = channel.connection()
+        call = ClientCall(connection.next_id(), attempts.deadline_s, self._on_done, self._own_loop)
+        try:
+            frame = attempts.request(call, endpoint, connection.open, now_s)
+        except RpcError as error:
+            self._go_on(error, now_s)
+            return
+        if not attempts.oneway:
+            self._running[call] = connection
+            connection.start(call, frame)
+            if not self._on_end:  # `cancel` may have come before there was this try
+                connection.cancel(call)
+        elif self.send(connection, call, frame):
+            self._on_done(call)
 
     def _on_done(self, call: ClientCall) -> None:
         self._running.pop(call, None)
         try:
             # Also after the call has ended: the balancer learns how long a cancelled try waited.
-            if type(step := self.attempts.after(call, now_s := monotonic_s())) is Reply:
+            now_s = monotonic_s()
+            step = self.attempts.after(call, now_s)
+            if type(step) is Reply:
                 self._finish(step, now_s)
             elif self._on_end:
                 self._go_on(step, now_s)
@@ -227,20 +247,22 @@ class LoopDriver:
 
     def _go_on(self, step: Step, now_s: float) -> None:
         if isinstance(step, RpcError):
-            # While another try runs, that one may still succeed.
-            if not self._running and (on_end := self._claim()) is not None:
+            if self._running:  # the other try of a hedged call may still succeed
+                return
+            if (on_end := self._claim()) is not None:
+                self._cancel_tries()
                 on_end(None, self.attempts.fail(step, now_s))
         elif isinstance(step, Wait):
-            after = self.attempts.after_wait
-            self._retry_at(
-                step.event, step.until_s, lambda: self._go_on(after(step), monotonic_s())
-            )
+            self._retry_at(step.event, step.until_s, partial(self._after_wait, step))
         elif isinstance(step, Retry) and step.delay_s:
             # The loop may stop with the client, and its timers with it.
             closed = self.attempts.options.router.client_closed
             self._retry_at(closed, now_s + step.delay_s, self._retry)
         else:
             self._retry()
+
+    def _after_wait(self, wait: Wait) -> None:
+        self._go_on(self.attempts.after_wait(wait), monotonic_s())
 
     def _retry(self) -> None:
         try:
@@ -249,35 +271,43 @@ class LoopDriver:
         except Exception as exc:  # noqa: BLE001 - it is logged
             self._fail_unexpectedly(exc)
 
+    def _plan_hedge(self) -> None:
+        options = self.attempts.options
+        started_s = self.attempts.started_s
+        options.router.count_hedged(started_s)
+        weak_hedge = weakref.WeakMethod(self._hedge)  # the timer must not keep an answered request
+
+        def hedge_if_alive() -> None:
+            if (hedge := weak_hedge()) is not None:
+                hedge()
+
+        at_s = started_s + options.settings.hedge_after_s
+        self._loop.post(partial(self._loop.call_at, at_s, hedge_if_alive))
+
     def _hedge(self) -> None:
         if self._on_end and self._running and self.attempts.may_hedge(monotonic_s()):
             self._retry()
 
     def _retry_at(self, event: threading.Event, until_s: float, late: Callable[[], object]) -> None:
         """Try again once an event of the router is set; call `late` if `until_s` comes first."""
-        router = self.attempts.options.router
-        steps = [self._retry]  # taken by the event or by the timer, whichever is first
-
-        def on_event() -> None:
-            self._loop.post(lambda: steps.pop()() if steps else None)
-
-        def on_timer() -> None:
-            if steps:
-                steps.clear()
-                router.forget_callback(on_event)
-                late()
-
-        self._call_at(until_s, on_timer)
-        router.call_when(event, on_event)
+        pause = _Pause(self.attempts.options, self._loop)
+        self._pauses = (pause, *(each for each in self._pauses if each.lasts))
+        pause.begin(event, self._retry, until_s, late)
+        if not self._on_end:  # `cancel` may have come before there was this pause
+            pause.end()
 
     def _finish(self, reply: Reply, now_s: float) -> None:
         if (on_end := self._claim()) is None:
             return
-        if self._running:
+        if self._running or self._pauses:
             self._cancel_tries()
         converts = reply.content_type and self.attempts.options.spec.convert_reply is not None
-        if not (reply.compress_type or converts) or len(reply.payload) <= _DECODED_ON_LOOP_BYTES:
-            on_end(*self._decoded(reply, now_s))
+        is_costly = (reply.compress_type or converts) and len(
+            reply.payload
+        ) > _DECODED_ON_LOOP_BYTES
+        if not is_costly:
+            response, error = self._decoded(reply, now_s)
+            on_end(response, error)
             return
 
         def decode_aside() -> None:
@@ -317,9 +347,69 @@ class LoopDriver:
     def _cancel_tries(self) -> None:
         for call, connection in list(self._running.items()):
             connection.cancel(call)
+        for pause in self._pauses:
+            pause.end()
 
-    def _call_at(self, at_s: float, step: Callable[[], object]) -> None:
-        self._loop.post(lambda: self._loop.call_at(at_s, step))
+
+class _Pause:
+    """Waits for an event of the router or for a time, whichever comes first. Thread-safe.
+
+    Its timer is on the background loop, where it can be cancelled: until then the timer keeps the
+    request alive, and the deadline may never come.
+
+    Args:
+        loop: runs the step that follows the pause.
+    """
+
+    def __init__(self, options: CallOptions, loop: CallLoop) -> None:
+        self._router = options.router
+        self._timer_loop = options.settings.loop
+        self._loop = loop
+        self._timer: Timer | None = None
+        self._on_event: list[Callable[[], object]] = []  # the thread that pops it ends the pause
+
+    @property
+    def lasts(self) -> bool:
+        """True from `begin` until the pause ends."""
+        return bool(self._on_event)
+
+    def begin(
+        self,
+        event: threading.Event,
+        early: Callable[[], object],
+        until_s: float,
+        late: Callable[[], object],
+    ) -> None:
+        """Run `early` once `event` is set, or else `late` at `until_s`."""
+        on_event = partial(self._go_on, early)
+        self._on_event.append(on_event)
+        self._router.call_when(event, on_event)
+        if self.lasts:
+            self._timer_loop.post(partial(self._set_timer, until_s, late))
+        else:  # `end` may have come before the router had the callback
+            self._router.forget_callback(on_event)
+
+    def end(self) -> bool:
+        """Stop waiting; return False if the pause has ended already."""
+        try:
+            on_event = self._on_event.pop()
+        except IndexError:
+            return False
+        self._router.forget_callback(on_event)
+        self._timer_loop.post(self._cancel_timer)
+        return True
+
+    def _go_on(self, step: Callable[[], object]) -> None:
+        if self.end():
+            self._loop.post(step)
+
+    def _set_timer(self, until_s: float, late: Callable[[], object]) -> None:
+        if self.lasts:
+            self._timer = self._timer_loop.call_at(until_s, partial(self._go_on, late))
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer_loop.cancel(self._timer)
 
 
 # Calls in flight bound its jobs. A second thread would only compete for the interpreter.

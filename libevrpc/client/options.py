@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
-from typing import Any
 
 from libevrpc.call.interception import Chain
 from libevrpc.call.scope import CallScope
@@ -23,11 +22,15 @@ from libevrpc.client.router import Router
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings
 from libevrpc.encoding.compress import CompressType
-from libevrpc.errors import UsageError
+from libevrpc.errors import RpcError, UsageError
 from libevrpc.native import accelerated
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.protocols.events import UNARY
+from libevrpc.protocols.events import UNARY, Reply
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
+
+CallEnd = tuple[Reply | RpcError, Endpoint | None, int, float]
+"""The arguments of `ClientController.note_end`."""
 
 
 class CallSettings:
@@ -42,7 +45,6 @@ class CallSettings:
     Attributes:
         compress_type, checksum: how requests are sent unless a controller sets something else.
         intercepted: there are interceptors. They change the options, so no calls share those.
-        plain: neither `compress_type`, `checksum` nor `log_calls` is set.
         inflated_bytes_max: longest reply after decompression.
         request_bytes_max: longest request with its attachment, after compression.
         frame_bytes_max: the same with its metadata.
@@ -57,18 +59,22 @@ class CallSettings:
     def __init__(
         self, settings: ClientSettings, loop: EventLoop, resources: object, chain: Chain
     ) -> None:
-        self.loop, self.chain, self._resources = loop, chain, resources
+        self.loop = loop
+        self.chain = chain
+        self._resources = resources
         self.intercepted = bool(chain.interceptors)
         self.hedge_after_s = settings.hedge_after_s
-        self.pass_metadata, self.pass_deadline = settings.pass_metadata, settings.pass_deadline
+        self.pass_metadata = settings.pass_metadata
+        self.pass_deadline = settings.pass_deadline
         self.compress_type = int(CompressType[settings.compress.upper()])
         self.checksum = settings.checksum
         self.log_calls = settings.log_calls
-        self.plain = not (self.compress_type or self.checksum or self.log_calls)
         self.inflated_bytes_max = settings.inflated_bytes_max
         self.request_bytes_max = settings.body_bytes_max - META_ROOM_BYTES
         self.frame_bytes_max = settings.body_bytes_max
-        self.timeout_s_max, self.server_wait_s, self.fails_fast = TIMEOUT_S_MAX, inf, False
+        self.timeout_s_max = TIMEOUT_S_MAX
+        self.server_wait_s = inf
+        self.fails_fast = False
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -80,13 +86,13 @@ class CallOptions:
         key: sends equal keys to the same server.
         idempotent: executing the call twice does no harm.
         metadata: all that is sent; None: there is none.
-        plain: `Attempts` has nothing to prepare.
+        needs_attempts: the call must not take the shortcut; see `choose_path`.
         hedged: a second server may get the call too.
         scope: of the handler that makes the call, if the call follows that handler's caller.
         own_timeout_s: the time-out before an inherited deadline shortened it; 0: none did.
         deadline_s: as the interceptors were given it.
-        end: with interceptors: the arguments of `ClientController.note_end`, since one of them may
-            ask for a controller only after the call.
+        end: how the call has ended. Kept for interceptors, which may ask for a controller only
+            after the call.
         on_headers: gets the initial metadata of a call without a stream, if the spec reports it.
         waits_for: the call is sent only once this is ready, and stays while no server takes it.
     """
@@ -96,10 +102,10 @@ class CallOptions:
     settings: CallSettings
     idempotent: bool
     hedged: bool
-    end: tuple[Any, ...] | None
     timeout_s: float = 0.0
     timeout_ms: int = 1
-    plain: bool = False
+    needs_attempts: bool = True
+    end: CallEnd | None = None
     controller: ClientController | None = None
     key: bytes | None = None
     metadata: dict[str, str] | None = None
@@ -110,22 +116,52 @@ class CallOptions:
     waits_for: Connectivity | None = None
 
     @classmethod
-    def defaults(cls, spec: MethodSpec, router: Router, settings: CallSettings) -> CallOptions:
-        """Return what the calls of a method share if they have no options, without a time-out."""
+    def defaults(
+        cls, spec: MethodSpec, router: Router, settings: CallSettings, timeout_s: float = 0.0
+    ) -> CallOptions:
+        """Return what the calls of a method share if they have no options."""
         hedged = spec.idempotent and settings.hedge_after_s > 0.0
-        end = () if settings.intercepted else None
-        return cls(spec, router, settings, spec.idempotent, hedged, end)
+        options = cls(spec, router, settings, spec.idempotent, hedged)
+        options.set_timeout(timeout_s)
+        options.choose_path()
+        return options
 
     @accelerated
     def copy_defaults(self) -> CallOptions:
         """Return a copy of a method's defaults, for one call."""
         return CallOptions(
-            self.spec, self.router, self.settings, self.idempotent, self.hedged, self.end,
-            self.timeout_s, self.timeout_ms, self.plain,
-        )  # fmt: skip
+            self.spec,
+            self.router,
+            self.settings,
+            self.idempotent,
+            self.hedged,
+            self.timeout_s,
+            self.timeout_ms,
+            self.needs_attempts,
+        )
+
+    def choose_path(self) -> None:
+        """Compute `needs_attempts`. Call this after changing an option that it reads.
+
+        Without that flag a call takes the shortcut: `Attempts` does not prepare its request, and C
+        makes the first try of a blocking call. So each option that C lacks must be listed here,
+        which unit_test/client/test_shortcut.py checks.
+        """
+        settings = self.settings
+        controller = self.controller
+        has_extras = settings.compress_type or settings.checksum
+        if controller is not None and not has_extras:
+            has_extras = bool(
+                controller.attachment or controller.log_id or controller.compress_type
+            )
+        has_expired = self.timeout_s <= 0.0
+        waits_for_ready = self.waits_for is not None
+        self.needs_attempts = bool(
+            has_extras or has_expired or waits_for_ready or self.hedged or settings.log_calls
+        )
 
     def set_timeout(self, timeout_s: float) -> None:
-        """Set the time-out, and `plain`, which also depends on the controller.
+        """Set the time-out.
 
         Raises:
             UsageError: it is no number, or too long.
@@ -137,14 +173,16 @@ class CallOptions:
         if not fits:
             raise wrong_timeout(timeout_s)
         self.timeout_s = timeout_s
-        self.timeout_ms = int(timeout_s * 1000.0) if timeout_s > 0.001 else 1
-        self.plain = self.settings.plain and timeout_s > 0.0 and self.waits_for is None
-        if (given := self.controller) and (given.attachment or given.log_id or given.compress_type):
-            self.plain = False
+        if timeout_s > 0.001:
+            self.timeout_ms = int(timeout_s * 1000.0)
+        else:
+            self.timeout_ms = 1
+            self.choose_path()  # the time may be over
 
     def new_controller(self) -> ClientController:
         """Make the controller that an interceptor asks for, since the caller has passed none."""
-        controller = self.controller = ClientController()
+        controller = ClientController()
+        self.controller = controller
         if self.end:
             controller.note_end(*self.end)
         return controller
@@ -166,7 +204,8 @@ def parse_options(
         UsageError: one has a wrong type, the protocol cannot carry it, or the time-out is too long.
     """
     options = defaults.copy_defaults()
-    spec, settings = options.spec, options.settings
+    spec = options.spec
+    settings = options.settings
     if metadata is not None:
         check_metadata(metadata)
         if metadata and not spec.features.metadata:
@@ -178,19 +217,32 @@ def parse_options(
         options.controller = controller
         if controller.metadata:
             options.metadata = {**controller.metadata, **(options.metadata or {})}
-    if timeout_s is not None or controller is not None:
-        options.set_timeout(options.timeout_s if timeout_s is None else timeout_s)
+        options.choose_path()
+    if timeout_s is not None:
+        options.set_timeout(timeout_s)
     if idempotent is not None and spec.streams == UNARY:
-        options.idempotent, options.hedged = idempotent, idempotent and settings.hedge_after_s > 0.0
+        options.idempotent = idempotent
     if key is not None:
-        options.key, options.hedged = key_bytes(key), False
+        options.key = key_bytes(key)
+    if settings.hedge_after_s > 0.0:
+        options.hedged = options.idempotent and key is None
+        options.choose_path()
     if scope is not None:
-        deadline_s, fields = scope.inherited()
-        if passed := {name: fields[name] for name in settings.pass_metadata if name in fields}:
-            options.metadata = passed | (options.metadata or {})
-        if deadline_s is not None and not oneway and settings.pass_deadline:
-            options.scope = scope
-            if (left_s := deadline_s - monotonic_s()) < options.timeout_s:
-                options.own_timeout_s = options.timeout_s
-                options.set_timeout(left_s)
+        _inherit(options, scope, oneway)
     return options
+
+
+def _inherit(options: CallOptions, scope: CallScope, oneway: bool) -> None:
+    """Add the metadata and the deadline of the call that the calling handler serves."""
+    settings = options.settings
+    deadline_s, fields = scope.inherited()
+    passed = {name: fields[name] for name in settings.pass_metadata if name in fields}
+    if passed:
+        options.metadata = passed | (options.metadata or {})
+    if deadline_s is None or oneway or not settings.pass_deadline:
+        return
+    options.scope = scope
+    left_s = deadline_s - monotonic_s()
+    if left_s < options.timeout_s:
+        options.own_timeout_s = options.timeout_s
+        options.set_timeout(left_s)

@@ -25,7 +25,8 @@ Start = Callable[[CallOptions, Any], Completion[Any]]
 
 def new_call(options: CallOptions, request: Any, repeatable: bool = False) -> Call:
     """Return a call as its interceptors see it."""
-    deadline_s = options.deadline_s = monotonic_s() + options.timeout_s
+    deadline_s = monotonic_s() + options.timeout_s
+    options.deadline_s = deadline_s
     metadata = options.metadata or {}
     return Call("client", options.spec, request, metadata, deadline_s, options, repeatable)
 
@@ -38,17 +39,21 @@ def _prepare(options: CallOptions, call: Call) -> Any:
             check_metadata(call.metadata)
         if options.controller is not None:
             check_controller(options.controller, options.spec.features)
-        if call.deadline_s != options.deadline_s:  # it no longer is an inherited one
+            options.choose_path()
+        if call.deadline_s != options.deadline_s:  # the deadline is no longer the inherited one
             options.own_timeout_s = 0.0
         options.set_timeout(call.deadline_s - monotonic_s())
-    return b"" if call.streams_requests else options.spec.encode(call.request)
+    if call.streams_requests:
+        return b""
+    return options.spec.encode(call.request)
 
 
 def run(options: CallOptions, request: Any, action: Action = run_blocking) -> Any:
     """Make a call in this thread, and return its response."""
     if not options.settings.intercepted:
         return action(options, options.spec.encode(request))
-    call, chain = new_call(options, request, action is run_blocking), options.settings.chain
+    call = new_call(options, request, action is run_blocking)
+    chain = options.settings.chain
     while True:
         try:
             if chain.enter(call):
@@ -106,9 +111,12 @@ class _Started:
         self, options: CallOptions, call: Call, action: Start, outcome: Completion[Any]
     ) -> None:
         self._outcome = outcome
-        self._options, self._call, self._action = options, call, action
+        self._options = options
+        self._call = call
+        self._action = action
         self._context = contextvars.copy_context()
-        self._cancelled = self._preparing = False
+        self._cancelled = False
+        self._preparing = False
 
     def go_on(self, done: Completion[Any] | None) -> None:
         """Begin, or go on after the try that is `done`."""
@@ -123,7 +131,8 @@ class _Started:
         if inner is None:
             self._outcome.settle(self._call.response, None)
             return
-        self._inner, self._outcome.on_cancel = inner, self._cancel
+        self._inner = inner
+        self._outcome.on_cancel = self._cancel
         if self._cancelled:
             inner.cancel()
         inner.add_done_callback(self.go_on)
@@ -134,17 +143,21 @@ class _Started:
 
     def _advance(self, done: Completion[Any] | None) -> Completion[Any] | None:
         """Return the next try, or None at the end."""
-        call, chain, again = self._call, self._options.settings.chain, True
+        call = self._call
+        chain = self._options.settings.chain
+        again = True
         while again:
             try:
                 if done is not None:
-                    ended, done = done, None
+                    ended = done
+                    done = None
                     call.response = ended.result()
                 elif chain.enter(call):
                     if self._cancelled:
                         raise cancel_error()
                     self._preparing = True
-                    payload, self._preparing = _prepare(self._options, call), False
+                    payload = _prepare(self._options, call)
+                    self._preparing = False
                     return self._action(self._options, payload)
             except BaseException as exc:  # noqa: BLE001 - raised again, unless it is caught there
                 again = chain.leave(call, exc)

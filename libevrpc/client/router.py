@@ -80,7 +80,8 @@ class RouterCore:
         if now_s - self.credited_s >= 1.0:
             self.credit_calls(now_s)
         picked = self.only or self.choose(key, tried, now_s)
-        self.uncredited += picked is not None and not tried
+        if picked is not None and not tried:
+            self.uncredited += 1
         return picked
 
     def succeeded(
@@ -109,7 +110,9 @@ class Router(RouterCore):
     Attributes:
         has_endpoints: set while there is an endpoint to call.
         registry_answered: set once the registry itself has sent a list, not only the cache.
-        ready: set while a server is connected, if the router has a `Connectivity`.
+        ready: a server is connected. Known only if the router has a `Connectivity`.
+        connect_ended: set, and replaced by a new event, when a server has become ready or has
+            refused the client's token.
         on_change: called on any thread when endpoints or connections have changed.
         client_closed: set when no call is started or retried any more, as `closed` is True then.
         lost_oneway: for the log of one-way calls that could not be sent.
@@ -138,7 +141,8 @@ class Router(RouterCore):
         balancer.on_error = partial(_log_balancer_error, type(balancer).__name__)
         self.has_endpoints = threading.Event()
         self.registry_answered = threading.Event()
-        self.ready = threading.Event()
+        self.ready = False
+        self.connect_ended = threading.Event()
         self.on_change: Callable[[], object] = _do_nothing
         self.client_closed = threading.Event()
         self.closed = False
@@ -147,7 +151,8 @@ class Router(RouterCore):
         self.refresh: Callable[[], object] = _do_nothing
         self._service = service
         self._balancer = balancer
-        self._budget, self._hedge_budget = budget, hedge_budget or RetryBudget(0.0)
+        self._budget = budget
+        self._hedge_budget = hedge_budget or RetryBudget(0.0)
         self._hangs = HangDetector()
         self._policy = policy
         self._rng = rng
@@ -158,7 +163,9 @@ class Router(RouterCore):
         self._has_slots = False
         self._endpoints: tuple[Endpoint, ...] = ()
         self._cached = False  # the endpoints are from the cache of an earlier process
-        self.only, self.uncredited, self.credited_s = None, 0, 0.0
+        self.only = None
+        self.uncredited = 0
+        self.credited_s = 0.0
         self._channels: dict[str, Channel] = {}
         self._retired: list[Channel] = []  # of endpoints that have left, with calls in flight
         self._callbacks: dict[tuple[Callable[[], object], threading.Event], None] = {}
@@ -275,23 +282,28 @@ class Router(RouterCore):
         """Remove a callback of `call_when`, if it has not run."""
         with self._lock:
             for event in (
-                self.has_endpoints, self.registry_answered, self.ready, self.client_closed,
-            ):  # fmt: skip
+                self.has_endpoints,
+                self.registry_answered,
+                self.connect_ended,
+                self.client_closed,
+            ):
                 self._callbacks.pop((callback, event), None)
 
-    def set_ready(self, ready: bool) -> None:
-        """Set or clear `ready`."""
+    def end_connect_wait(self) -> None:
+        """Wake the calls that wait for `connect_ended`."""
         with self._lock:
-            if self.closed or ready == self.ready.is_set():
+            if self.closed:
                 return
-            (self.ready.set if ready else self.ready.clear)()
+            ended = self.connect_ended
+            self.connect_ended = threading.Event()
+            ended.set()
             callbacks = self._due_callbacks()
         for callback in callbacks:
             callback()
 
     def _due_callbacks(self) -> list[Callable[[], object]]:
         """Remove the callbacks whose event is set, and return them. Under the lock."""
-        due = [each for each in self._callbacks if each[1].is_set()]
+        due = [(callback, event) for callback, event in self._callbacks if event.is_set()]
         for each in due:
             del self._callbacks[each]
         return [callback for callback, _ in due]
@@ -319,7 +331,8 @@ class Router(RouterCore):
     def credit_calls(self, now_s: float) -> None:
         """Pass the calls that were counted to the retry budget."""
         with self._lock:
-            calls, self.uncredited = self.uncredited, 0
+            calls = self.uncredited
+            self.uncredited = 0
             self._budget.called(self.credited_s, calls)
             self.credited_s = now_s
 
@@ -465,7 +478,8 @@ class Router(RouterCore):
     ) -> Picked:
         """Do `pick` among the endpoints that are not known to lack a service."""
         with self._lock:
-            balancer, lacking = self._balancer, self._lacking_now(service, now_s)
+            balancer = self._balancer
+            lacking = self._lacking_now(service, now_s)
             in_use = (each.address for each in balancer.states() if each.breaker.closed)
             if all((service, address) in self._lacking for address in in_use):
                 # The others are down, and these may have gained the service.
@@ -497,11 +511,13 @@ class Router(RouterCore):
             self.closed = True
             self.client_closed.set()
             self._cached = False
-            self.registry_error = self.refresh = _do_nothing
+            self.registry_error = _do_nothing
+            self.refresh = _do_nothing
             self.has_endpoints.set()  # ends the wait of calls, which then find `closed`
             self.registry_answered.set()
-            self.ready.set()
-            on_change, self.on_change = self.on_change, _do_nothing
+            self.connect_ended.set()
+            on_change = self.on_change
+            self.on_change = _do_nothing
             channels = [*self._channels.values(), *self._retired]
             self._channels.clear()
             self._retired = []
@@ -517,7 +533,8 @@ class Router(RouterCore):
         """Return the channel of an endpoint. Under the lock."""
         channel = self._channels.get(endpoint.address)
         if channel is None:
-            channel = self._channels[endpoint.address] = self._open_channel(endpoint)
+            channel = self._open_channel(endpoint)
+            self._channels[endpoint.address] = channel
             channel.on_change = lambda: self.on_change()
             channel.on_late = partial(self._recall_if_served, endpoint)
         return channel

@@ -19,12 +19,15 @@ static int init_pending(Pending *self, PyObject *arguments, PyObject *Py_UNUSED(
 
 static PyObject *launch(Pending *self, PyObject *const *arguments, Py_ssize_t count) {
   if (!takes(count, 2, 2)) return NULL;
-  PyObject *call = arguments[0], *frame = arguments[1], *id = GET(call, correlation_id);
+  PyObject *call = arguments[0];
+  PyObject *frame = arguments[1];
+  PyObject *id = GET(call, correlation_id);
   self->launched++;
   if (PyDict_Size(self->calls) >= self->calls_max) return CALL(refuse, SELF, call, Py_True);
   if (PyErr_Occurred() || PyDict_SetItem(self->calls, id, call)) return NULL;
-  bool sent = self->transport != Py_None && PyBytes_CheckExact(frame) ? DO(send, self->transport, frame, call)
-                                                                      : DO(send, SELF, call, frame);
+  bool sent;
+  if (self->transport != Py_None && PyBytes_CheckExact(frame)) sent = DO(send, self->transport, frame, call);
+  else sent = DO(send, SELF, call, frame);
   return sent ? result_of(Py_True) : CALL(refuse, SELF, call, Py_False);
 }
 
@@ -32,8 +35,8 @@ static PyObject *answer(Pending *self, PyObject *reply) {
   PyObject *call = pop(self->calls, GET(reply, correlation_id));
   if (call) {
     SET(call, reply, reply);
-    if (GET(call, on_done) == Py_None && GET(call, wakeup) == Py_None) SET(call, done, Py_True);
-    else DO(complete, SELF, call);
+    SET(call, done, Py_True);
+    if (GET(call, on_done) != Py_None || GET(call, wakeup) != Py_None) DO(complete, SELF, call);
     Py_DECREF(call);
   }
   return result_of(Py_None);
@@ -55,23 +58,21 @@ typedef struct {
   PyObject_HEAD
   PyObject *owner, *pending, *lock, *transport, *frames, *reader, *running, *reading, *finished;
   END_OF_OBJECTS;
-  double last_read_s, fresh_s, wake_s;
+  double last_read_s, fresh_s, turn_s;
   int fd;
   char wanted;
 } Reader;
 
 static int init_reader(Reader *self, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
-  PyObject *pending, *lock, *running, *reading, *finished;
+  PyObject *pending, *lock;
   self->fd = -1;
-  if (!PyArg_ParseTuple(arguments, "OO!(OOO)(dd)", &pending, &LockType, &lock, &running, &reading, &finished,
-                        &self->fresh_s, &self->wake_s))
-    return -1;
+  if (!PyArg_ParseTuple(arguments, "OO!dd", &pending, &LockType, &lock, &self->fresh_s, &self->turn_s)) return -1;
   ASSIGN(self->pending, pending);
   ASSIGN(self->lock, lock);
-  ASSIGN(self->running, running);
-  ASSIGN(self->reading, reading);
-  ASSIGN(self->finished, finished);
-  return 0;
+  ASSIGN(self->running, CONSTANT("channel.pending", RUNNING));
+  ASSIGN(self->reading, CONSTANT("channel.pending", READING));
+  ASSIGN(self->finished, CONSTANT("channel.pending", FINISHED));
+  return PyErr_Occurred() ? -1 : 0;
 }
 
 static void take(Reader *self, PyObject *data) {
@@ -79,7 +80,8 @@ static void take(Reader *self, PyObject *data) {
   self->last_read_s = monotonic_s();
   PyObject *replies = PyList_New(0);
   PyObject *end = self->frames == Py_None ? Py_NewRef(zero) : CALL(cut, self->frames, data, zero, replies);
-  Py_ssize_t size = PyBytes_GET_SIZE(data), cut_bytes = end ? integer(end) : 0;
+  Py_ssize_t size = PyBytes_GET_SIZE(data);
+  Py_ssize_t cut_bytes = end ? integer(end) : 0;
   for (Py_ssize_t index = 0; replies && index < PyList_GET_SIZE(replies); index++)
     DO(answer, self->pending, PyList_GET_ITEM(replies, index));
   if ((cut_bytes < size || GET(self->pending, transport) == Py_None) && !PyErr_Occurred()) {
@@ -124,31 +126,38 @@ static void release(Reader *self) {
 
 static PyObject *read_until_done(Reader *self, PyObject *call) {
   ASSIGN(self->reader, call);
+  double turn_ends_s = 0;
   while (!IS(call, done)) {
-    double wait_s = number(GET(call, deadline_s)) - monotonic_s();
+    double deadline_s = number(GET(call, deadline_s));
+    double now_s = monotonic_s();
     if (PyErr_Occurred()) return NULL;
-    if (!(wait_s > 0)) {
+    if (!(now_s < deadline_s)) {
       DO(expire, SELF, call);
       break;
     }
+    if (!turn_ends_s) turn_ends_s = now_s + self->turn_s;
+    else if (now_s >= turn_ends_s) return result_of(Py_False);
     SET(call, stage, self->reading);
-    bool ready = is_readable(self, fmin(wait_s, self->wake_s));
+    bool ready = is_readable(self, fmin(deadline_s, turn_ends_s) - now_s);
     if (PyErr_Occurred()) return NULL;
     SET(call, stage, self->running);
     if (ready) read_once(self);
   }
   release(self);
   if (!PyErr_Occurred()) SET(call, stage, self->finished);
-  return result_of(Py_None);
+  return result_of(Py_True);
 }
 
 static PyObject *run(Reader *self, PyObject *const *arguments, Py_ssize_t count) {
   if (!takes(count, 2, 2)) return NULL;
-  PyObject *call = arguments[0], *frame = arguments[1];
+  PyObject *call = arguments[0];
+  PyObject *frame = arguments[1];
   if (DO(acquire, self->lock, Py_False)) {
     ASSIGN(self->reader, call);
-    if (monotonic_s() - self->last_read_s > self->fresh_s && is_readable(self, 0)) read_once(self);
-    drop(DO(launch, self->pending, call, frame) ? read_until_done(self, call) : CALL(hand_over, SELF));
+    bool was_idle = monotonic_s() - self->last_read_s > self->fresh_s;
+    if (was_idle && is_readable(self, 0)) read_once(self);
+    if (!DO(launch, self->pending, call, frame)) DO(hand_over, SELF);
+    else if (!drop(read_until_done(self, call))) DO(wait_for_loop, SELF, call);
   } else {
     DO(run_as_waiter, SELF, call, frame);
   }

@@ -17,15 +17,25 @@ typedef struct {
 
 static PyObject *pick(Router *self, PyObject *const *arguments, Py_ssize_t count) {
   if (!takes(count, 3, 3)) return NULL;
-  if (number(arguments[2]) - self->credited_s >= 1) DO(credit_calls, SELF, arguments[2]);
+  PyObject *key = arguments[0];
+  PyObject *tried = arguments[1];
+  PyObject *now = arguments[2];
+  if (number(now) - self->credited_s >= 1) DO(credit_calls, SELF, now);
   if (PyErr_Occurred()) return NULL;
-  PyObject *picked = self->only != Py_None ? result_of(self->only) : CALL(choose, SELF, arguments[0], arguments[1], arguments[2]);
-  self->uncredited += picked && picked != Py_None && PyObject_Not(arguments[1]) > 0;
+  PyObject *picked = self->only != Py_None ? result_of(self->only) : CALL(choose, SELF, key, tried, now);
+  if (picked && picked != Py_None && PyObject_Not(tried) > 0) self->uncredited++;
   return picked;
 }
 
-static PyObject *succeeded(Router *self, PyObject *const *given, Py_ssize_t count) {
-  if (takes(count, 5, 5) && self->only == Py_None) DO(report, SELF, given[0], given[1], given[2], given[3], given[4]);
+static PyObject *succeeded(Router *self, PyObject *const *arguments, Py_ssize_t count) {
+  if (!takes(count, 5, 5)) return NULL;
+  if (self->only != Py_None) return result_of(Py_None);
+  PyObject *endpoint = arguments[0];
+  PyObject *now = arguments[1];
+  PyObject *latency = arguments[2];
+  PyObject *method = arguments[3];
+  PyObject *waited = arguments[4];
+  DO(report, SELF, endpoint, now, latency, method, waited);
   return result_of(Py_None);
 }
 
@@ -71,7 +81,8 @@ static PyObject *request_of(PyObject *options, PyObject *payload, PyObject *call
 
 /* Make a try on the endpoint that was picked; return its call once that is done. */
 static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, PyObject *started) {
-  PyObject *endpoint = PyTuple_GetItem(picked, 0), *channel = PyTuple_GetItem(picked, 1);
+  PyObject *endpoint = PyTuple_GetItem(picked, 0);
+  PyObject *channel = PyTuple_GetItem(picked, 1);
   PyObject *connection = channel ? connection_of(channel) : NULL;
   PyObject *call = copy_of(CONSTANT("channel.pending", NEW_CALL));
   if (call) PUT(call, correlation_id, PyObject_CallNoArgs(GET(connection, next_id)));
@@ -80,7 +91,8 @@ static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, 
   SET(call, started_s, started);
   SET(call, on_headers, GET(options, on_headers));
   SET(call, dialled, IS(connection, open) ? Py_False : Py_True);
-  PyObject *frame = request_of(options, payload, call), *run = GET(connection, run);
+  PyObject *frame = request_of(options, payload, call);
+  PyObject *run = GET(connection, run);
   if (frame) drop(call_function(run, call, frame));
   if (!frame || PyErr_Occurred()) {
     if (endpoint) FINALLY(DO(released, GET(options, router), endpoint, started));
@@ -93,35 +105,50 @@ static PyObject *try_on(PyObject *picked, PyObject *options, PyObject *payload, 
 
 /* As `Attempts.after` and `finish`; NULL without an exception unless the reply is a plain result. */
 static PyObject *response_of(PyObject *options, PyObject *call) {
-  PyObject *reply = GET(call, reply), *spec = GET(options, spec), *router = GET(options, router);
-  if (reply == Py_None || GET(call, failure) != Py_None || GET(reply, error_code) != zero ||
-      GET(reply, compress_type) != zero || (GET(reply, content_type) != zero && GET(spec, convert_reply) != Py_None))
-    return NULL;
+  PyObject *reply = GET(call, reply);
+  PyObject *spec = GET(options, spec);
+  PyObject *router = GET(options, router);
+  bool has_result = reply != Py_None && GET(call, failure) == Py_None && GET(reply, error_code) == zero;
+  if (!has_result) return NULL;
+  bool needs_conversion = GET(reply, content_type) != zero && GET(spec, convert_reply) != Py_None;
+  if (needs_conversion || GET(reply, compress_type) != zero) return NULL;
   double now_s = monotonic_s();
-  PyObject *endpoint = GET(call, endpoint), *controller = GET(options, controller);
+  PyObject *endpoint = GET(call, endpoint);
+  PyObject *controller = GET(options, controller);
   PyObject *parse = GET(spec, from_string) == Py_None ? GET(spec, parse) : GET(spec, from_string);
   PyObject *response = call_function(parse, GET(reply, payload), NULL);
   if (!response) {
     if (!forgiven()) FINALLY(DO(released, router, endpoint, GET(call, started_s)));
     return NULL;
   }
-  PyObject *now = PyFloat_FromDouble(now_s), *waited = PyFloat_FromDouble(now_s - number(GET(call, started_s)));
+  PyObject *now = PyFloat_FromDouble(now_s);
+  PyObject *waited = PyFloat_FromDouble(now_s - number(GET(call, started_s)));
   DO(succeeded, router, endpoint, now, IS(call, dialled) ? zero : waited, GET(spec, label), waited);
   if (controller != Py_None) DO(note_end, controller, reply, endpoint, zero, waited);
-  else if (GET(options, end) != Py_None && !PyErr_Occurred()) PUT(options, end, PyTuple_Pack(4, reply, endpoint, zero, waited));
+  else if (IS(GET(options, settings), intercepted) && !PyErr_Occurred())
+    PUT(options, end, PyTuple_Pack(4, reply, endpoint, zero, waited));
   Py_XDECREF(now);
   Py_XDECREF(waited);
   if (PyErr_Occurred()) Py_CLEAR(response);
   return response;
 }
 
+/* The options have one flag; the other two conditions can change from call to call. */
+static bool needs_reference(PyObject *options, PyObject *payload) {
+  if (GET(options, needs_attempts) != Py_False || IS(GET(options, router), redirects)) return true;
+  long long bytes_max = integer(GET(GET(options, settings), request_bytes_max));
+  return !PyBytes_CheckExact(payload) || PyBytes_GET_SIZE(payload) > bytes_max;
+}
+
 PyObject *run_blocking(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
-  PyObject *options = count == 2 && !keywords ? arguments[0] : NULL, *payload = options ? arguments[1] : NULL;
-  if (!IS(options, plain) || IS(options, hedged) || IS(GET(options, router), redirects) || !PyBytes_CheckExact(payload) ||
-      PyBytes_GET_SIZE(payload) > integer(GET(GET(options, settings), request_bytes_max)))
+  if (count != 2 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyObject *options = arguments[0];
+  PyObject *payload = arguments[1];
+  if (needs_reference(options, payload))
     return PyErr_Occurred() ? NULL : PyObject_Vectorcall(reference, arguments, count, keywords);
   PyObject *refusal = CONSTANT("errors", RpcError);
-  PyObject *started = PyFloat_FromDouble(monotonic_s()), *untried = PyTuple_New(0);
+  PyObject *started = PyFloat_FromDouble(monotonic_s());
+  PyObject *untried = PyTuple_New(0);
   PyObject *picked = CALL(pick, GET(options, router), GET(options, key), untried, started);
   if (!picked && PyErr_ExceptionMatches(refusal)) PyErr_Clear();
   PyObject *call = picked && picked != Py_None ? try_on(picked, options, payload, started) : NULL;
@@ -163,28 +190,33 @@ static bool may_run_a_loop(void) {
 
 /* Return the defaults that `ClientBase.call_options` would return, if it has them. */
 static PyObject *default_options(PyObject *client, PyObject *spec) {
-  PyObject *variable = CONSTANT("call.scope", SCOPE), *scope;
+  PyObject *variable = CONSTANT("call.scope", SCOPE);
+  PyObject *scope;
   if (may_run_a_loop() || PyContextVar_Get(variable, NULL, &scope)) return NULL;
   Py_DECREF(scope);
   if (scope != Py_None) return NULL;
-  PyObject *kept = ATTRIBUTE(client, default_options), *timeout = ATTRIBUTE(client, timeout_s);
+  PyObject *kept = ATTRIBUTE(client, default_options);
+  PyObject *timeout = ATTRIBUTE(client, timeout_s);
   PyObject *options = timeout ? PyDict_GetItemWithError(kept, spec) : NULL;
-  bool equal = options && PyFloat_CheckExact(timeout) && number(GET(options, timeout_s)) == number(timeout) &&
-               GET(options, end) == Py_None;
-  options = equal ? Py_NewRef(options) : NULL;
+  bool is_current = options && PyFloat_CheckExact(timeout) && number(GET(options, timeout_s)) == number(timeout);
+  bool is_shared = is_current && !IS(GET(options, settings), intercepted);
+  options = is_shared ? Py_NewRef(options) : NULL;
   Py_XDECREF(kept);
   Py_XDECREF(timeout);
   return options;
 }
 
 PyObject *call_stub_method(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
-  PyObject *options = NULL, *payload = NULL, *response = NULL;
+  PyObject *options = NULL;
+  PyObject *payload = NULL;
+  PyObject *response = NULL;
   if (count == 2 && !keywords) {
-    PyObject *spec = GET(arguments[0], spec);
-    if ((PyObject *)Py_TYPE(arguments[1]) == GET(spec, request_class))
-      options = default_options(GET(arguments[0], client), spec);
+    PyObject *method = arguments[0];
+    PyObject *request = arguments[1];
+    PyObject *spec = GET(method, spec);
+    if ((PyObject *)Py_TYPE(request) == GET(spec, request_class)) options = default_options(GET(method, client), spec);
+    if (options) payload = CALL(SerializeToString, request);
   }
-  if (options) payload = CALL(SerializeToString, arguments[1]);
   if (payload) response = call_function(CONSTANT("client.drivers", run_blocking), options, payload);
   else if (forgiven()) response = PyObject_Vectorcall(reference, arguments, count, keywords);
   Py_XDECREF(options);

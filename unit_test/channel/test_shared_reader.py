@@ -21,6 +21,11 @@ from unit_test.support.rpc import WAIT_S, Serving, wait_until
 pytestmark = pytest.mark.live
 
 
+@pytest.fixture(autouse=True)
+def _readers_keep_reading(monkeypatch):
+    monkeypatch.setattr("libevrpc.channel.shared_reader._TURN_S", 10 * WAIT_S)
+
+
 @pytest.fixture
 def interrupt() -> Iterator[Callable[[Callable[[], object]], None]]:
     """Give a function that interrupts this thread, as Ctrl-C does, once something holds."""
@@ -33,7 +38,9 @@ def interrupt() -> Iterator[Callable[[Callable[[], object]], None]]:
         status = Path(f"/proc/self/task/{main.native_id}/stat").read_text()
         waits = status.rpartition(")")[2].split()[0] == "S"
         name = frame.f_code.co_name  # in C, the reader has no frame of its own
-        return waits and (name in ("run_as_waiter", "_is_readable") or name.startswith("test_"))
+        return waits and (
+            name in ("_sleep", "run_as_waiter", "_is_readable") or name.startswith("test_")
+        )
 
     def when(holds: Callable[[], object]) -> None:
         def work() -> None:
@@ -212,10 +219,10 @@ def test_a_waiter_that_leaves_while_it_is_made_the_reader_hands_over(ends: Ends,
         def popitem(self):
             chosen = super().popitem()
             ends.connection.cancel(waiter)
-            waiting.join(1.5)
+            waiting.join(0.5)
             return chosen
 
-    ends.connection.pending.waiters, waiter = Waiters(), ends.call()
+    ends.connection.pending.waiters, waiter = Waiters(), ends.call(0.3)
     waiting = start_waiter(ends, waiter)
     reader_leaves()
     waiting.join(WAIT_S)
@@ -235,6 +242,24 @@ def test_a_waiter_returns_if_the_reader_is_interrupted_before_it_wakes_it(ends, 
     waiting.join(WAIT_S)
     assert not waiting.is_alive()
     assert "interrupted" in waiter.failure.text
+
+
+@pytest.mark.parametrize("step", ["PendingCalls.complete", "ClientCall.wake"])
+def test_a_waiter_gets_its_reply_if_the_reader_is_interrupted(
+    ends, reader_leaves, monkeypatch, step
+):
+    def interrupted(*_):
+        monkeypatch.undo()
+        raise KeyboardInterrupt
+
+    waiter = ends.call(2 * WAIT_S)
+    waiting = start_waiter(ends, waiter)
+    monkeypatch.setattr(f"libevrpc.channel.pending.{step}", interrupted)
+    ends.far.sendall(encode_reply(waiter.correlation_id, b"mine"))
+    waiting.join(WAIT_S)
+    assert not waiting.is_alive()
+    assert (waiter.reply.payload, waiter.failure) == (b"mine", None)
+    assert "interrupted" in ends.connection.down.text
 
 
 def test_a_signal_handler_in_a_waiter_that_leaves_does_not_block_the_reader(ends, reader_leaves):

@@ -101,7 +101,7 @@ class Method:
         )
         if config.wait_for_ready if wait_for_ready is None else wait_for_ready:
             options.waits_for = client.connectivity(options.router, options.settings.loop)
-            options.set_timeout(options.timeout_s)
+            options.choose_path()
         return options, plugins
 
     def _authenticated(self, metadata: Any, given: Any) -> tuple[Any, tuple[Plugin, ...]]:
