@@ -12,6 +12,7 @@ from typing import Any, Self
 from libevrpc import aio
 from libevrpc.call.interception import Call, Chain, Interceptor
 from libevrpc.call.scope import CallScope
+from libevrpc.call.stream import ServerStream
 from libevrpc.client.client import RpcClient
 from libevrpc.clock import monotonic_s
 from libevrpc.config.patterns import patterns_of
@@ -22,7 +23,6 @@ from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.controller import EndHooks, ServerController
 from libevrpc.server.calls.stop_notice import StopNotice
-from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.parts import ServerParts
 from libevrpc.server.server import RpcServer, parts_of
 from libevrpc.server.services.methods import MethodEntry
@@ -187,7 +187,8 @@ class _FaultInjector:
                     [*policy.chain.interceptors, lambda call: _Delay(call, self.faults)]
                 )
                 for entry in self._parts.services.entries():
-                    entry.screened, entry.around = True, compose(entry, policy.chain)
+                    entry.around = compose(entry, policy.chain)
+                    policy.update_shortcut(entry)
 
     def _refusal(self, entry: MethodEntry, close: Callable[[str], None]) -> RpcError | None:
         if self.faults.take("drop", entry.service, entry.method):

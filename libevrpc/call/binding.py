@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable, Sized
 from typing import Any, Generic, Protocol, TypeVar
 
+from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError
 from libevrpc.net.pieces import Frame
 from libevrpc.net.transport import Transport
@@ -16,6 +17,11 @@ from libevrpc.protocols.events import Event, Later, Request, StreamEvent, Writab
 CROWDED_BYTES = 2**20
 """While more bytes than this wait for the kernel, streams pause, so that calls get through."""
 CROWDED_CHECK_S = 0.002
+"""How soon a crowded transport is looked at again while its peer reads."""
+CROWDED_CHECK_S_MAX = 0.25
+"""The same for a peer that has long stopped reading."""
+_STALL_SHARE = 1 / 8
+"""Between these two, the checks prolong the peer's own pause by at most this share."""
 SPARE_BYTES = 8 * 2**20
 """How much of errors and notices may wait beyond `unsent_bytes_max`: as much as one read of the
 shortest requests can cause. Closing the connection instead would lose the replies of calls that
@@ -48,7 +54,7 @@ class Binding(Generic[AnyEngine]):
     that order. Events are passed on after its release.
 
     Attributes:
-        streams: by their ids.
+        streams: the open streams, by their ids.
     """
 
     __slots__ = (
@@ -63,12 +69,14 @@ class Binding(Generic[AnyEngine]):
     )
 
     def __init__(self, engine: AnyEngine, transport: Transport, owner: BindingOwner) -> None:
-        self.engine, self.transport, self.owner = engine, transport, owner
+        self.engine = engine
+        self.transport = transport
+        self.owner = owner
         self.streams: dict[int, Any] = {}
         self._lock = threading.RLock()  # an HTTP page is made under it, and may answer calls
         self._excess_bytes = 0  # by which the last admitted message passed `unsent_bytes_max`
-        self._posted = 0  # jobs of `poster`
-        self._watching = False
+        self._posted = 0  # how many jobs of `poster` have not run
+        self._watching = False  # `_check_crowded` is planned
 
     @property
     def is_busy(self) -> bool:
@@ -96,7 +104,9 @@ class Binding(Generic[AnyEngine]):
             self.post(lambda: self.act(event.step))
         return True
 
-    def act(self, step: Callable[..., _Result], *arguments: Any, admitted: bool = False) -> _Result:
+    def act(
+        self, step: Callable[..., _Result], *arguments: object, admitted: bool = False
+    ) -> _Result:
         """Run a step of the engine, send its bytes, pass on its events, and return its result.
 
         The message of an `admitted` step has been found to have room. It is sent whatever other
@@ -122,10 +132,10 @@ class Binding(Generic[AnyEngine]):
         """Send a request, or a ping if `prepared` is None; return False if it is refused."""
 
         def step() -> bool:
+            if self.transport.closed:
+                return False
             waiting_bytes = self.engine.unsent_bytes or self.transport.unsent_bytes
-            if self.transport.closed or (
-                waiting_bytes and not self.has_room_for(len(prepared or b""), 0)
-            ):
+            if waiting_bytes and not self.has_room_for(len(prepared or b""), 0):
                 return False
             if call is None or prepared is None:
                 frame = self.engine.ping(call)
@@ -175,8 +185,9 @@ class Binding(Generic[AnyEngine]):
     def has_room_for(self, size: int, own_bytes: int) -> bool:
         """Return whether a request or reply of this size may wait; up to `own_bytes` always may."""
         transport = self.transport
-        stalled = transport.stalled_since_s is not None  # else what is unsent only shares a send
-        unsent_bytes = self.engine.unsent_bytes + (transport.unsent_bytes if stalled else 0)
+        unsent_bytes = self.engine.unsent_bytes
+        if transport.stalled_since_s is not None:  # else its unsent bytes only wait to share a send
+            unsent_bytes += transport.unsent_bytes
         return not unsent_bytes or size <= max(transport.unsent_bytes_max - unsent_bytes, own_bytes)
 
     def has_room(self, stream_id: int) -> bool:
@@ -184,7 +195,8 @@ class Binding(Generic[AnyEngine]):
         return self.engine.has_room(stream_id) and not self._is_crowded()
 
     def _flush(self, admitted: bool = False) -> None:
-        transport, engine = self.transport, self.engine
+        transport = self.transport
+        engine = self.engine
         while frames := engine.data_to_send(bool(engine.unsent_bytes) and self._is_crowded()):
             for frame in frames:
                 if not self._send(frame, None, admitted) and not transport.closed:
@@ -207,8 +219,15 @@ class Binding(Generic[AnyEngine]):
             return False
         if not self._watching:
             self._watching = True
-            self._call_later(CROWDED_CHECK_S, self._check_crowded)
+            self._call_later(self._check_delay_s(), self._check_crowded)
         return True
+
+    def _check_delay_s(self) -> float:
+        stalled_since_s = self.transport.stalled_since_s
+        if stalled_since_s is None:
+            return CROWDED_CHECK_S
+        delay_s = (monotonic_s() - stalled_since_s) * _STALL_SHARE
+        return min(max(delay_s, CROWDED_CHECK_S), CROWDED_CHECK_S_MAX)
 
     def _check_crowded(self) -> None:
         self._watching = False

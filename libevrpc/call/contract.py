@@ -91,7 +91,9 @@ class MethodContract:
         is_static: bool,
         types: Mapping[Any, Any],
     ) -> None:
-        self.name, self.function, self.doc = name, function, inspect.getdoc(function) or ""
+        self.name = name
+        self.function = function
+        self.doc = inspect.getdoc(function) or ""
         parameters = list(signature_of(function).parameters.values())[not is_static :]
         self.signature = inspect.Signature([p for p in parameters if p.name != "controller"])
         self._types = types
@@ -144,9 +146,8 @@ class MethodContract:
         """Return the hint of a parameter or of "return", or of its items if it is a stream."""
         label = "the result" if name == "return" else f"parameter {name}"
         try:
-            hint = self.written[name] = substituted(
-                hint_of(self.function, name, UNSET, self._types), self._types
-            )
+            hint = substituted(hint_of(self.function, name, UNSET, self._types), self._types)
+            self.written[name] = hint
             if hint is UNSET:
                 raise UsageError("it has no annotation; write Any to take what is sent")
             variables = (
@@ -247,13 +248,15 @@ class MethodContract:
 
     def _by_name(self, payload: bytes, content_type: int) -> bytes:
         """Return a request with positional arguments as a map, without decoding their values."""
-        elements, named = _ELEMENTS.decode(payload, content_type), {}
+        elements = _ELEMENTS.decode(payload, content_type)
+        named = {}
         try:
             last = _KEYWORDS.decode(bytes(elements[-1]) if elements else b"", content_type)
         except RpcError:
             last = {}
         if last.keys() == {KEYWORDS_KEY}:
-            named, elements = last[KEYWORDS_KEY], elements[:-1]
+            named = last[KEYWORDS_KEY]
+            elements = elements[:-1]
             named.pop(TYPED_KEY, None)
         given = dict(zip(self.positional, elements, strict=False))
         if len(given) < len(elements) or not given.keys().isdisjoint(named):
@@ -294,7 +297,9 @@ class Contract:
 
     def __init__(self, kind: type) -> None:
         marks = [mark for each in reversed(kind.__mro__) if (mark := mark_of(each))]
-        self.kind, self.name, self.doc = kind, marks[-1].name, own_doc(kind)
+        self.kind = kind
+        self.name = marks[-1].name
+        self.doc = own_doc(kind)
         try:
             self.errors = DeclaredErrors([each.errors for each in marks])
         except UsageError as exc:

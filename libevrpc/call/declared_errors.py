@@ -36,7 +36,8 @@ from libevrpc.observe.failures import get_logger
 
 log = get_logger(__name__)
 
-NAME_KEY, FIELDS_KEY = "error-type", "error-fields"
+NAME_KEY = "error-type"
+FIELDS_KEY = "error-fields"
 """The keys in `RpcError.details`. The fields are a JSON object in ASCII, as gRPC's trailers are."""
 STATE_KEY = "error-state"
 """Has an `ErrorState` where the fields do not suffice. Peers of 0.2.0 neither send nor read it."""
@@ -74,7 +75,9 @@ class DeclaredError:
         if code not in _CODES:
             names = ", ".join(each.name for each in _CODES)
             raise UsageError(f"errors: the status of {kind.__name__} must be one of {names}")
-        self.kind, self.name, self.code = kind, kind.__name__, StatusCode(code)
+        self.kind = kind
+        self.name = kind.__name__
+        self.code = StatusCode(code)
         self._parameters = parameters_of(kind)
         try:
             self.hints = _hints_of(kind, self._parameters)

@@ -54,12 +54,11 @@ class Call:
     """
 
     __slots__ = (
-        "_entered",
         "_holder",
         "_repeats_left",
-        "_response",
         "answered",
         "deadline_s",
+        "entered",
         "metadata",
         "method",
         "on_request",
@@ -67,6 +66,7 @@ class Call:
         "request",
         "service",
         "side",
+        "stored_response",
         "streams_requests",
         "streams_responses",
     )
@@ -82,8 +82,10 @@ class Call:
         repeatable: bool = False,
     ) -> None:
         self.side = side
-        self.service, self.method = method.service, method.method
-        self.streams_requests, self.streams_responses = method.streams
+        self.service = method.service
+        self.method = method.method
+        self.streams_requests = method.streams.requests
+        self.streams_responses = method.streams.responses
         self.request = request
         self.metadata = metadata
         self.deadline_s = deadline_s
@@ -91,8 +93,9 @@ class Call:
         self.answered = False
         self.on_request: list[Callable[[Any], object]] = []
         self.on_response: list[Callable[[Any], object]] = []
-        self._response: Any = None
-        self._entered: list[Any] = []  # what each interceptor has returned, while it is entered
+        # These two are for `Chain` and the server's subclass, not for interceptors.
+        self.stored_response: Any = None
+        self.entered: list[Any] = []  # what each interceptor has returned, while it is entered
         self._repeats_left = REPEATS_MAX if repeatable else 0
 
     @property
@@ -107,11 +110,12 @@ class Call:
     @property
     def response(self) -> Any:
         """The result, or None for a stream. Setting it before the `yield` skips the call."""
-        return self._response
+        return self.stored_response
 
     @response.setter
     def response(self, value: Any) -> None:
-        self._response, self.answered = value, True
+        self.stored_response = value
+        self.answered = True
 
 
 def is_async(function: Callable[..., Any]) -> bool:
@@ -125,9 +129,8 @@ def is_async(function: Callable[..., Any]) -> bool:
 def is_generator(function: Callable[..., Any]) -> bool:
     """Return True if a function, or the one that it wraps, yields."""
     plain = inspect.unwrap(function)
-    return (inspect.isgeneratorfunction(plain) or inspect.isasyncgenfunction(plain)) and _has_code(
-        plain
-    )
+    yields = inspect.isgeneratorfunction(plain) or inspect.isasyncgenfunction(plain)
+    return yields and _has_code(plain)
 
 
 def _has_code(function: object) -> bool:
@@ -155,8 +158,11 @@ class Chain:
 
     def enter(self, call: Call) -> bool:
         """Run each interceptor that is not entered up to its `yield`; False: one has answered."""
-        entered = call._entered
-        for interceptor in self.interceptors[len(entered) :] if entered else self.interceptors:
+        entered = call.entered
+        remaining = self.interceptors
+        if entered:  # an interceptor repeats the call
+            remaining = remaining[len(entered) :]
+        for interceptor in remaining:
             if call.answered:
                 break
             made = interceptor(call)
@@ -176,7 +182,7 @@ class Chain:
         Raises:
             BaseException: `error`, or what the interceptors have made of it.
         """
-        entered = call._entered
+        entered = call.entered
         while entered:
             made = entered[-1]
             if check is not None and error is None:
@@ -203,17 +209,19 @@ class Chain:
 
     async def enter_async(self, call: Call) -> bool:
         """See `enter`."""
-        entered = call._entered
+        entered = call.entered
         for interceptor in self.interceptors[len(entered) :]:
             if call.answered:
                 break
             made: Any = interceptor(call)
-            if type(made) not in _GENERATORS and not hasattr(made, "__aenter__"):
-                made = await made if inspect.isawaitable(made) else made
+            can_be_entered = type(made) in _GENERATORS or hasattr(made, "__aenter__")
+            if not can_be_entered and inspect.isawaitable(made):
+                made = await made
             if type(made) in _GENERATORS:
-                first = (
-                    next(made, _DONE) if type(made) is GeneratorType else await anext(made, _DONE)
-                )
+                if type(made) is GeneratorType:
+                    first = next(made, _DONE)
+                else:
+                    first = await anext(made, _DONE)
                 if first is not _DONE:
                     entered.append(made)
                 else:
@@ -229,7 +237,7 @@ class Chain:
         self, call: Call, error: BaseException | None, check: _Check = None
     ) -> bool:
         """See `leave`."""
-        entered = call._entered
+        entered = call.entered
         while entered:
             made = entered[-1]
             if check is not None and error is None:
@@ -238,8 +246,11 @@ class Chain:
                 except BaseException as exc:  # noqa: BLE001 - it goes to the interceptor
                     error = exc
             try:
-                waits = type(made) is AsyncGeneratorType or type(made) is _AsyncExit
-                if await _leave_async(made, error) if waits else _leave(made, error):
+                if type(made) is AsyncGeneratorType or type(made) is _AsyncExit:
+                    yields_again = await _leave_async(made, error)
+                else:
+                    yields_again = _leave(made, error)
+                if yields_again:
                     if type(made) is AsyncGeneratorType and not call._repeats_left:
                         await made.aclose()  # `_repeat` can close only a plain generator
                     return _repeat(call, error)
@@ -312,7 +323,10 @@ async def _leave_async(made: Any, error: BaseException | None) -> bool:
             if await made.exit(*_details(error)) or error is None:
                 return False
             raise error
-        await (made.asend(None) if error is None else made.athrow(error))
+        if error is None:
+            await made.asend(None)
+        else:
+            await made.athrow(error)
     except StopAsyncIteration:
         return False
     finally:
@@ -327,7 +341,7 @@ def _details(error: BaseException | None) -> tuple[Any, ...]:
 def _repeat(call: Call, error: BaseException | None) -> bool:
     """Prepare to repeat a call. If that is not possible, the `error` of its last try stands."""
     if not call._repeats_left:
-        if type(generator := call._entered[-1]) is GeneratorType:
+        if type(generator := call.entered[-1]) is GeneratorType:
             generator.close()
         if error is not None and call.side == "client":
             raise error
@@ -336,5 +350,6 @@ def _repeat(call: Call, error: BaseException | None) -> bool:
             f" calls of a client can be repeated, up to {REPEATS_MAX} times"
         )
     call._repeats_left -= 1
-    call._response, call.answered = None, False
+    call.stored_response = None
+    call.answered = False
     return True

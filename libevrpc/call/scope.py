@@ -72,7 +72,8 @@ class CallScope:
         if (call := self.call) is None or (self.thread and self.thread != get_ident()):
             return None, {}
         follows = _detached.get() is not self and call.awaited
-        return call.deadline_s if follows else None, call.request.user_fields or {}
+        deadline_s = call.deadline_s if follows else None
+        return deadline_s, call.request.user_fields or {}
 
     @property
     def _hooks(self) -> dict[CancelHook, bool]:

@@ -1,4 +1,7 @@
-"""`Stream`: messages in both directions with flow control, for threads and for coroutines."""
+"""`Stream`: messages in both directions with flow control, for threads and for coroutines.
+
+A subclass shares the private state of `Stream`, which users must not see, so it is in this file.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,16 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode, UsageError
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.net.eventloop import on_any_loop
-from libevrpc.protocols.engine import Engine
-from libevrpc.protocols.events import Message, StreamClosed, StreamEnd, StreamEvent, Streams
+from libevrpc.protocols.engine import Engine, ServerEngine
+from libevrpc.protocols.events import (
+    UNARY,
+    Message,
+    Request,
+    StreamClosed,
+    StreamEnd,
+    StreamEvent,
+    Streams,
+)
 
 if TYPE_CHECKING:
     from libevrpc.net.asyncio_bridge import Waiter
@@ -43,21 +54,26 @@ class Stream:
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
         self.response: Any = None
-        self.streams, self.compress_type = streams, 0
+        self.streams = streams
+        self.compress_type = 0
         self.on_end: list[Callable[[RpcError | None], object]] = []
         self._message_bytes_max = message_bytes_max
         self._binding: Binding[Engine] | None = None
         self._id = 0
         self._lock = threading.RLock()
-        # Made when a thread first waits: it is seven more objects for the collector to scan.
+        # The condition is made when a thread first waits, since it gives the garbage collector
+        # seven more objects to scan.
         self._changed: threading.Condition | None = None
         self._waiters: set[Waiter] = set()
         self._inbox: deque[bytes] = deque()
-        self._received_all = self._sent_all = self._ended = self._ended_by_peer = False
+        self._received_all = False
+        self._sent_all = False
+        self._ended = False
+        self._ended_by_peer = False
         self._error: RpcError | None = None
         self._error_known = False  # the program has got `_error`, or has caused it
         self._unconfirmed = False  # at the end: the peer may not have read all messages
-        self._must_arrive = False  # they are waited for although the stream ends with an error
+        self._must_arrive = False  # sent messages are waited for even after an error
         self._steps = 0
         self._first_read_s = 0.0  # when the program took the first message
         watch_forks(self)
@@ -141,7 +157,8 @@ class Stream:
         """Take an event of the engine. Not for users."""
         if type(event) is StreamClosed:
             if not self._ended:
-                self._ended_by_peer, self._unconfirmed = event.by_peer, event.unconfirmed
+                self._ended_by_peer = event.by_peer
+                self._unconfirmed = event.unconfirmed
             self.end(event.error, drop=event.drop)
             return
         with self._lock:
@@ -177,7 +194,8 @@ class Stream:
                 self._inbox.clear()
             if self._ended:
                 return
-            self._ended, self._error = True, error
+            self._ended = True
+            self._error = error
             self._release()
             self._notify()
         while self.on_end:
@@ -185,9 +203,13 @@ class Stream:
 
     def after_fork(self) -> None:
         """End the copy in a forked child, without a frame to the peer. Not for users."""
-        self._lock, self._changed = threading.RLock(), None  # a thread of the parent may hold it
-        self._waiters, self._inbox = set(), deque()
-        self._ended = self._sent_all = self._error_known = True
+        self._lock = threading.RLock()  # a thread of the parent may hold it
+        self._changed = None
+        self._waiters = set()
+        self._inbox = deque()
+        self._ended = True
+        self._sent_all = True
+        self._error_known = True
         text = "the stream belongs to the parent process"
         self._error = RpcError(StatusCode.FAILED_PRECONDITION, text)
 
@@ -200,14 +222,14 @@ class Stream:
             self._waiters.pop().wake()
 
     def _join(self, binding: Binding[Engine], stream_id: int) -> None:
-        self._binding, self._id = binding, stream_id
+        self._binding = binding
+        self._id = stream_id
         binding.streams[stream_id] = self
 
     def _release(self) -> None:
         """Leave the binding, whose engine notifies a peer that has not ended the stream itself."""
-        if (binding := self._binding) is not None and binding.streams.pop(
-            self._id, None
-        ) is not None:
+        binding = self._binding
+        if binding is not None and binding.streams.pop(self._id, None) is not None:
             must_arrive = self._error is None or self._must_arrive
             self._unconfirmed |= binding.act(
                 binding.engine.close_stream, self._id, self._error, must_arrive
@@ -244,7 +266,8 @@ class Stream:
         if not self._inbox:
             self._raise_error()
             return None
-        data, self._first_read_s = self._inbox.popleft(), self._first_read_s or monotonic_s()
+        data = self._inbox.popleft()
+        self._first_read_s = self._first_read_s or monotonic_s()
         binding = self._binding
         assert binding is not None
         if not self._ended:
@@ -271,9 +294,76 @@ class Stream:
                     return step()
                 from libevrpc.net.asyncio_bridge import Waiter
 
-                self._waiters.add(waiter := Waiter())
+                waiter = Waiter()
+                self._waiters.add(waiter)
             try:
                 await waiter
             finally:
                 with self._lock:
                     self._waiters.discard(waiter)
+
+
+class ServerStream(Stream):
+    """The server's end of the stream that a request has offered.
+
+    Attributes:
+        next_uncompressed: `compress_type` does not apply to the next message.
+        has_sent: the handler has sent a message.
+    """
+
+    _binding: Binding[ServerEngine]
+    next_uncompressed = False
+    has_sent = False
+
+    def __init__(self, binding: Binding[ServerEngine], request: Request) -> None:
+        assert request.streams is not None
+        engine = binding.engine
+        room_bytes = engine.features.message_room_bytes
+        super().__init__(request.streams, engine.limits.body_bytes_max - room_bytes)
+        self._request = request
+        self._sent_all = not engine.accepts_messages(request)
+        self._join(binding, request.stream_id)
+
+    def accept(self) -> None:
+        """Let the client send: the handler begins."""
+        with self._lock:
+            if not self._ended:
+                self._binding.act(self._binding.engine.accept_stream, self._request)
+
+    def on_caller_left(self, hook: Callable[[RpcError, bool], object]) -> None:
+        """Call `hook` when the client or its connection ends a raw stream; with True if it failed.
+
+        The orderly end of an upload does not count: the handler may still be working on it.
+        """
+
+        def on_end(error: RpcError | None) -> None:
+            with self._lock:
+                if error is None:
+                    left = self._ended_by_peer and not (self._first_read_s or self._inbox)
+                else:  # ABORTED without a frame from the peer is the handler's own exception
+                    left = self._ended_by_peer or error.code is not StatusCode.ABORTED
+            if left:
+                reason = RpcError(StatusCode.CANCELLED, "the caller has left its stream")
+                hook(reason, error is not None)
+
+        self.on_end.append(on_end)
+
+    def on_handler_error(self) -> None:
+        """Reset a raw stream: the reply, which would carry the error, may have been sent."""
+        if self.streams == UNARY:
+            self._reset()
+
+    def _put(self, data: bytes) -> None:
+        self.has_sent = True
+        if not self.next_uncompressed:
+            super()._put(data)
+            return
+        compress_type = self.compress_type
+        self.compress_type = 0
+        self.next_uncompressed = False
+        try:
+            # The headers go first, or this message would decide for the later ones.
+            self._binding.act(self._binding.engine.send_headers, self._request, {}, compress_type)
+            super()._put(data)
+        finally:
+            self.compress_type = compress_type

@@ -10,6 +10,30 @@
 #define VARINT(field) ((field) << 3)
 #define DELIMITED(field) ((field) << 3 | 2)
 
+/* Field numbers of RpcMeta, RpcRequestMeta, RpcResponseMeta and UserField. */
+enum {
+  REQUEST = 1,
+  RESPONSE = 2,
+  COMPRESS_TYPE = 3,
+  CORRELATION_ID = 4,
+  ATTACHMENT_SIZE = 5,
+  USER_FIELDS = 9,
+  CONTENT_TYPE = 10,
+  CHECKSUM_TYPE = 11,
+  CHECKSUM_VALUE = 12,
+};
+enum {
+  SERVICE_NAME = 1,
+  METHOD_NAME = 2,
+  LOG_ID = 3,
+  TRACE_ID = 4,
+  PARENT_SPAN_ID = 6,
+  REQUEST_ID = 7,
+  TIMEOUT_MS = 8,
+};
+enum { ERROR_CODE = 1 };
+enum { FIELD_KEY = 1, FIELD_VALUE = 2 };
+
 /* -- reading: each step consumes only a match, so the fields must come in their order ---------- */
 
 typedef struct {
@@ -57,8 +81,8 @@ static void skip_zero(Span *span, uint8_t tag) {
 /* Take a field of the metadata, unless it is one of our extensions. */
 static bool take_field(Span *span, Span *key, Span *value) {
   Span rest = *span, field;
-  if (!take_part(&rest, DELIMITED(9), &field) || !take_part(&field, DELIMITED(1), key) ||
-      !take_part(&field, DELIMITED(2), value) || size_of(field))
+  if (!take_part(&rest, DELIMITED(USER_FIELDS), &field) || !take_part(&field, DELIMITED(FIELD_KEY), key) ||
+      !take_part(&field, DELIMITED(FIELD_VALUE), value) || size_of(field))
     return false;
   if (size_of(*key) >= (int)strlen(OWN_PREFIX) && !memcmp(key->at, OWN_PREFIX, strlen(OWN_PREFIX))) return false;
   *span = rest;
@@ -69,34 +93,40 @@ static bool read_request(Span request, Frame *frame) {
   Span ignored;
   uint64_t id;
   frame->names.at = request.at;
-  if (!take_part(&request, DELIMITED(1), &frame->service) || !take_part(&request, DELIMITED(2), &frame->method))
+  if (!take_part(&request, DELIMITED(SERVICE_NAME), &frame->service) ||
+      !take_part(&request, DELIMITED(METHOD_NAME), &frame->method))
     return false;
   frame->names.end = request.at;
-  take_number(&request, VARINT(3), &frame->log_id);
-  for (int field = 4; field <= 6; field++) take_number(&request, VARINT(field), &id); /* of traces */
-  take_part(&request, DELIMITED(7), &ignored);                                        /* request_id */
-  take_number(&request, VARINT(8), &frame->timeout_ms);
+  take_number(&request, VARINT(LOG_ID), &frame->log_id);
+  for (int field = TRACE_ID; field <= PARENT_SPAN_ID; field++) take_number(&request, VARINT(field), &id);
+  take_part(&request, DELIMITED(REQUEST_ID), &ignored);
+  take_number(&request, VARINT(TIMEOUT_MS), &frame->timeout_ms);
   return !size_of(request) && frame->timeout_ms <= INT32_MAX && size_of(frame->service) && size_of(frame->method);
 }
 
 static bool read_meta(Span meta, bool serves, Frame *frame) {
   Span first, key, value;
   uint64_t attachment_bytes = 0;
-  if (!take_part(&meta, DELIMITED(serves ? 1 : 2), &first)) return false;
-  if (!serves) skip_zero(&first, VARINT(1)); /* error_code */
-  if (serves ? !read_request(first, frame) : size_of(first)) return false;
-  skip_zero(&meta, VARINT(3)); /* compress_type */
-  if (!take_number(&meta, VARINT(4), &frame->id) || frame->id > INT64_MAX || !(serves || frame->id)) return false;
-  take_number(&meta, VARINT(5), &attachment_bytes);
+  if (!take_part(&meta, DELIMITED(serves ? REQUEST : RESPONSE), &first)) return false;
+  if (serves) {
+    if (!read_request(first, frame)) return false;
+  } else {
+    skip_zero(&first, VARINT(ERROR_CODE));
+    if (size_of(first)) return false;
+  }
+  skip_zero(&meta, VARINT(COMPRESS_TYPE));
+  if (!take_number(&meta, VARINT(CORRELATION_ID), &frame->id)) return false;
+  if (frame->id > INT64_MAX || !(serves || frame->id)) return false;
+  take_number(&meta, VARINT(ATTACHMENT_SIZE), &attachment_bytes);
   if (attachment_bytes > (uint64_t)size_of(frame->payload) || attachment_bytes > INT32_MAX) return false;
   frame->attachment = (Span){frame->payload.end - attachment_bytes, frame->payload.end};
   frame->payload.end = frame->attachment.at;
   frame->fields.at = meta.at;
   while (take_field(&meta, &key, &value)) continue;
   frame->fields.end = meta.at;
-  take_number(&meta, VARINT(10), &frame->content_type);
-  skip_zero(&meta, VARINT(11));    /* checksum_type */
-  skip_zero(&meta, DELIMITED(12)); /* checksum_value */
+  take_number(&meta, VARINT(CONTENT_TYPE), &frame->content_type);
+  skip_zero(&meta, VARINT(CHECKSUM_TYPE));
+  skip_zero(&meta, DELIMITED(CHECKSUM_VALUE));
   return !size_of(meta) && frame->content_type <= INT32_MAX;
 }
 
@@ -113,7 +143,8 @@ static PyObject *text_of(Span span, const char *errors) {
 static PyObject *metadata_of(Span fields) {
   PyObject *metadata = PyDict_New();
   for (Span key, value; metadata && take_field(&fields, &key, &value);) {
-    PyObject *name = text_of(key, "replace"), *text = text_of(value, "replace");
+    PyObject *name = text_of(key, "replace");
+    PyObject *text = text_of(value, "replace");
     if (!text || PyDict_SetItem(metadata, name, text)) Py_CLEAR(metadata);
     Py_XDECREF(name);
     Py_XDECREF(text);
@@ -136,7 +167,8 @@ static PyObject *head_of(const Frame *frame) {
       !memcmp(PyBytes_AS_STRING(known->names), frame->names.at, size))
     return Py_NewRef(known->head);
   PyObject *kind = CONSTANT("protocols.events", Head);
-  PyObject *service = text_of(frame->service, NULL), *method = text_of(frame->method, NULL);
+  PyObject *service = text_of(frame->service, NULL);
+  PyObject *method = text_of(frame->method, NULL);
   PyObject *head = method ? PyObject_CallFunction(kind, "OOK", service, method, frame->content_type) : NULL;
   PyObject *names = head && size <= 1024 ? bytes_of(frame->names) : NULL;
   if (names) {
@@ -190,7 +222,8 @@ static size_t number_bytes(uint64_t value) {
 
 /* Return a frame; its payload is far below 4 GiB. */
 static PyObject *frame_of(const uint8_t *meta, const uint8_t *meta_end, PyObject *payload) {
-  uint32_t meta_bytes = meta_end - meta, body_bytes = meta_bytes + PyBytes_GET_SIZE(payload);
+  uint32_t meta_bytes = meta_end - meta;
+  uint32_t body_bytes = meta_bytes + PyBytes_GET_SIZE(payload);
   PyObject *frame = PyErr_Occurred() ? NULL : PyBytes_FromStringAndSize(NULL, HEADER_BYTES + (size_t)body_bytes);
   if (!frame) return NULL;
   uint32_t sizes[] = {htobe32(body_bytes), htobe32(meta_bytes)};
@@ -225,21 +258,31 @@ static int init_cutter(Cutter *self, PyObject *arguments, PyObject *Py_UNUSED(ke
 static PyObject *cut(Cutter *self, PyObject *const *arguments, Py_ssize_t count) {
   if (!takes(count, 3, 3) || !is_bytes(arguments[0])) return NULL;
   const uint8_t *data = (uint8_t *)PyBytes_AS_STRING(arguments[0]);
-  Py_ssize_t position = integer(arguments[1]), end = PyBytes_GET_SIZE(arguments[0]);
+  Py_ssize_t position = integer(arguments[1]);
+  Py_ssize_t end = PyBytes_GET_SIZE(arguments[0]);
+  PyObject *events = arguments[2];
   while (position >= 0 && end - position >= HEADER_BYTES) {
-    const uint8_t *header = data + position, *meta = header + HEADER_BYTES;
-    int64_t body_bytes = big_endian(header + 4), meta_bytes = big_endian(header + 8);
+    const uint8_t *header = data + position;
+    const uint8_t *meta = header + HEADER_BYTES;
+    int64_t body_bytes = big_endian(header + 4);
+    int64_t meta_bytes = big_endian(header + 8);
     if (memcmp(header, "PRPC", 4) || body_bytes > end - position - HEADER_BYTES) break;
     if (body_bytes > self->body_bytes_max || meta_bytes > body_bytes || meta_bytes > self->meta_bytes_max) break;
     Frame frame = {.payload = {meta + meta_bytes, meta + body_bytes}};
     if (!read_meta((Span){meta, meta + meta_bytes}, self->serves, &frame)) break;
-    PyObject *head = self->serves ? head_of(&frame) : NULL;
-    if (self->serves && !head) break;
-    PyObject *event = copy_of(head ? CONSTANT("protocols.prpc.codec", PLAIN_REQUEST) : CONSTANT("protocols.prpc.codec", PLAIN_REPLY));
-    if (head) PUT(event, head, head);
-    if (head) SET(event, engine, self->engine);
-    if (event) (self->serves ? fill_request : fill_reply)(event, &frame);
-    if (!PyErr_Occurred()) PyList_Append(arguments[2], event);
+    PyObject *event;
+    if (self->serves) {
+      PyObject *head = head_of(&frame);
+      if (!head) break;
+      event = copy_of(CONSTANT("protocols.prpc.codec", PLAIN_REQUEST));
+      PUT(event, head, head);
+      SET(event, engine, self->engine);
+      if (event) fill_request(event, &frame);
+    } else {
+      event = copy_of(CONSTANT("protocols.prpc.codec", PLAIN_REPLY));
+      if (event) fill_reply(event, &frame);
+    }
+    if (!PyErr_Occurred()) PyList_Append(events, event);
     Py_XDECREF(event);
     if (PyErr_Occurred()) return NULL;
     position += HEADER_BYTES + body_bytes;
@@ -249,11 +292,14 @@ static PyObject *cut(Cutter *self, PyObject *const *arguments, Py_ssize_t count)
 
 static PyObject *reply_frame(Cutter *Py_UNUSED(self), PyObject *const *arguments, Py_ssize_t count) {
   if (!takes(count, 2, 2)) return NULL;
-  if (!is_short(arguments[1])) return PyErr_Format(PyExc_ValueError, "the body must be short bytes");
-  uint8_t meta[32] = {DELIMITED(2), 0};
-  uint8_t *at = put_number(meta + 2, VARINT(4), integer(GET(arguments[0], correlation_id)));
-  long long content_type = integer(GET(GET(arguments[0], head), content_type));
-  return frame_of(meta, content_type ? put_number(at, VARINT(10), content_type) : at, arguments[1]);
+  PyObject *request = arguments[0];
+  PyObject *body = arguments[1];
+  if (!is_short(body)) return PyErr_Format(PyExc_ValueError, "the body must be short bytes");
+  uint8_t meta[32] = {DELIMITED(RESPONSE), 0};
+  uint8_t *at = put_number(meta + 2, VARINT(CORRELATION_ID), integer(GET(request, correlation_id)));
+  long long content_type = integer(GET(GET(request, head), content_type));
+  if (content_type) at = put_number(at, VARINT(CONTENT_TYPE), content_type);
+  return frame_of(meta, at, body);
 }
 
 static PyMemberDef Cutter_members[] = {FIXED(Cutter, engine), VALUE(Cutter, T_BOOL, serves), {0}};
@@ -291,28 +337,35 @@ static uint8_t *put_metadata(uint8_t *at, const uint8_t *end, PyObject *fields) 
     const char *text = name ? PyUnicode_AsUTF8AndSize(value, &value_bytes) : NULL;
     if (!text) PyErr_Clear();
     if (!text || key_bytes + value_bytes > end - at - SPARE_BYTES) return NULL;
-    at = put_number(at, DELIMITED(9), number_bytes(key_bytes) + key_bytes + number_bytes(value_bytes) + value_bytes);
-    at = put_part(put_part(at, DELIMITED(1), name, key_bytes), DELIMITED(2), text, value_bytes);
+    size_t field_bytes = number_bytes(key_bytes) + key_bytes + number_bytes(value_bytes) + value_bytes;
+    at = put_number(at, DELIMITED(USER_FIELDS), field_bytes);
+    at = put_part(put_part(at, DELIMITED(FIELD_KEY), name, key_bytes), DELIMITED(FIELD_VALUE), text, value_bytes);
   }
   return at;
 }
 
 static PyObject *encode(Encoder *self, PyObject *const *arguments, Py_ssize_t count) {
   if (!takes(count, 5, 5)) return NULL;
-  PyObject *payload = arguments[1], *fields = arguments[3];
+  PyObject *correlation_id = arguments[0];
+  PyObject *payload = arguments[1];
+  PyObject *timeout = arguments[2];
+  PyObject *fields = arguments[3];
+  PyObject *extras = arguments[4];
   Py_ssize_t names_bytes = PyBytes_Check(self->names) ? PyBytes_GET_SIZE(self->names) : META_BYTES;
-  long long id = integer(arguments[0]), timeout_ms = integer(arguments[2]);
-  if (names_bytes < META_BYTES - SPARE_BYTES && arguments[4] == Py_None && is_short(payload) &&
-      (fields == Py_None || PyDict_CheckExact(fields)) && !PyErr_Occurred()) {
+  long long id = integer(correlation_id);
+  long long timeout_ms = integer(timeout);
+  bool is_plain = extras == Py_None && is_short(payload) && (fields == Py_None || PyDict_CheckExact(fields));
+  if (is_plain && names_bytes < META_BYTES - SPARE_BYTES && !PyErr_Occurred()) {
     uint8_t meta[META_BYTES];
     timeout_ms = Py_MIN(timeout_ms, INT32_MAX);
-    uint8_t *at = put_number(meta, DELIMITED(1), names_bytes + number_bytes(timeout_ms));
-    at = put_number(mempcpy(at, PyBytes_AS_STRING(self->names), names_bytes), VARINT(8), timeout_ms);
-    at = put_number(at, VARINT(4), id);
+    uint8_t *at = put_number(meta, DELIMITED(REQUEST), names_bytes + number_bytes(timeout_ms));
+    at = put_number(mempcpy(at, PyBytes_AS_STRING(self->names), names_bytes), VARINT(TIMEOUT_MS), timeout_ms);
+    at = put_number(at, VARINT(CORRELATION_ID), id);
     if (fields != Py_None) at = put_metadata(at, meta + META_BYTES, fields);
-    if (at) return frame_of(meta, self->content_type ? put_number(at, VARINT(10), self->content_type) : at, payload);
+    if (at && self->content_type) at = put_number(at, VARINT(CONTENT_TYPE), self->content_type);
+    if (at) return frame_of(meta, at, payload);
   }
-  return CALL(encode_in_full, SELF, arguments[0], payload, arguments[2], fields, arguments[4]);
+  return CALL(encode_in_full, SELF, correlation_id, payload, timeout, fields, extras);
 }
 
 static PyMemberDef Encoder_members[] = {{0}};

@@ -11,11 +11,11 @@ typedef struct {
 
 typedef struct {
   PyObject_HEAD
-  PyObject *owner, *host, *poller, *context, *in_flight, *call_class, *scope_class;
+  PyObject *owner, *host, *poller, *context, *in_flight;
   END_OF_OBJECTS;
-  long long last_number, calls_max, fits_bytes, finishing;
-  double next_deadline_s, timeout_max_s, slow_s;
-  char screens;
+  long long last_number, calls_max, fitting_reply_bytes, finishing;
+  double next_deadline_s, timeout_max_s, slow_call_s;
+  char needs_admission_checks;
 } Table;
 
 typedef struct {
@@ -23,7 +23,7 @@ typedef struct {
   PyObject *owner, *request, *entry, *scope, *controller, *number;
   END_OF_OBJECTS;
   double arrived_s, deadline_s, started_s, returned_s;
-  char screened;
+  char needs_recording;
 } Call;
 
 /* -- SessionCore ----------------------------------------------------------------------------- */
@@ -34,7 +34,8 @@ static PyObject *on_bytes(Session *self, PyObject *data) {
   PUT(self->timers, last_read_s, PyFloat_FromDouble(poller->now_s));
   PyObject *events = PyList_New(0);
   PyObject *end = self->frames == Py_None ? Py_NewRef(zero) : CALL(cut, self->frames, data, zero, events);
-  Py_ssize_t size = PyBytes_GET_SIZE(data), cut_bytes = end ? integer(end) : 0;
+  Py_ssize_t size = PyBytes_GET_SIZE(data);
+  Py_ssize_t cut_bytes = end ? integer(end) : 0;
   if (!PyErr_Occurred() && cut_bytes == size && PyList_GET_SIZE(events) == 1) {
     DO(admit, self->calls, PyList_GET_ITEM(events, 0));
   } else if (!PyErr_Occurred() && cut_bytes == size) {
@@ -54,10 +55,12 @@ static PyObject *on_bytes(Session *self, PyObject *data) {
 
 static PyObject *respond(Session *self, PyObject *const *arguments, Py_ssize_t count) {
   if (!takes(count, 2, 2)) return NULL;
-  PyObject *request = arguments[0], *outcome = arguments[1];
-  if (!IS(request, plain) || GET(GET(request, engine), frames) == Py_None || !PyBytes_CheckExact(outcome) ||
-      PyBytes_GET_SIZE(outcome) >= integer(CONSTANT("net.pieces", LONG_BYTES)))
-    return CALL(respond_by_engine, SELF, request, outcome);
+  PyObject *request = arguments[0];
+  PyObject *outcome = arguments[1];
+  bool has_plain_frame = IS(request, allows_shortcuts) && GET(GET(request, engine), frames) != Py_None &&
+                         PyBytes_CheckExact(outcome) &&
+                         PyBytes_GET_SIZE(outcome) < integer(CONSTANT("net.pieces", LONG_BYTES));
+  if (!has_plain_frame) return CALL(respond_by_engine, SELF, request, outcome);
   PyObject *frame = CALL(reply_frame, GET(GET(request, engine), frames), request, outcome);
   bool sent = DO(send, self->transport, frame);
   Py_XDECREF(frame);
@@ -78,19 +81,20 @@ DEFINE_TYPE(SessionCore, Session, NULL);
 /* -- TableCore ------------------------------------------------------------------------------- */
 
 static int init_table(Table *self, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
-  PyObject *owner, *host, *poller, *context, *call_class, *scope_class;
-  if (!PyArg_ParseTuple(arguments, "OOO!O!(O!O!)(LLdd)", &owner, &host, &PollerType, &poller, &PyContext_Type,
-                        &context, &PyType_Type, &call_class, &PyType_Type, &scope_class, &self->calls_max,
-                        &self->fits_bytes, &self->timeout_max_s, &self->slow_s))
+  PyObject *owner, *host, *poller, *context, *limits;
+  if (!PyArg_ParseTuple(arguments, "OOO!O!O", &owner, &host, &PollerType, &poller, &PyContext_Type, &context, &limits))
     return -1;
+  self->calls_max = integer(GET(limits, calls_max));
+  self->fitting_reply_bytes = integer(GET(limits, fitting_reply_bytes));
+  self->timeout_max_s = number(GET(limits, timeout_max_s));
+  self->slow_call_s = number(GET(limits, slow_call_s));
+  if (PyErr_Occurred()) return -1;
   ASSIGN(self->owner, owner);
   ASSIGN(self->host, host);
   ASSIGN(self->poller, poller);
   ASSIGN(self->context, context);
-  ASSIGN(self->call_class, call_class);
-  ASSIGN(self->scope_class, scope_class);
   self->next_deadline_s = INFINITY;
-  self->screens = true;
+  self->needs_admission_checks = true;
   return KEEP(self->in_flight, PyDict_New()) ? 0 : -1;
 }
 
@@ -104,18 +108,19 @@ static PyObject *make(PyObject *kind) {
 }
 
 static PyObject *enter(Table *self, PyObject *request, PyObject *entry) {
-  PyObject *made = make(self->call_class);
+  PyObject *made = make(CONSTANT("server.calls.call", ServerCall));
   Poller *poller = checked(self->poller, &PollerType);
   Call *call = made && poller ? checked(made, &CallCoreType) : NULL;
-  if (call && KEEP(call->scope, make(self->scope_class)) &&
+  if (call && KEEP(call->scope, make(CONSTANT("call.scope", CallScope))) &&
       KEEP(call->number, PyLong_FromLongLong(++self->last_number))) {
     ASSIGN(call->owner, SELF);
     ASSIGN(call->request, request);
     ASSIGN(call->entry, entry);
     SET(call->scope, call, made);
-    double limit_s = integer(GET(request, timeout_ms)) / 1000.0;
+    double timeout_s = integer(GET(request, timeout_ms)) / 1000.0;
+    if (timeout_s <= 0 || timeout_s >= self->timeout_max_s) timeout_s = self->timeout_max_s;
     call->arrived_s = poller->now_s;
-    call->deadline_s = poller->now_s + (0 < limit_s && limit_s < self->timeout_max_s ? limit_s : self->timeout_max_s);
+    call->deadline_s = poller->now_s + timeout_s;
     INCREMENT(self->host, calls);
     INCREMENT(entry, calls);
     if (!PyErr_Occurred() && !PyDict_SetItem(self->in_flight, call->number, made) &&
@@ -135,14 +140,16 @@ static PyObject *enter_method(Table *self, PyObject *const *arguments, Py_ssize_
 
 static PyObject *admit(Table *self, PyObject *request) {
   Poller *poller = checked(self->poller, &PollerType);
-  PyObject *by_name = GET(GET(self->host, methods), by_name), *name = GET(GET(request, head), name);
+  PyObject *by_name = GET(GET(self->host, methods), by_name);
+  PyObject *name = GET(GET(request, head), name);
   if (PyErr_Occurred()) return NULL;
   PyObject *entry = PyDict_GetItemWithError(by_name, name);
-  if (!entry || IS(entry, screened) || self->screens || !IS(request, plain) ||
-      PyDict_Size(self->in_flight) >= self->calls_max)
-    return CALL(screen, SELF, request);
-  bool is_inline = IS(entry, inline), is_job = !is_inline && poller->takes_jobs && IS(entry, fast);
-  if (is_inline ? !poller->at_home : !is_job && !IS(entry, is_async)) return CALL(screen, SELF, request);
+  bool rule_may_apply = !entry || IS(entry, needs_admission_checks) || self->needs_admission_checks ||
+                        !IS(request, allows_shortcuts) || PyDict_Size(self->in_flight) >= self->calls_max;
+  if (rule_may_apply) return CALL(screen, SELF, request);
+  bool is_inline = poller->at_home && IS(entry, inline);
+  bool is_job = poller->takes_jobs && IS(entry, fast);
+  if (!is_inline && !is_job && !IS(entry, is_async)) return CALL(screen, SELF, request);
   PyObject *call = enter(self, request, Py_NewRef(entry));
   if (is_inline) DO(run, call);
   else if (is_job) DO(append, poller->jobs, call);
@@ -154,23 +161,27 @@ static PyObject *admit(Table *self, PyObject *request) {
 
 /* As `Histogram.add`. */
 static void count_duration(PyObject *histogram, double seconds) {
-  PyObject *bounds = GET(histogram, bounds), *counts = GET(histogram, counts);
+  PyObject *bounds = GET(histogram, bounds);
+  PyObject *counts = GET(histogram, counts);
   if (!checked(bounds, &PyTuple_Type) || !checked(counts, &PyList_Type)) return;
   Py_ssize_t index = 0;
   while (index < PyTuple_GET_SIZE(bounds) && number(PyTuple_GET_ITEM(bounds, index)) < seconds) index++;
-  PyObject *before = PyList_GetItem(counts, index), *after = before ? PyLong_FromLongLong(integer(before) + 1) : NULL;
+  PyObject *before = PyList_GetItem(counts, index);
+  PyObject *after = before ? PyLong_FromLongLong(integer(before) + 1) : NULL;
   if (after) PyList_SetItem(counts, index, after);
   PUT(histogram, sum_s, PyFloat_FromDouble(number(GET(histogram, sum_s)) + seconds));
 }
 
 static bool finish(Table *self, Call *call, PyObject *outcome) {
-  PyObject *removed = pop(self->in_flight, call->number), *answer;
+  PyObject *removed = pop(self->in_flight, call->number);
+  PyObject *answer;
   if (!removed) return false;
   self->finishing++;
   double took_s = monotonic_s() - call->arrived_s;
   count_duration(GET(call->entry, latency), took_s);
-  if (PyBytes_CheckExact(outcome) && PyBytes_GET_SIZE(outcome) <= self->fits_bytes && took_s <= self->slow_s &&
-      call->returned_s && !call->screened) {
+  bool is_quick_success = PyBytes_CheckExact(outcome) && PyBytes_GET_SIZE(outcome) <= self->fitting_reply_bytes &&
+                          took_s <= self->slow_call_s;
+  if (is_quick_success && call->returned_s && !call->needs_recording) {
     SET(call->scope, call, Py_None);
     ASSIGN(call->controller, Py_None);
     answer = Py_NewRef(outcome);
@@ -208,7 +219,7 @@ static PyMemberDef Table_members[] = {
     FIXED(Table, in_flight),
     VALUE(Table, T_LONGLONG, last_number),
     VALUE(Table, T_DOUBLE, next_deadline_s),
-    VALUE(Table, T_BOOL, screens),
+    VALUE(Table, T_BOOL, needs_admission_checks),
     {0},
 };
 static PyMethodDef Table_methods[] = {
@@ -223,13 +234,13 @@ DEFINE_TYPE(TableCore, Table, init_table);
 /* -- CallCore -------------------------------------------------------------------------------- */
 
 static PyObject *invoke(Call *self, PyObject *arguments) {
-  PyObject *controller = NULL, *times = GET(self->entry, times);
+  PyObject *controller = NULL;
+  PyObject *times = GET(self->entry, times);
   if (IS(self->entry, takes_controller))
     controller = self->controller == Py_None ? CALL(new_controller, SELF) : Py_NewRef(self->controller);
   bool sampled = self->started_s >= number(GET(times, due_s));
-  PyObject *handler = PyErr_Occurred() ? NULL
-                      : sampled        ? ATTRIBUTE(times, run)
-                                       : Py_NewRef(GET(self->entry, handler));
+  PyObject *handler = NULL;
+  if (!PyErr_Occurred()) handler = sampled ? ATTRIBUTE(times, run) : Py_NewRef(GET(self->entry, handler));
   PyObject *result = handler ? call_function(handler, arguments, controller) : NULL;
   Py_XDECREF(handler);
   Py_XDECREF(controller);
@@ -259,25 +270,32 @@ static bool has_attributes(PyObject *object) {
 }
 
 static bool run_in_context(Call *self, Table *table) {
-  PyObject *request = self->request, *entry = self->entry, *variable = CONSTANT("call.scope", SCOPE);
+  PyObject *request = self->request;
+  PyObject *entry = self->entry;
+  PyObject *variable = CONSTANT("call.scope", SCOPE);
   self->started_s = monotonic_s();
   if (PyErr_Occurred() || PyDict_Contains(table->in_flight, self->number) <= 0) return false;
   drop(PyContextVar_Set(variable, self->scope));
-  bool plain = IS(request, plain), finished;
-  PyObject *kind = Py_NewRef(GET(GET(request, head), content_type));
-  PyObject *arguments = plain ? call_function(GET(entry, decode), GET(request, payload), kind) : CALL(decode, SELF);
+  bool allows_shortcuts = IS(request, allows_shortcuts);
+  bool finished;
+  PyObject *content_type = Py_NewRef(GET(GET(request, head), content_type));
+  PyObject *arguments;
+  if (allows_shortcuts) arguments = call_function(GET(entry, decode), GET(request, payload), content_type);
+  else arguments = CALL(decode, SELF);
   PyObject *around = GET(entry, around);
-  PyObject *result = !arguments ? NULL : around == Py_None ? invoke(self, arguments) : call_function(around, SELF, arguments);
+  PyObject *result = NULL;
+  if (arguments && around == Py_None) result = invoke(self, arguments);
+  else if (arguments) result = call_function(around, SELF, arguments);
   Py_XDECREF(arguments);
   if (!result) {
     PyObject *error = take_exception();
     finished = DO(finish_run, SELF, Py_None, error);
     Py_DECREF(error);
-  } else if (!plain || (self->controller != Py_None && has_attributes(self->controller))) {
+  } else if (!allows_shortcuts || (self->controller != Py_None && has_attributes(self->controller))) {
     finished = DO(finish_run, SELF, result, Py_None);
   } else {
     note_return(self);
-    PyObject *outcome = call_function(GET(entry, encode), result, kind);
+    PyObject *outcome = call_function(GET(entry, encode), result, content_type);
     if (!outcome) {
       PyObject *error = take_exception();
       outcome = CALL(error_of, SELF, error, Py_None, Py_True);
@@ -287,7 +305,7 @@ static bool run_in_context(Call *self, Table *table) {
     Py_XDECREF(outcome);
   }
   Py_XDECREF(result);
-  Py_DECREF(kind);
+  Py_DECREF(content_type);
   return finished;
 }
 
@@ -319,7 +337,7 @@ static PyMemberDef Call_members[] = {
     VALUE(Call, T_DOUBLE, deadline_s),
     VALUE(Call, T_DOUBLE, started_s),
     VALUE(Call, T_DOUBLE, returned_s),
-    VALUE(Call, T_BOOL, screened),
+    VALUE(Call, T_BOOL, needs_recording),
     {0},
 };
 static PyMethodDef Call_methods[] = {

@@ -29,15 +29,17 @@ ANY_METHOD = "*"
 """The `method` of a `Callee` that takes the requests for all names that no other one has."""
 NO_DEADLINE_S = 1e9
 """The time-out of a call without a deadline: 31 years. gRPC sends none from half of this on."""
-IDLE, STOPPING = "idle", "stopping"
-"""The reasons for a GOAWAY. After the first, the server takes calls on a new connection."""
+IDLE = "idle"
+"""The reason for a GOAWAY after which the server takes calls on a new connection."""
+STOPPING = "stopping"
+"""The reason for a GOAWAY after which the server takes no more calls."""
 
 
 class TokenPlace(Enum):
     """Where a protocol carries the caller's token."""
 
-    FIRST_REQUEST = auto()  # it authenticates the whole connection
-    HANDSHAKE = auto()  # each request has that of the handshake
+    FIRST_REQUEST = auto()  # the token of the first request authenticates the whole connection
+    HANDSHAKE = auto()  # the engine copies the handshake's token into each request
     EACH_REQUEST = auto()  # a proxy may carry several callers on one connection
 
 
@@ -100,8 +102,8 @@ class Engine(ABC):
 
     Attributes:
         events, output: a subclass adds to these what `take_events` and `data_to_send` return.
-        frames: where the protocol has plain ones.
-        unsent_bytes: wait in the engine for the peer's window.
+        frames: reads and writes plain frames; None if the protocol has none.
+        unsent_bytes: how much waits in the engine for the peer's window.
     """
 
     __slots__ = ("events", "frames", "limits", "output", "unsent_bytes")
@@ -121,7 +123,8 @@ class Engine(ABC):
 
     def take_events(self) -> list[Event]:
         """Return what has happened since the last call."""
-        events, self.events = self.events, []
+        events = self.events
+        self.events = []
         return events
 
     def data_to_send(self, crowded: bool = False) -> list[Frame]:
@@ -129,7 +132,8 @@ class Engine(ABC):
 
         While the transport is `crowded`, an engine may keep the messages of calls.
         """
-        output, self.output = self.output, []
+        output = self.output
+        self.output = []
         return output
 
     @property
@@ -166,8 +170,8 @@ class Engine(ABC):
     def deflated(self, stream_id: int, message: bytes, compress_type: int) -> bytes:
         """Return a message for `send_message`, compressed if the peer can read that. Needs no lock.
 
-        A stream has one compression: that of its request on a client. On a server it is that of
-        `send_headers`, or else that of the first message.
+        A stream has one compression type. On a client, its request sets the type. On a server,
+        `send_headers` sets it, or else the first message.
         """
         return message
 
@@ -291,6 +295,23 @@ class ServerEngine(Engine):
     def greeted(self) -> bool:
         """True once `greet` has answered a hello."""
         return False
+
+    def decide_shortcuts(self, request: Request) -> None:
+        """Set `allows_shortcuts` of a complete request, if it is plain.
+
+        The server may then use the method's codec in place of `decode` and `encode`, and `frames`
+        in place of `respond`. An engine calls this only where those would give the same result.
+        `PlainFrames.cut` sets the flag itself, since it reads no frame with any of these fields.
+        """
+        token_concerns_connection = (
+            request.token is not None and self.features.token is not TokenPlace.EACH_REQUEST
+        )
+        request.allows_shortcuts = not (
+            request.compress_type
+            or request.oneway
+            or request.streams is not None
+            or token_concerns_connection
+        )
 
     def decode(self, entry: Callee, request: Request) -> Any:
         """Return the handler's arguments.
@@ -417,7 +438,7 @@ class ClientEngine(Engine):
 
     Attributes:
         expiry_prefix: begins the error text of a call whose deadline has passed.
-        silence_hint: ends that of a connection which the server has closed without an answer.
+        silence_hint: ends the error text if the server has closed the connection without an answer.
     """
 
     __slots__ = ()

@@ -44,14 +44,18 @@ class Head:
     """What the requests of one method have in common; many may share one. Immutable.
 
     Attributes:
-        name: service and method, as they were sent.
+        service, method: as they were sent.
+        name: both together, which is the key of a server's methods.
         content_type: of request and reply.
     """
 
-    __slots__ = ("content_type", "name")
+    __slots__ = ("content_type", "method", "name", "service")
 
     def __init__(self, service: str, method: str, content_type: int = 0) -> None:
-        self.name, self.content_type = (service, method), content_type
+        self.service = service
+        self.method = method
+        self.name = (service, method)
+        self.content_type = content_type
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -64,9 +68,8 @@ class Request:
         timeout_ms: how long the caller waits; 0 or less: unknown.
         payload: the message, still compressed.
         user_fields: string metadata; None when there is none.
-        plain: it is not compressed, one-way or a stream, its token concerns no later request, and
-            its payload and result need only the codec of the method. Where the engine has
-            `frames`, these make its reply.
+        allows_shortcuts: the server may serve it without its engine; see
+            `ServerEngine.decide_shortcuts`.
         attachment: raw bytes beside the message.
         log_id: for logs; 0 when absent.
         compress_type: of the payload.
@@ -83,7 +86,7 @@ class Request:
     timeout_ms: int = 0
     payload: bytes = b""
     user_fields: dict[str, str] | None = None
-    plain: bool = False
+    allows_shortcuts: bool = False
     attachment: bytes = b""
     log_id: int = 0
     compress_type: int = 0
@@ -96,12 +99,12 @@ class Request:
     @property
     def service(self) -> str:
         """The name of the service, as it was sent."""
-        return self.head.name[0]
+        return self.head.service
 
     @property
     def method(self) -> str:
         """The name of the method, as it was sent."""
-        return self.head.name[1]
+        return self.head.method
 
     @property
     def content_type(self) -> int:

@@ -136,7 +136,7 @@ class PoolThread:
         def begin() -> None:
             self.calls.stopping = True
             for session in self.sessions:
-                session.calls.screens = True
+                session.calls.update_shortcut()
                 session.lifetime.send_goaway()
             self._drained, self._drain_except = drained, except_call
             self._drain_from_s = self.loop.now_s

@@ -11,7 +11,7 @@ from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_reply
 __all__ = ["GeneralDecoder", "compare_decoders"]
 
 _REQUEST_FIELDS = sorted(
-    {*Request.__slots__, "service", "method", "content_type"} - {"head", "plain"}
+    {*Request.__slots__, "service", "method", "content_type"} - {"head", "allows_shortcuts"}
 )
 
 
@@ -39,7 +39,7 @@ def compare_decoders(pieces: Sequence[bytes], limits: MessageLimits) -> int:
                 cutter.receive_data(piece), general.receive_data(piece), strict=True
             ):
                 assert _value_of(found) == _value_of(expected)
-                if isinstance(found, Request) and found.plain:
+                if isinstance(found, Request) and found.allows_shortcuts:
                     taken += 1
                     reply = encode_reply(
                         found.correlation_id, b"x", content_type=found.content_type

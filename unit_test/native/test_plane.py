@@ -201,9 +201,9 @@ def plain_frames(draw, side):
 
 
 def value_of(event):
-    """Return an event in a form that can be compared; C takes more requests as `plain`."""
+    """Return an event in a form that can be compared; C takes more requests as plain."""
     if isinstance(event, Request):
-        names = sorted(set(Request.__slots__) - {"head", "plain"})
+        names = sorted(set(Request.__slots__) - {"head", "allows_shortcuts"})
         return event.head.name, event.content_type, [getattr(event, name) for name in names]
     if isinstance(event, Reply):
         return [getattr(event, name) for name in Reply.__slots__]

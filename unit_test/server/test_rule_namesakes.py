@@ -72,7 +72,7 @@ def test_random_rules_admit_nobody_whom_0_2_0_denied():
             full, short = entry.service, entry.service.rpartition(".")[2]
             before = admitted_by(rules, entry.label, f"{short}.{entry.method}", full, short, "*")
             own = admitted_by(rules, entry.label, full, "*")
-            now = entry.callers if entry.screened else CALLERS
+            now = entry.callers if entry.needs_admission_checks else CALLERS
             assert now == (before & own if short in services else before), (rules, services)
             narrowed += now != before
     assert narrowed > 50

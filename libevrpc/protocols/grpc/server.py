@@ -327,8 +327,8 @@ class GrpcServer(GrpcEngine[_Call], ServerEngine):
             request.payload = message
             if type(message) is Compressed:
                 request.compress_type = message.encoding
-            elif len(message) <= LONG_BYTES and not (call.streams or request.oneway):
-                request.plain = True
+            elif len(message) <= LONG_BYTES:
+                self.decide_shortcuts(request)
             self._pass_on(call, request)
         elif self._builtins:
             self._builtins.answer(call.key, call.builtin, bearer_of(call.headers), message)

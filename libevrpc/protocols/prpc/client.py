@@ -49,7 +49,7 @@ CANCELS_MAX = 64
 """Cancelled calls remembered until the server's hello, which shows that it supports cancels. The
 server runs further ones to their end."""
 FIRST_FEEDBACK_S = 0.25
-"""See `PrpcClient._send_data`."""
+"""See `PrpcClient.send_data`."""
 _INTERNAL_TIMEOUT_MS = 1000
 _HELLO = RpcMeta(user_fields=write_fields({HELLO_FIELD: hello_field()}))
 
@@ -60,8 +60,8 @@ class _Stream(StreamState):
 
     Attributes:
         sent_all: the program sends no more messages.
-        widen_s: see `PrpcClient._send_data`; negative while that wait lasts.
-        end_was_reset: see `PrpcClient._on_frame`.
+        widen_s: see `PrpcClient.send_data`; negative while that wait lasts.
+        end_was_reset: see `PrpcClient.on_frame`.
     """
 
     sent_all: bool = False
@@ -69,7 +69,7 @@ class _Stream(StreamState):
     end_was_reset: bool = False
 
 
-class PrpcClient(PrpcEngine, ClientEngine):
+class PrpcClient(PrpcEngine[_Stream], ClientEngine):
     """See `ClientEngine`.
 
     Args:
@@ -98,15 +98,16 @@ class PrpcClient(PrpcEngine, ClientEngine):
     def request(self, call: Sender, prepared: Frame | Offer) -> Frame:
         """See `ClientEngine`. The first request that has room for the hello carries it."""
         if isinstance(prepared, Offer):
-            self._open[call.correlation_id] = _Stream(call.correlation_id, prepared.streams)
+            self.open_streams[call.correlation_id] = _Stream(call.correlation_id, prepared.streams)
             prepared = prepared.frame
         if self._hello_sent:
             return prepared
         with_hello = with_fields(prepared, _HELLO)
-        self._hello_sent = (
-            len(prepared) < len(with_hello) <= self.limits.body_bytes_max + HEADER_BYTES
-        )
-        return with_hello if self._hello_sent else prepared
+        meta_has_room = len(with_hello) > len(prepared)
+        if meta_has_room and len(with_hello) <= self.limits.body_bytes_max + HEADER_BYTES:
+            self._hello_sent = True
+            return with_hello
+        return prepared
 
     def ping(self, call: Sender | None) -> Frame:
         """See `ClientEngine`. A probe carries the hello too, so it learns of a stop."""
@@ -137,7 +138,8 @@ class PrpcClient(PrpcEngine, ClientEngine):
 
     # -- replies ------------------------------------------------------------------------
 
-    def _on_event(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
+        """See `PrpcEngine`."""
         if type(event) is not Reply or event.correlation_id > 0:
             self.events.append(event)
         elif event.error_code == Errno.UNAUTHENTICATED and event.correlation_id == PING_ID:
@@ -156,23 +158,24 @@ class PrpcClient(PrpcEngine, ClientEngine):
 
     def has_room(self, stream_id: int) -> bool:
         """See `Engine`. Senders wait until a server has accepted the stream."""
-        stream = self._open.get(stream_id)
+        stream = self.open_streams.get(stream_id)
         return stream is not None and stream.connected and super().has_room(stream_id)
 
     def end_stream(self, stream_id: int) -> None:
         """See `ClientEngine`."""
-        if (stream := self._open.get(stream_id)) is not None:
+        if (stream := self.open_streams.get(stream_id)) is not None:
             stream.sent_all = True
             if stream.connected:
-                self._emit(stream, DATA, half_close=True)
+                self.emit(stream, DATA, half_close=True)
 
     def unconfirmed_bytes(self, stream_id: int | None = None) -> int:
         """See `ClientEngine`."""
-        closed: list[StreamState] = list(self._closing.values())
+        closed: list[StreamState] = list(self.closing_streams.values())
         return sum(each.unconfirmed_bytes for each in closed if stream_id in (None, each.id))
 
-    def _send_data(self, stream: _Stream, data: bytes) -> None:
-        self._emit(stream, DATA, data)
+    def send_data(self, stream: _Stream, data: bytes) -> None:
+        """See `PrpcEngine`."""
+        self.emit(stream, DATA, data)
         # A brpc server sends no feedback for what it consumes between its reply and
         # Stream::SetConnected, until more bytes arrive (Stream::Consume). So one more message may
         # pass after a wait. The wait doubles, so a server that does not read gets only a few.
@@ -183,10 +186,12 @@ class PrpcClient(PrpcEngine, ClientEngine):
 
     def _widen(self, stream: _Stream) -> None:
         if not stream.confirmed:
-            stream.window_bytes, stream.widen_s = stream.sent + 1, -stream.widen_s
+            stream.window_bytes = stream.sent + 1
+            stream.widen_s = -stream.widen_s
             self.events.append(Writable(stream.id))
 
-    def _on_frame(self, stream: _Stream, meta: StreamFrameMeta, data: bytes) -> None:
+    def on_frame(self, stream: _Stream, meta: StreamFrameMeta, data: bytes) -> None:
+        """See `PrpcEngine`."""
         if meta.frame_type == RST and stream.ended and not (self._extended or stream.end_was_reset):
             # brpc answers each frame for a stream that it has closed with RST, our CLOSE too
             # (ParseStreamingMessage). So only a second RST shows that a message was dropped.
@@ -194,12 +199,13 @@ class PrpcClient(PrpcEngine, ClientEngine):
         elif meta.initial_fields:
             self.events.append(Headers(stream.id, read_fields(meta.initial_fields) or {}))
         elif not meta.has_reply and (stream.connected or meta.frame_type != DATA):
-            super()._on_frame(stream, meta, data)
+            super().on_frame(stream, meta, data)
         else:
             try:
                 reply, accepted = decode_wrapped(data)
             except ProtocolError as exc:
-                reply, accepted = Reply(0, Errno.BAD_RESPONSE, str(exc), b""), None
+                reply = Reply(0, Errno.BAD_RESPONSE, str(exc), b"")
+                accepted = None
             reply.correlation_id = stream.id
             if self._ends_call(stream, reply, accepted):
                 self.events.append(reply)
@@ -208,15 +214,16 @@ class PrpcClient(PrpcEngine, ClientEngine):
         """Take a reply in a stream; return False if it only accepts a streaming method's stream."""
         if stream.connected:
             stream.peer_ended = True
-            self._open.pop(stream.id, None)  # a reset may follow, for late messages
+            self.open_streams.pop(stream.id, None)  # a reset may follow, for late messages
             return True
         if accepted is None or reply.error_code:
             return True
         if (accepted.streams_requests, accepted.streams_responses) != stream.streams:
             return True
-        stream.peer, stream.connected = accepted, True
+        stream.peer = accepted
+        stream.connected = True
         if stream.sent_all:
-            self._emit(stream, DATA, half_close=True)
+            self.emit(stream, DATA, half_close=True)
         self.events.append(StreamOpened(stream.id, accepted.writable))
         return stream.streams == UNARY
 

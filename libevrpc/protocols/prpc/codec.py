@@ -63,6 +63,8 @@ MAGICS: Final = (MAGIC, STREAM_MAGIC)
 MAGIC_BYTES: Final = len(MAGIC)
 HEADER: Final = Struct(">4sII")
 HEADER_BYTES: Final = HEADER.size
+_META_SIZE_AT: Final = 8
+"""Where the header has the size of the meta."""
 META_ROOM_BYTES: Final = 4096
 """Part of a body limit that senders leave to the meta."""
 ONEWAY_FIELD: Final = "evrpc-oneway"
@@ -71,7 +73,8 @@ LOOSE_PARTS_MAX: Final = 1024
 _REPLY_BEGINS: Final = b"\x12\x00\x20"
 """An empty field 2, which means success, and the tag of field 4, the correlation id."""
 
-_unpack_header, _pack_header = HEADER.unpack_from, HEADER.pack
+_unpack_header = HEADER.unpack_from
+_pack_header = HEADER.pack
 
 # What follows field 1 or 2 in a meta without metadata: the id, of up to nine bytes since a longer
 # one is negative, and perhaps a content type. brpc also writes zeros for compression and checksum.
@@ -89,6 +92,28 @@ class StreamFrame:
     data: bytes
 
 
+@dataclass(slots=True)
+class _Layout:
+    """The meta of a plain frame, split at the first byte of its correlation id.
+
+    Attributes:
+        before_id: the bytes from the meta's size in the header up to that byte.
+        id_byte: that byte. Its top bit says whether the id has further bytes.
+        after_id: the rest of the meta.
+        id_base: the correlation id minus `id_byte`.
+        head: what the meta says about the method; for a reply, only the content type.
+        timeout_ms, log_id: the values of a request.
+    """
+
+    before_id: bytes
+    id_byte: int
+    after_id: bytes
+    id_base: int
+    head: Head
+    timeout_ms: int = 0
+    log_id: int = 0
+
+
 @replaceable
 class FrameCutter:
     """Reads and writes plain frames; see `PlainFrames`. `cut` may leave any frame to the decoder.
@@ -101,17 +126,19 @@ class FrameCutter:
 
     Attributes:
         serves: it reads requests, not replies.
-        engine: of those requests.
+        engine: the engine that answers those requests.
     """
 
     __slots__ = ("_body_bytes_max", "_layout", "_meta_bytes_max", "engine", "serves")
 
-    def __init__(self, serves: bool, engine: Any, body_bytes_max: int, meta_bytes_max: int) -> None:
-        self.serves, self.engine = serves, engine
-        self._body_bytes_max, self._meta_bytes_max = body_bytes_max, meta_bytes_max
-        # The bytes from the meta's size to the id, its first byte, the rest; the id
-        # without that byte; head, time-out and log id of a request, or content type of a reply.
-        self._layout: tuple[Any, ...] | None = None
+    def __init__(
+        self, serves: bool, engine: object, body_bytes_max: int, meta_bytes_max: int
+    ) -> None:
+        self.serves = serves
+        self.engine = engine
+        self._body_bytes_max = body_bytes_max
+        self._meta_bytes_max = meta_bytes_max
+        self._layout: _Layout | None = None
 
     def cut(self, data: bytes, position: int, events: list[Any], /) -> int:
         """See `PlainFrames`."""
@@ -123,33 +150,46 @@ class FrameCutter:
             if magic != MAGIC or not payload_at <= stop <= end or body_bytes > self._body_bytes_max:
                 break
             layout = self._layout
-            if layout is None or not (
-                data.startswith(layout[0], position + 8)
-                and data[id_at := position + 8 + len(layout[0])] ^ layout[1] < 0x80
-                and data.startswith(layout[2], id_at + 1)
-            ):
+            size_at = position + _META_SIZE_AT
+            if layout is not None:
+                id_at = size_at + len(layout.before_id)
+                has_same_layout = (
+                    data.startswith(layout.before_id, size_at)
+                    and data[id_at] ^ layout.id_byte < 0x80  # the top bits are equal
+                    and data.startswith(layout.after_id, id_at + 1)
+                )
+                if not has_same_layout:
+                    layout = None
+            if layout is None:
                 if meta_bytes > self._meta_bytes_max:
                     break
-                if (layout := self._learn(data[position + HEADER_BYTES : payload_at])) is None:
+                layout = self._learn(data[position + HEADER_BYTES : payload_at])
+                if layout is None:
                     break
-                id_at = position + 8 + len(layout[0])
-            call_id, payload = layout[3] + data[id_at], data[payload_at:stop]
+                id_at = size_at + len(layout.before_id)
+            call_id = layout.id_base + data[id_at]
+            payload = data[payload_at:stop]
             if self.serves:
-                made = Request(self.engine, layout[4], call_id, layout[5], payload, None, True)
-                made.log_id = layout[6]
-                events.append(made)
+                request = Request(self.engine, layout.head, call_id, layout.timeout_ms, payload)
+                request.log_id = layout.log_id
+                request.allows_shortcuts = True  # see `ServerEngine.decide_shortcuts`
+                events.append(request)
             else:
-                events.append(Reply(call_id, 0, "", payload, b"", 0, layout[4]))
+                reply = Reply(call_id, 0, "", payload)
+                reply.content_type = layout.head.content_type
+                events.append(reply)
             position = stop
         return position
 
-    def _learn(self, meta: bytes) -> tuple[Any, ...] | None:
+    def _learn(self, meta: bytes) -> _Layout | None:
         """Remember and return the layout of a meta; None if its frame is not plain."""
-        if self.serves:
+        if self.serves:  # the tag of field 1, the request, and a length of one byte
             begins = len(meta) > 1 and meta[0] == 0x0A and meta[1] < 0x80
-        else:
+        else:  # an empty field 2, the response
             begins = meta.startswith(b"\x12\x00")
-        tail = _match_tail(meta, 2 + meta[1]) if begins else None
+        if not begins:
+            return None
+        tail = _match_tail(meta, 2 + meta[1])
         if tail is None:
             return None
         try:
@@ -159,12 +199,18 @@ class FrameCutter:
         if not isinstance(known, Request | Reply):
             return None
         id_at = tail.start(1)
-        around = len(meta).to_bytes(4) + meta[:id_at], meta[id_at], meta[id_at + 1 :]
-        values: tuple[Any, ...] = (known.content_type,)
+        before_id = len(meta).to_bytes(4) + meta[:id_at]
+        id_byte = meta[id_at]
+        after_id = meta[id_at + 1 :]
+        layout = _Layout(before_id, id_byte, after_id, known.correlation_id - id_byte, _NO_HEAD)
         if isinstance(known, Request):
-            values = _shared_head(*known.head.name, *values), known.timeout_ms, known.log_id
-        self._layout = *around, known.correlation_id - meta[id_at], *values
-        return self._layout
+            layout.head = _shared_head(*known.head.name, known.head.content_type)
+            layout.timeout_ms = known.timeout_ms
+            layout.log_id = known.log_id
+        elif known.content_type:
+            layout.head = _shared_head("", "", known.content_type)
+        self._layout = layout
+        return layout
 
     def reply_frame(self, request: Request, body: bytes, /) -> Frame:
         """See `PlainFrames`; `body` is shorter than `LONG_BYTES`."""
@@ -173,8 +219,9 @@ class FrameCutter:
 
 _NO_HEAD = Head("", "")
 _shared_head = lru_cache(256)(Head)  # an idle connection then has none of its own
-PLAIN_REQUEST, PLAIN_REPLY = Request(None, _NO_HEAD, plain=True), Reply(0, 0, "", b"")
-"""The data plane copies these."""
+PLAIN_REQUEST = Request(None, _NO_HEAD, allows_shortcuts=True)
+PLAIN_REPLY = Reply(0, 0, "", b"")
+"""The data plane makes each plain request and reply as a copy of one of these two."""
 _NO_PARTS: list[bytes] = []
 """Shared by all decoders that are between two frames; it is never changed."""
 
@@ -200,9 +247,10 @@ class PrpcDecoder(FrameCutter):
     ) -> None:
         super().__init__(side == "server", engine, limits.body_bytes_max, limits.header_bytes_max)
         self._limits = limits
-        self.mid_message = self._broken = False
+        self.mid_message = False
+        self._broken = False
         self._skip = 0  # bytes left of a dropped frame
-        self._parts = _NO_PARTS  # of the incomplete frame
+        self._parts = _NO_PARTS  # the pieces of the incomplete frame
         self._packed = 0  # parts at the front that were joined from many
         self._buffered = 0  # bytes in `_parts`
         self._needed = 0  # bytes that complete the frame, or its header
@@ -221,20 +269,26 @@ class PrpcDecoder(FrameCutter):
         """Take what arrived and return the events that are complete now; none after `Broken`."""
         events: list[Event | StreamFrame] = []
         try:
-            self._read_frames(self._resume(data, events) if self.mid_message else data, events)
+            if self.mid_message:
+                data = self._resume(data, events)
+            self._read_frames(data, events)
         except ProtocolError as exc:
-            self._broken = self.mid_message = True
+            self._broken = True
+            self.mid_message = True
             events.append(Broken(exc))
         return events
 
     def _read_frames(self, data: bytes, events: list[Event | StreamFrame]) -> None:
-        position, end, limits = 0, len(data), self._limits
+        position = 0
+        end = len(data)
+        limits = self._limits
         while end - (position := self.cut(data, position, events)) >= HEADER_BYTES:
             magic, body_bytes, meta_bytes = _unpack_header(data, position)
             if magic not in MAGICS:
                 break
             start = position + HEADER_BYTES
-            payload_at, stop = start + meta_bytes, start + body_bytes
+            payload_at = start + meta_bytes
+            stop = start + body_bytes
             if (
                 meta_bytes > body_bytes
                 or body_bytes > limits.body_bytes_max
@@ -257,7 +311,9 @@ class PrpcDecoder(FrameCutter):
     def _decode(self, magic: bytes, meta: bytes, body: bytes) -> Event | StreamFrame:
         if magic == STREAM_MAGIC:
             return _stream_frame(meta, body)
-        return _request(self.engine, meta, body) if self.serves else _reply(meta, body)
+        if self.serves:
+            return _request(self.engine, meta, body)
+        return _reply(meta, body)
 
     # -- incomplete frames --------------------------------------------------------------
 
@@ -285,11 +341,12 @@ class PrpcDecoder(FrameCutter):
         self.mid_message = False
         if is_one_long_frame:  # its body is copied once, instead of joined and then sliced
             first = parts[0]
-            payload_at = HEADER_BYTES + _unpack_header(first)[2]
+            magic, _, meta_bytes = _unpack_header(first)
+            payload_at = HEADER_BYTES + meta_bytes
             if payload_at <= len(first):
                 parts[0] = first[payload_at:]
                 meta = first[HEADER_BYTES:payload_at]
-                events.append(self._decode(first[:MAGIC_BYTES], meta, b"".join(parts)))
+                events.append(self._decode(magic, meta, b"".join(parts)))
                 return b""
         return b"".join(parts)
 
@@ -301,8 +358,10 @@ class PrpcDecoder(FrameCutter):
 
     def _begin(self, rest: bytes, events: list[Event | StreamFrame]) -> None:
         """Take an incomplete header, or a message that is not PRPC."""
-        if len(rest) < MAGIC_BYTES or rest.startswith(MAGICS):
-            self._keep(rest, MAGIC_BYTES if len(rest) < MAGIC_BYTES else HEADER_BYTES)
+        if len(rest) < MAGIC_BYTES:
+            self._keep(rest, MAGIC_BYTES)
+        elif rest.startswith(MAGICS):
+            self._keep(rest, HEADER_BYTES)
         elif self.engine is not None:
             events.append(Switch(rest))
         else:
@@ -326,7 +385,8 @@ def _request(engine: object, encoded: bytes, body: bytes) -> Request | Rejected:
     if not call.service_name or not call.method_name:
         return Rejected(request, _nameless(meta))
     try:
-        service, method = call.service_name.decode(), call.method_name.decode()
+        service = call.service_name.decode()
+        method = call.method_name.decode()
     except UnicodeDecodeError:
         text = "name of service or method is not UTF-8"
         return Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, text))
@@ -334,8 +394,10 @@ def _request(engine: object, encoded: bytes, body: bytes) -> Request | Rejected:
     if (fault := _body_fault(meta, body)) is not None:
         return Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, fault))
     split = len(body) - meta.attachment_size
-    request.payload, request.attachment = body[:split], body[split:]
-    request.log_id, request.compress_type = call.log_id, meta.compress_type
+    request.payload = body[:split]
+    request.attachment = body[split:]
+    request.log_id = call.log_id
+    request.compress_type = meta.compress_type
     request.user_fields = read_fields(meta.user_fields)
     if meta.HasField("authentication_data"):  # empty while an authenticator of brpc has none
         request.token = meta.authentication_data
@@ -349,7 +411,8 @@ def _reply(encoded: bytes, body: bytes) -> Event:
     meta = _parse(encoded)
     if meta.HasField("request") and not meta.HasField("response"):
         return Dropped("request sent to a client")
-    errno, fields = meta.response.error_code, read_fields(meta.user_fields)
+    errno = meta.response.error_code
+    fields = read_fields(meta.user_fields)
     if errno:
         # brpc's SendRpcResponse sets checksum and compression as for a success, but sends no
         # body. Its client ignores both in an error, and so does this one.
@@ -361,7 +424,8 @@ def _reply(encoded: bytes, body: bytes) -> Event:
         return Reply(meta.correlation_id, Errno.BAD_RESPONSE, fault, b"")
     split = len(body) - meta.attachment_size
     reply = Reply(meta.correlation_id, 0, "", body[:split], body[split:], user_fields=fields)
-    reply.compress_type, reply.content_type = meta.compress_type, meta.content_type
+    reply.compress_type = meta.compress_type
+    reply.content_type = meta.content_type
     return reply
 
 
@@ -381,7 +445,8 @@ def decode_wrapped(data: bytes) -> tuple[Reply, StreamSettings | None]:
     magic, body_bytes, meta_bytes = _unpack_header(data[:HEADER_BYTES].ljust(HEADER_BYTES))
     if magic == MAGIC and meta_bytes <= body_bytes == len(data) - HEADER_BYTES:
         encoded = data[HEADER_BYTES : HEADER_BYTES + meta_bytes]
-        meta, reply = _parse(encoded), _reply(encoded, data[HEADER_BYTES + meta_bytes :])
+        meta = _parse(encoded)
+        reply = _reply(encoded, data[HEADER_BYTES + meta_bytes :])
         if isinstance(reply, Reply):
             return reply, meta.stream_settings if meta.HasField("stream_settings") else None
     raise ProtocolError("a stream has other data where its reply should be")
@@ -443,7 +508,8 @@ META_BYTES_MAX = 64 * 1024
 """Longest meta that is sent: a peer with default limits closes the connection of a longer one."""
 STATUS_FIELD = "grpc-status"
 STATUS_DIGITS_MAX = 2
-_NO_EXTRAS, _ONLY_ONEWAY = RequestExtras(), RequestExtras(oneway=True)
+_NO_EXTRAS = RequestExtras()
+_ONLY_ONEWAY = RequestExtras(oneway=True)
 _TIMEOUTS_MAX = 64
 """Time-outs for which one method keeps its encoded names; one more clears them all."""
 
@@ -476,7 +542,8 @@ class EncoderCore:
     ]
 
     def __init__(self, names: bytes, content_type: int) -> None:
-        self._names, self._ends = names, _content_type_field(content_type)
+        self._names = names
+        self._ends = _content_type_field(content_type)
         self._begins: dict[int, bytes] = {}  # the meta up to the id, by time-out
 
     def encode(
@@ -496,7 +563,8 @@ class EncoderCore:
             if len(self._begins) >= _TIMEOUTS_MAX:
                 self._begins.clear()
             call = self._names + b"\x40" + _encode_varint(min(timeout_ms, TIMEOUT_MS_MAX))
-            begins = self._begins[timeout_ms] = b"\x0a" + _encode_varint(len(call)) + call + b"\x20"
+            begins = b"\x0a" + _encode_varint(len(call)) + call + b"\x20"
+            self._begins[timeout_ms] = begins
         meta = begins + _encode_varint(correlation_id) + self._ends
         return _pack_header(MAGIC, len(meta) + len(payload), len(meta)) + meta + payload
 
@@ -536,7 +604,8 @@ def stream_settings(stream_id: int, streams: Streams) -> StreamSettings:
     """Return the settings with which either end offers or accepts a stream."""
     settings = StreamSettings(stream_id=stream_id, need_feedback=True, writable=True)
     if any(streams):
-        settings.streams_requests, settings.streams_responses = streams
+        settings.streams_requests = streams.requests
+        settings.streams_responses = streams.responses
     return settings
 
 
@@ -601,7 +670,7 @@ def encode_reply(
         return _pack_header(MAGIC, len(encoded) + len(payload), len(encoded)) + encoded + payload
     meta = RpcMeta()
     meta.response.SetInParent()
-    extras = RequestExtras(attachment, compress_type, 0, checksum)
+    extras = RequestExtras(attachment, compress_type, checksum=checksum)
     return _frame(meta, correlation_id, payload, content_type, user_fields, extras)
 
 
@@ -638,7 +707,8 @@ def encode_stream_frame(meta: StreamFrameMeta, data: bytes) -> Frame:
 
 def with_fields(frame: Frame, more: RpcMeta) -> bytes:
     """Return a frame whose meta has further fields; the same bytes if that would be too long."""
-    data, field = bytes(frame), more.SerializeToString()
+    data = bytes(frame)
+    field = more.SerializeToString()
     _, body_bytes, meta_bytes = _unpack_header(data)
     if more.user_fields and meta_bytes + len(field) > META_BYTES_MAX:
         return data

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 from libevrpc.encoding.compress import compress
 from libevrpc.errors import Errno, RpcError, StatusCode
@@ -49,9 +48,13 @@ from libevrpc.protocols.prpc.extensions import (
 from libevrpc.protocols.prpc.streams import CLOSE, DATA, FEEDBACK, PrpcEngine, StreamState
 
 HELD_END_S = 0.1
-"""See `PrpcServer._emit_end`."""
+"""See `PrpcServer.emit_end`."""
 CLOSING_MAX = 64
 """Closed streams that a server keeps for a connection: not every client confirms them."""
+_FIELD_PREFIX_BYTES = 4
+"""Room for the tag and the length of a field of metadata."""
+_STREAM_META_BYTES = 64
+"""Room for the ids and the type in the meta of a stream's frame."""
 
 
 def prpc_adapter(context: AdapterContext) -> ProtocolAdapter:
@@ -74,9 +77,9 @@ class _Stream(StreamState):
     """A stream from its offer on; the `state` of its request.
 
     Attributes:
-        accepted: by the handler. A raw stream is connected only with the reply of its call.
+        accepted: the handler has accepted it. A raw stream is connected only with the call's reply.
         early: messages that the handler has sent before that reply.
-        may_end, end_held: see `PrpcServer._emit_end`.
+        may_end, end_held: see `PrpcServer.emit_end`.
     """
 
     accepted: bool = False
@@ -85,7 +88,7 @@ class _Stream(StreamState):
     end_held: bool = False
 
 
-class PrpcServer(PrpcEngine, ServerEngine):
+class PrpcServer(PrpcEngine[_Stream], ServerEngine):
     """See `ServerEngine`."""
 
     __slots__ = ("_greeted", "_last_stream_id")
@@ -97,12 +100,15 @@ class PrpcServer(PrpcEngine, ServerEngine):
 
     # -- requests -----------------------------------------------------------------------
 
-    def _on_event(self, event: Event) -> None:
-        self.events.append(self._read(event) if type(event) is Request else event)
+    def on_event(self, event: Event) -> None:
+        """See `PrpcEngine`."""
+        if type(event) is Request:
+            event = self._read(event)
+        self.events.append(event)
 
     def _read(self, request: Request) -> Request | Rejected:
         """Complete a request by our extensions, and by its offer of a stream."""
-        if request.plain:
+        if request.allows_shortcuts:
             return request
         if fields := request.user_fields:
             if not self._greeted and (timeout_s := read_hello(fields)) is not None:
@@ -111,9 +117,10 @@ class PrpcServer(PrpcEngine, ServerEngine):
             for key in [key for key in fields if key.startswith(OWN_PREFIX)]:
                 del fields[key]
         if (offer := request.state) is None:
-            request.plain = not (request.compress_type or request.oneway) and request.token is None
+            self.decide_shortcuts(request)
             return request
-        self._last_stream_id = request.stream_id = self._last_stream_id + 1
+        self._last_stream_id += 1
+        request.stream_id = self._last_stream_id
         request.streams = Streams(offer.streams_requests, offer.streams_responses)
         request.state = _Stream(request.stream_id, request.streams, offer)
         if offer.extra_stream_ids:
@@ -130,8 +137,11 @@ class PrpcServer(PrpcEngine, ServerEngine):
     def greet(self, client_timeout_s: float, stopping: bool) -> None:
         """See `ServerEngine`."""
         if not self._greeted:
-            self._greeted, fields = True, {HELLO_FIELD: hello_field(client_timeout_s)}
-            self._notify(fields | {GOAWAY_FIELD: STOPPING} if stopping else fields)
+            self._greeted = True
+            fields = {HELLO_FIELD: hello_field(client_timeout_s)}
+            if stopping:
+                fields[GOAWAY_FIELD] = STOPPING
+            self._notify(fields)
 
     def go_away(self, reason: str) -> bool:
         """See `ServerEngine`."""
@@ -151,7 +161,7 @@ class PrpcServer(PrpcEngine, ServerEngine):
     # -- replies ------------------------------------------------------------------------
 
     def encode(
-        self, entry: Callee, request: Request, result: Any, extras: ReplyExtras | None
+        self, entry: Callee, request: Request, result: object, extras: ReplyExtras | None
     ) -> bytes | Response:
         """See `ServerEngine`."""
         body = entry.encode(result, request.head.content_type)
@@ -167,7 +177,10 @@ class PrpcServer(PrpcEngine, ServerEngine):
             content_type=request.head.content_type,
             user_fields=extras.response_fields,
         )
-        if (size := len(frame)) <= self.limits.body_bytes_max:  # else the metadata counts, too
+        # The size is compared with a limit that leaves some room for the meta. If long metadata
+        # makes the whole frame too long for the peer, the frame's size is reported instead.
+        size = len(frame)
+        if size <= self.limits.body_bytes_max:
             size = len(body) + len(extras.response_attachment)
         return Response(size, frame)
 
@@ -179,7 +192,9 @@ class PrpcServer(PrpcEngine, ServerEngine):
             return
         if isinstance(outcome, RpcError):
             fields = {**outcome.details, STATUS_FIELD: str(int(outcome.code))}
-            mark = NO_SERVICE_MARK if self._greeted and isinstance(outcome, NoServiceError) else b""
+            mark = b""
+            if self._greeted and isinstance(outcome, NoServiceError):
+                mark = NO_SERVICE_MARK
             frame = encode_error(call_id, outcome.errno, outcome.text, fields, mark)
         elif isinstance(outcome, Response):
             frame = outcome.data
@@ -189,14 +204,14 @@ class PrpcServer(PrpcEngine, ServerEngine):
             self.output.append(frame)
             return
         if stream.connected:
-            self._emit(stream, CLOSE, bytes(frame), has_reply=True)
+            self.emit(stream, CLOSE, bytes(frame), has_reply=True)
         elif isinstance(outcome, RpcError) or not stream.accepted:
-            self._emit(stream, DATA, bytes(frame))
+            self.emit(stream, DATA, bytes(frame))
         else:  # a raw stream begins with the reply
             self._connect(stream, frame)
             return
         stream.peer_ended = True
-        self._end(stream, RpcError(StatusCode.CANCELLED, "the call has ended"), drop=True)
+        self.end_and_report(stream, RpcError(StatusCode.CANCELLED, "the call has ended"), drop=True)
 
     # -- streams ------------------------------------------------------------------------
 
@@ -204,8 +219,9 @@ class PrpcServer(PrpcEngine, ServerEngine):
         """See `ServerEngine`."""
         stream: _Stream = request.state
         if not (stream.accepted or stream.ended):
-            stream.accepted, stream.may_end = True, self._greeted
-            self._open[stream.id] = stream
+            stream.accepted = True
+            stream.may_end = self._greeted
+            self.open_streams[stream.id] = stream
             if stream.streams != UNARY:
                 self._connect(stream, encode_reply(request.correlation_id, b""))
 
@@ -218,54 +234,62 @@ class PrpcServer(PrpcEngine, ServerEngine):
         stream: _Stream | None = request.state
         if stream is not None and stream.connected and not stream.ended and any(stream.streams):
             written = write_fields(fields)
-            if sum(each.ByteSize() + 4 for each in written) < META_BYTES_MAX - 64:
-                self._emit(stream, FEEDBACK, initial_fields=written)
+            fields_bytes = sum(each.ByteSize() + _FIELD_PREFIX_BYTES for each in written)
+            if fields_bytes + _STREAM_META_BYTES < META_BYTES_MAX:
+                self.emit(stream, FEEDBACK, initial_fields=written)
         return False
 
     def _connect(self, stream: _Stream, reply: Frame) -> None:
         settings = RpcMeta(stream_settings=stream_settings(stream.id, stream.streams))
-        self._emit(stream, DATA, with_fields(reply, settings))
+        self.emit(stream, DATA, with_fields(reply, settings))
         stream.connected = True
         for data in stream.early:
-            self._emit(stream, DATA, data)
+            self.emit(stream, DATA, data)
         stream.early.clear()
         if stream.ended:
-            self._release(stream)
+            self.release(stream)
 
-    def _send_data(self, stream: _Stream, data: bytes) -> None:
+    def send_data(self, stream: _Stream, data: bytes) -> None:
+        """See `PrpcEngine`."""
         if stream.connected:
-            self._emit(stream, DATA, data)
+            self.emit(stream, DATA, data)
         else:
             stream.early.append(data)
 
-    def _on_frame(self, stream: _Stream, meta: StreamFrameMeta, data: bytes) -> None:
+    def on_frame(self, stream: _Stream, meta: StreamFrameMeta, data: bytes) -> None:
+        """See `PrpcEngine`."""
         if not stream.may_end:
             self._allow_end(stream)
         # A client answers CLOSE with CLOSE, as brpc does (Stream::OnFailed). A server does not: the
         # client may have closed its socket, and a failed write would drop what is unread.
         stream.peer_ended |= meta.frame_type == CLOSE
-        super()._on_frame(stream, meta, data)
+        super().on_frame(stream, meta, data)
 
-    def _emit_end(self, stream: _Stream) -> None:
+    def emit_end(self, stream: _Stream) -> None:
+        """See `PrpcEngine`."""
         # A brpc client queues a reply, but takes CLOSE and RST at once. It fails the call if they
         # overtake the reply (HandleStreamConnection). Its first frame shows that it has the reply.
         if stream.may_end:
-            super()._emit_end(stream)
+            super().emit_end(stream)
         else:
-            self._closing[stream.id], stream.end_held = stream, True
+            self.closing_streams[stream.id] = stream
+            stream.end_held = True
             self.events.append(Later(HELD_END_S, partial(self._allow_end, stream)))
 
     def _allow_end(self, stream: _Stream) -> None:
-        held, stream.end_held, stream.may_end = stream.end_held, False, True
+        held = stream.end_held
+        stream.end_held = False
+        stream.may_end = True
         if held:
-            self._emit_end(stream)
+            self.emit_end(stream)
             if stream.error is not None or not stream.unconfirmed_bytes:
                 self.settle(stream.id, None)
 
-    def _release(self, stream: _Stream) -> None:
+    def release(self, stream: _Stream) -> None:
+        """See `PrpcEngine`."""
         # The end of a call is its reply, or is known to the client: a reset would hide the status.
         overflowed = stream.error is not None and stream.error.code is StatusCode.RESOURCE_EXHAUSTED
         stream.peer_ended |= stream.streams != UNARY and not overflowed
-        super()._release(stream)
-        for stream_id in list(self._closing)[:-CLOSING_MAX]:
+        super().release(stream)
+        for stream_id in list(self.closing_streams)[:-CLOSING_MAX]:
             self.settle(stream_id, None)

@@ -5,14 +5,14 @@ For a raw stream that is the reply of the call. A streaming method accepts at on
 reply, and its call stays in flight until a CLOSE frame brings the real one.
 
 A raw stream has no reply that would show that its last messages have arrived. So one that is closed
-with unconfirmed bytes stays in `_closing` until the peer confirms them.
+with unconfirmed bytes stays in `closing_streams` until the peer confirms them.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Any, Generic, Literal, TypeVar
 
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.gen.rpc_meta_pb2 import StreamFrameMeta, StreamSettings
@@ -36,7 +36,10 @@ from libevrpc.protocols.prpc.codec import (
 )
 from libevrpc.protocols.prpc.extensions import FEATURES
 
-RST, CLOSE, DATA, FEEDBACK = range(1, 5)
+RST = 1
+CLOSE = 2
+DATA = 3
+FEEDBACK = 4
 WINDOW_BYTES = 2**20
 """A sender waits while the peer has not consumed this much."""
 UNCONSUMED_BYTES_MAX = 8 * 2**20
@@ -58,7 +61,7 @@ class StreamState:
         ended, error: it has ended here, and why.
         peer_ended: the peer needs no frame about that.
         must_arrive: its messages are waited for after its end.
-        part: of a message that goes on in the next frame.
+        part: the start of a message that goes on in the next frame.
         sent, confirmed, received, taken, reported: bytes, for flow control.
         unread: messages that the program has not taken.
     """
@@ -92,14 +95,20 @@ class StreamState:
         return max(0, self.sent - self.confirmed)
 
 
-class PrpcEngine(Engine):
+StateT = TypeVar("StateT", bound=StreamState)
+
+
+class PrpcEngine(Engine, Generic[StateT]):
     """What both ends of PRPC have in common: the decoder, and the streams.
 
     Args:
         buffer_bytes_max: how much each raw stream may hold unconsumed.
+
+    Attributes:
+        open_streams, closing_streams: the states of the streams, by their ids.
     """
 
-    __slots__ = ("_buffer_bytes_max", "_closing", "_decoder", "_open")
+    __slots__ = ("_buffer_bytes_max", "_decoder", "closing_streams", "open_streams")
 
     features = FEATURES
 
@@ -107,24 +116,29 @@ class PrpcEngine(Engine):
         self, side: Literal["server", "client"], limits: MessageLimits, buffer_bytes_max: int
     ) -> None:
         super().__init__(limits)
-        self.frames = self._decoder = PrpcDecoder(side, limits, self if side == "server" else None)
+        self._decoder = PrpcDecoder(side, limits, self if side == "server" else None)
+        self.frames = self._decoder
         self._buffer_bytes_max = buffer_bytes_max
-        self._open: dict[int, Any] = {}
-        self._closing: dict[int, Any] = {}
+        self.open_streams: dict[int, StateT] = {}
+        self.closing_streams: dict[int, StateT] = {}
 
     def on_closed(self) -> None:
         """See `ServerEngine`: a server's decoder refers to its engine."""
-        self.frames = self._decoder = PrpcDecoder("server", self.limits)
+        self._decoder = PrpcDecoder("server", self.limits)
+        self.frames = self._decoder
 
     def receive(self, data: bytes) -> None:
         """See `Engine`."""
         for event in self._decoder.receive_data(data):
             if not isinstance(event, StreamFrame):
-                self._on_event(event)
+                self.on_event(event)
                 continue
             meta = event.meta
-            if stream := self._open.get(meta.stream_id) or self._closing.get(meta.stream_id):
-                self._on_frame(stream, meta, event.data)
+            stream = self.open_streams.get(meta.stream_id) or self.closing_streams.get(
+                meta.stream_id
+            )
+            if stream:
+                self.on_frame(stream, meta, event.data)
             elif meta.frame_type == DATA and meta.HasField("source_stream_id"):
                 reset = StreamFrameMeta(stream_id=meta.source_stream_id, frame_type=RST)
                 self.output.append(encode_stream_frame(reset, b""))
@@ -140,61 +154,68 @@ class PrpcEngine(Engine):
 
     def stream_counts(self) -> tuple[int, int]:
         """See `Engine`."""
-        return len(self._open), len(self._closing)
+        return len(self.open_streams), len(self.closing_streams)
 
     def has_room(self, stream_id: int) -> bool:
         """See `Engine`."""
-        stream: StreamState | None = self._open.get(stream_id)
+        stream = self.open_streams.get(stream_id)
         return stream is not None and stream.sent - stream.confirmed < stream.window_bytes
 
     def send_message(self, stream_id: int, data: bytes) -> None:
         """See `Engine`."""
-        if stream := self._open.get(stream_id):
+        if stream := self.open_streams.get(stream_id):
             stream.sent += len(data) + stream.cost_bytes
-            self._send_data(stream, data)
+            self.send_data(stream, data)
 
     def consumed(self, stream_id: int, size: int) -> None:
         """See `Engine`."""
-        if (stream := self._open.get(stream_id)) is None:
+        if (stream := self.open_streams.get(stream_id)) is None:
             return
-        stream.taken += size + (cost_bytes := stream.cost_bytes)
+        cost_bytes = stream.cost_bytes
+        stream.taken += size + cost_bytes
         stream.unread -= 1
         # The peer of a raw stream may have any window, so it gets feedback before this end waits.
         due = WINDOW_BYTES // 4 if cost_bytes or stream.unread else 1
         if stream.taken - stream.reported >= due and stream.peer.need_feedback:
             stream.reported = stream.taken
-            self._emit(stream, FEEDBACK, feedback={"consumed_size": stream.taken})
+            self.emit(stream, FEEDBACK, feedback={"consumed_size": stream.taken})
 
     def close_stream(self, stream_id: int, error: RpcError | None, must_arrive: bool) -> bool:
         """See `Engine`."""
-        if (stream := self._open.get(stream_id)) is None:
+        if (stream := self.open_streams.get(stream_id)) is None:
             return False
-        stream.ended, stream.error, stream.must_arrive = True, error, must_arrive
-        self._release(stream)
+        stream.ended = True
+        stream.error = error
+        stream.must_arrive = must_arrive
+        self.release(stream)
         return bool(stream.unconfirmed_bytes)
 
     def settle(self, stream_id: int | None, failure: str | None) -> None:
         """See `ClientEngine`."""
-        for each in list(self._closing) if stream_id is None else [stream_id]:
-            if self._closing.pop(each, None) and failure:
+        for each in list(self.closing_streams) if stream_id is None else [stream_id]:
+            if self.closing_streams.pop(each, None) and failure:
                 self.events.append(MessagesLost(failure))
 
+    # -- for the subclasses of the two ends ---------------------------------------------
+
     @abstractmethod
-    def _on_event(self, event: Event) -> None:
+    def on_event(self, event: Event) -> None:
         """Take what the decoder has found beside the frames of streams."""
 
     @abstractmethod
-    def _send_data(self, stream: Any, data: bytes) -> None:
+    def send_data(self, stream: StateT, data: bytes) -> None:
         """Send a message that is counted already."""
 
-    def _on_frame(self, stream: Any, meta: StreamFrameMeta, data: bytes) -> None:
+    def on_frame(self, stream: StateT, meta: StreamFrameMeta, data: bytes) -> None:
+        """Take a frame of an open or closing stream."""
         if meta.frame_type == CLOSE and stream.streams == UNARY:
             stream.confirmed = stream.sent  # the peer has all messages, or reads no more of them
-            self._end(stream, None)
+            self.end_and_report(stream, None)
             self.settle(stream.id, None)
         elif meta.frame_type in (RST, CLOSE):
-            stream.peer_ended, text = True, "the peer has reset the stream"
-            self._end(stream, RpcError(StatusCode.ABORTED, text))
+            stream.peer_ended = True
+            text = "the peer has reset the stream"
+            self.end_and_report(stream, RpcError(StatusCode.ABORTED, text))
             self.settle(stream.id, text)
         elif meta.frame_type == FEEDBACK:
             stream.confirmed = max(stream.confirmed, meta.feedback.consumed_size)
@@ -203,11 +224,12 @@ class PrpcEngine(Engine):
             if stream.ended and not stream.unconfirmed_bytes:
                 self.settle(stream.id, None)
         elif meta.frame_type == DATA and (text := self._add(stream, meta, data)):
-            self._end(stream, RpcError(StatusCode.RESOURCE_EXHAUSTED, text))
+            self.end_and_report(stream, RpcError(StatusCode.RESOURCE_EXHAUSTED, text))
 
     def _add(self, stream: StreamState, meta: StreamFrameMeta, data: bytes) -> str:
         """Pass on what a DATA frame brings; if that is too much, return the reason."""
-        unread_bytes, cost_bytes = stream.received - stream.taken, stream.cost_bytes
+        unread_bytes = stream.received - stream.taken
+        cost_bytes = stream.cost_bytes
         message_bytes_max = self.limits.body_bytes_max - META_ROOM_BYTES
         if meta.half_close or stream.received_all or stream.ended:
             stream.received_all = True
@@ -225,34 +247,39 @@ class PrpcEngine(Engine):
             stream.part += data
         else:
             if stream.part:
-                data, stream.part = bytes(stream.part) + data, bytearray()
+                data = bytes(stream.part) + data
+                stream.part = bytearray()
             stream.received += len(data) + cost_bytes
             stream.unread += 1
             self.events.append(Message(stream.id, data))
         return ""
 
-    def _end(self, stream: StreamState, error: RpcError | None, drop: bool = False) -> None:
+    def end_and_report(self, stream: StateT, error: RpcError | None, drop: bool = False) -> None:
         """End a stream for a reason of the protocol's own, and report that."""
         if not stream.ended:
             by_peer = stream.peer_ended
-            stream.ended, stream.error, stream.must_arrive = True, error, error is None
-            self._release(stream)
+            stream.ended = True
+            stream.error = error
+            stream.must_arrive = error is None
+            self.release(stream)
             unconfirmed = by_peer or bool(stream.unconfirmed_bytes)
             self.events.append(StreamClosed(stream.id, error, by_peer, unconfirmed, drop))
 
-    def _release(self, stream: Any) -> None:
+    def release(self, stream: StateT) -> None:
         """Remove a stream that has ended, and notify the peer if it has not ended it itself."""
         awaited = stream.streams == UNARY and stream.must_arrive and stream.unconfirmed_bytes
         if stream.connected and awaited:
-            self._closing[stream.id] = stream
+            self.closing_streams[stream.id] = stream
         if stream.connected and not stream.peer_ended:
-            self._emit_end(stream)
-        self._open.pop(stream.id, None)
+            self.emit_end(stream)
+        self.open_streams.pop(stream.id, None)
 
-    def _emit_end(self, stream: Any) -> None:
-        self._emit(stream, CLOSE if stream.error is None else RST)
+    def emit_end(self, stream: StateT) -> None:
+        """Send the frame that ends a stream."""
+        self.emit(stream, CLOSE if stream.error is None else RST)
 
-    def _emit(self, stream: StreamState, kind: int, data: bytes = b"", **fields: Any) -> None:
+    def emit(self, stream: StreamState, kind: int, data: bytes = b"", **fields: Any) -> None:
+        """Send a frame of a stream, with further `fields` in its meta."""
         meta = StreamFrameMeta(
             stream_id=stream.peer.stream_id, source_stream_id=stream.id, frame_type=kind, **fields
         )

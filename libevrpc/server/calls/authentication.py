@@ -40,13 +40,14 @@ class Authenticator:
     """Knows the tokens of one server. Thread-safe.
 
     Attributes:
-        warnings: about refusals, for all clients together.
+        warnings: limits the warnings about refusals, for all clients together.
     """
 
     __slots__ = ("tokens", "warnings")
 
     def __init__(self, tokens: Callable[[], Tokens | None]) -> None:
-        self.tokens, self.warnings = tokens, Throttle()
+        self.tokens = tokens
+        self.warnings = Throttle()
 
     def accepts(self, token: bytes | None) -> bool:
         """Return True if `token` is one of this server's."""
@@ -54,8 +55,12 @@ class Authenticator:
 
     def name_of(self, token: bytes | None) -> str | None:
         """Return the name of a token, empty if it has none; None if it is not accepted."""
-        tokens = self.tokens() if token else None
-        return tokens.name_of(token) if token and tokens and tokens.accept(token) else None
+        if not token:
+            return None
+        tokens = self.tokens()
+        if tokens and tokens.accept(token):
+            return tokens.name_of(token)
+        return None
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -66,7 +71,7 @@ class PeerCredentials:
     None of them counts as its first message, so `handshake_timeout_s` closes it.
 
     Attributes:
-        names: of the connection's token and its certificate.
+        names: the names of the connection's token and its certificate.
         token: the last valid token that the peer has sent.
         token_name: its name, if it holds for the whole connection; otherwise None.
         revoked_s: when such a token was found removed; infinity while it is valid.
@@ -111,18 +116,22 @@ class PeerCredentials:
         if (authenticator := self._authenticator) is None:
             self.has_passed = True
             return ""
-        token, features = request.token, request.engine.features
+        token = request.token
+        features = request.engine.features
         by_certificate &= token is None and features.token is TokenPlace.EACH_REQUEST
         if by_certificate and "x509_pem_cert" in self.properties():  # TLS has verified it
             self.has_passed = True
             return ""
         name = None if self.ends_connection else authenticator.name_of(token)
         if name is not None and token is not None:
-            self.has_passed, self.token = True, token
-            self._accepted += () if token in self._accepted else (token,)
+            self.has_passed = True
+            self.token = token
+            if token not in self._accepted:
+                self._accepted += (token,)
             if features.token is not TokenPlace.FIRST_REQUEST:
                 return name
-            self._authenticator, self.token_name = None, name
+            self._authenticator = None
+            self.token_name = name
             self.names = self.identities(name)
             return ""
         if features.token is not TokenPlace.EACH_REQUEST:
@@ -131,9 +140,14 @@ class PeerCredentials:
             # After GOAWAY and this number, our gRPC clients repeat the call on a new connection,
             # for which earlier versions too read their token again. Others see only the status.
             return RpcError(StatusCode.UNAUTHENTICATED, REVOKED, errno=Errno.STOPPING)
-        missing = MISSING if features.token is TokenPlace.FIRST_REQUEST else MISSING_FROM_ADAPTER
-        missing = NO_CERTIFICATE if by_certificate else missing
-        text = WRONG if token or (token is None and self.ends_connection) else missing
+        if token or (token is None and self.ends_connection):
+            text = WRONG
+        elif by_certificate:
+            text = NO_CERTIFICATE
+        elif features.token is TokenPlace.FIRST_REQUEST:
+            text = MISSING
+        else:
+            text = MISSING_FROM_ADAPTER
         if authenticator.warnings.due(now_s):
             log.warning("refused peer=%s: %s", peer, text)
         return RpcError.from_errno(Errno.UNAUTHENTICATED, text)

@@ -1,15 +1,55 @@
-"""`ServerCall`: decode a request, run its handler, encode the result, on any executor's thread."""
+"""`ServerCall`: decode a request, run its handler, encode the result, on any executor's thread.
+
+A call has two states that change independently, often on different threads.
+
+Its *run* belongs to the thread that the executor has chosen:
+
+    waiting --(`started_s` is set)--> running --(`returned_s` is set)--> returned
+
+Its *outcome* belongs to the first thread that calls `owner.finish`:
+
+    in flight --(it is removed from `owner.in_flight`)--> ended
+
+These are the combinations:
+
+    run       in flight                      ended
+    waiting   it is queued                   it was interrupted; the run will skip the handler
+    running   the handler works              the handler goes on, and its result is dropped
+    returned  the reply is being encoded,    it is *released*: it gives back its place in a
+              or is deferred                 limiter, and drops its controller
+
+Usually the run ends the call, and sets no flag. The flags record the other ways:
+
+- `failed`: the outcome is an error of the handler or of its reply.
+- `cancelled`: a deadline, the caller, a revoked token or a stop has ended the call.
+- `replied_early`: a deferred reply has ended the call, perhaps while the handler was running.
+- `run_over`: the run has not ended the call, and its thread has nothing left to do for it.
+
+The code depends on these rules. In the first three, each of two threads writes before it reads, so
+at least one of them notices the other without a lock.
+
+1. The run sets `started_s`, then looks whether the call has ended. A thread that ends the call
+   reads `started_s` afterwards. So a call that is answered as not started never runs its handler.
+2. The run sets `returned_s`, then looks whether the call has ended. A thread that ends the call
+   reads `returned_s` afterwards. So one of them releases the call, or both do.
+3. `add_end_hook` sets `needs_recording`, then looks whether the call has ended. A thread that ends
+   the call reads that flag afterwards. So a hook is either run or refused.
+4. `owner.lock` guards what few calls have: `on_release`, `end_hooks`, and the step that waits for a
+   deferred reply. They are taken under the lock, so each runs once, and are run outside of it.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from math import inf
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from libevrpc.call.interception import Call
 from libevrpc.call.scope import SCOPE, CallScope, current_scope
+from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import (
@@ -25,8 +65,8 @@ from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.engine import EXPIRED, Callee, Outcome, ServerEngine
 from libevrpc.protocols.events import Request
-from libevrpc.server.calls.controller import EndHooks, ServerController
-from libevrpc.server.calls.stream import ServerStream
+from libevrpc.server.calls import shortcuts
+from libevrpc.server.calls.controller import EndHooks, ServerController, controlled_by
 from libevrpc.server.processes.forks import end_child
 from libevrpc.server.services.methods import MethodEntry
 
@@ -58,6 +98,13 @@ With the system's numbers they include all after which brpc's clients repeat a c
 (RpcRetryPolicy::DoRetry)."""
 
 
+class DeferredOutcome(NamedTuple):
+    """What a deferred reply has sent. Both are None if the call was cancelled instead."""
+
+    result: object
+    error: RpcError | None
+
+
 class CallOwner(Protocol):
     """What a call knows of the server: the `CallTable` of its connection. Thread-safe.
 
@@ -65,13 +112,15 @@ class CallOwner(Protocol):
         in_flight: the calls that have not ended, by their numbers.
         context: the context variables at the server's start; each call runs in a copy.
         abandoned: this is a forked child, and the call is its parent's.
+        lock: see rule 4 above.
     """
 
-    in_flight: dict[int, Any]
+    in_flight: dict[int, ServerCall]
     context: Context
     settings: ServerSettings
     peer: str
     abandoned: bool
+    lock: threading.Lock
 
     @property
     def end_hooks(self) -> EndHooks:
@@ -86,7 +135,7 @@ class CallOwner(Protocol):
     def within_limit(self, request: Request, outcome: Outcome) -> Outcome:
         """Return the outcome, or an error in place of a reply that is longer than peers accept."""
 
-    def identities(self, call: Any) -> tuple[str, ...]:
+    def identities(self, call: ServerCall) -> tuple[str, ...]:
         """Return the names of a call's caller."""
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
@@ -98,10 +147,10 @@ class CallOwner(Protocol):
     def run_callback(self, callback: Callable[[], object]) -> None:
         """Run a program's callback soon, on a thread where it may block."""
 
-    def cancel_call(self, call: Any) -> bool:
+    def cancel_call(self, call: ServerCall) -> bool:
         """End a call as cancelled, and answer it so; return False if it has ended before."""
 
-    def count_inline(self, call: Any, took_s: float) -> None:
+    def count_inline(self, call: ServerCall, took_s: float) -> None:
         """Count a slow run of an inline handler as load: it may have waited, which takes no CPU."""
 
 
@@ -114,14 +163,23 @@ class CallCore:
         deadline_s: monotonic instant at which the caller stops waiting.
         arrived_s, started_s, returned_s: when its stages began; 0: not yet.
         scope: links the handler's own calls to this one.
-        controller: of the handler; None while there is none, and once the call is released.
-        screened: it has a log or a place in a limiter, so its end needs `record`.
+        controller: the handler's; None until it is needed, and once the call is released.
+        needs_recording: its end cannot skip `CallTable.record`; see `shortcuts`.
     """
 
     __slots__ = (
-        "arrived_s", "controller", "deadline_s", "entry", "number", "owner", "request",
-        "returned_s", "scope", "screened", "started_s",
-    )  # fmt: skip
+        "arrived_s",
+        "controller",
+        "deadline_s",
+        "entry",
+        "needs_recording",
+        "number",
+        "owner",
+        "request",
+        "returned_s",
+        "scope",
+        "started_s",
+    )
 
     owner: CallOwner
     request: Request
@@ -133,14 +191,14 @@ class CallCore:
     deadline_s: float
     started_s: float
     returned_s: float
-    screened: bool
+    needs_recording: bool
 
     # What the subclass does for the other cases:
-    decode: Callable[[], Any]
+    decode: Callable[[], object]
     new_controller: Callable[[], ServerController]
     note_duration: Callable[[float], None]
-    finish_run: Callable[[Any, BaseException | None], bool]
-    error_of: Callable[[BaseException, Any, bool], RpcError]
+    finish_run: Callable[[object, BaseException | None], bool]
+    error_of: Callable[[BaseException, ServerController | None, bool], RpcError]
     after_run: Callable[[Context | None], None]
 
     def run(self) -> None:
@@ -154,24 +212,28 @@ class CallCore:
             self.after_run(None)
 
     def _run(self) -> bool:
-        owner, request, entry = self.owner, self.request, self.entry
-        # Set before `in_flight` is read. A thread that ends the call removes it, then reads this.
-        self.started_s = monotonic_s()
+        """Do the run; return False if the call has ended before, or its reply is deferred."""
+        owner = self.owner
+        request = self.request
+        entry = self.entry
+        self.started_s = monotonic_s()  # before `in_flight` is read: rule 1
         if self.number not in owner.in_flight:
             return False
-        outcome: Outcome | None
+        outcome: Outcome
         try:
             SCOPE.set(self.scope)
-            if request.plain:
+            if request.allows_shortcuts:
                 arguments = entry.decode(request.payload, request.head.content_type)
             else:
                 arguments = self.decode()
-            result = (
-                self.invoke(arguments) if entry.around is None else entry.around(self, arguments)
-            )
+            if entry.around is None:
+                result = self.invoke(arguments)
+            else:
+                result = entry.around(self, arguments)
         except BaseException as exc:  # noqa: BLE001 - sys.exit() must not end the thread
             return self.finish_run(None, exc)
-        if not request.plain or (self.controller is not None and vars(self.controller)):
+        controller_is_changed = self.controller is not None and vars(self.controller)
+        if controller_is_changed or not request.allows_shortcuts:
             return self.finish_run(result, None)
         self.note_return()
         try:
@@ -180,49 +242,54 @@ class CallCore:
             outcome = self.error_of(exc, None, True)
         return owner.finish(self, outcome)
 
-    def invoke(self, arguments: Any, /) -> Any:
+    def invoke(self, arguments: object, /) -> Any:
         """Call the handler; for an async one, this only makes its coroutine or generator."""
         entry = self.entry
-        handler = entry.handler if self.started_s < entry.times.due_s else entry.times.run
+        handler = entry.handler
+        if self.started_s >= entry.times.due_s:  # the processor time of this run is sampled
+            handler = entry.times.run
         if not entry.takes_controller:
             return handler(arguments)
         return handler(arguments, self.controller or self.new_controller())
 
     def note_return(self) -> None:
         """Note that the handler is done, and measure it unless it stays fast by a wide margin."""
-        self.returned_s = monotonic_s()  # before `in_flight` is read: see `ServerCall.release`
-        if (took_s := self.returned_s - self.started_s) >= self.entry.unremarkable_s:
+        self.returned_s = monotonic_s()  # before `in_flight` is read: rule 2
+        took_s = self.returned_s - self.started_s
+        if took_s >= self.entry.unremarkable_s:
             self.note_duration(took_s)
 
 
 class ServerCall(CallCore):
-    """A call in flight. The thread that takes it out of `owner.in_flight` ends it.
+    """One call of a method. The top of this file explains its states and flags.
 
     The defaults are attributes of the class, since most calls set none of them.
 
     Attributes:
-        cancelled: the caller no longer waits for the reply.
-        failed: its outcome is an error of its own.
-        replied_early: a deferred reply was sent, so the handler may outlive its call.
         failure_replaced: an interceptor has replaced the controller's failure by a response.
-        run_over: its run has ended without finishing it.
-        token_name: of the request's own token.
+        token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
         on_cancel: cancels its task.
-        rest: of its interceptors, which see a deferred reply after it was sent.
+        end_hooks: see `add_end_hook`; None if none was ever added.
+        leave_interceptors: runs the rest of the interceptors, after a deferred reply was sent.
         seen: the call as the interceptors of a streaming method see it, until it is released.
     """
 
-    cancelled = failed = replied_early = failure_replaced = run_over = False
+    cancelled = False
+    failed = False
+    replied_early = False
+    failure_replaced = False
+    run_over = False
     token_name = ""
     stream: ServerStream | None = None
     call_log: ServerCallLog | None = None
     on_release: Callable[[ServerCall], object] | None = None
     on_cancel: Callable[[ServerCall], object] | None = None
-    rest: Callable[[], object] | None = None
+    leave_interceptors: Callable[[], object] | None = None
     seen: Call | None = None
-    _end_hooks: list[Callable[[], object]] | None = None
-    deferred_outcome: tuple[Any, RpcError | None] | None = None
+    end_hooks: list[Callable[[], object]] | None = None
+    deferred_outcome: DeferredOutcome | None = None
+    _deferred_step: Callable[[], object] | None = None
 
     @property
     def fast(self) -> bool:
@@ -241,7 +308,8 @@ class ServerCall(CallCore):
     @property
     def awaited(self) -> bool:
         """True while a caller waits for the reply, or is on the raw stream that followed it."""
-        return not (self.request.oneway or (self.replied_early and self.deadline_s < inf))
+        has_raw_stream = self.deadline_s == inf  # see `ServerController.accept_stream`
+        return not self.request.oneway and (has_raw_stream or not self.replied_early)
 
     @property
     def returnable(self) -> bool:
@@ -253,11 +321,15 @@ class ServerCall(CallCore):
         """True once it has its outcome. Thread-safe."""
         return self.number not in self.owner.in_flight
 
+    def update_shortcut(self) -> None:
+        """Decide whether its end may skip `CallTable.record`."""
+        self.needs_recording = shortcuts.call_needs_recording(self)
+
     # -- running ------------------------------------------------------------------------
 
     async def run_async(self) -> None:
         """Run the call as a task in a context of its own, and finish it. Never raises."""
-        self.started_s = monotonic_s()  # see `_run`
+        self.started_s = monotonic_s()  # before `in_flight` is read: rule 1
         finished = False
         if self.number in self.owner.in_flight:
             try:
@@ -271,14 +343,16 @@ class ServerCall(CallCore):
         if not finished:
             self.after_run(None)
 
-    def decode(self) -> Any:
+    def decode(self) -> object:
         """Return the handler's arguments, for any request."""
-        entry, request = self.entry, self.request
-        return None if entry.streams[0] else request.engine.decode(entry, request)
+        if self.entry.streams.requests:  # see `decode_message`
+            return None
+        return self.request.engine.decode(self.entry, self.request)
 
     def new_controller(self) -> ServerController:
         """Make the controller."""
-        self.controller = controller = ServerController(self)
+        controller = ServerController(self)
+        self.controller = controller
         return controller
 
     def note_duration(self, took_s: float) -> None:
@@ -293,7 +367,7 @@ class ServerCall(CallCore):
             with contextlib.suppress(Exception):  # logging runs the program's filters
                 log.warning(text, entry.label, took_s * 1000.0)
 
-    def finish_run(self, result: Any, error: BaseException | None) -> bool:
+    def finish_run(self, result: object, error: BaseException | None) -> bool:
         """Finish a call whose handler is done; return False if it has ended before or goes on."""
         controller = self.controller  # first: from the next line on, the call may be released
         self.note_return()
@@ -304,7 +378,7 @@ class ServerCall(CallCore):
             if error is None and controller.deferred:
                 return False
         if error is not None:
-            return self.owner.finish(self, self.error_of(error, controller, False))
+            return self.owner.finish(self, self.error_of(error, controller, in_reply=False))
         if controller is not None and (reply := controller.encoded_reply) is not None:
             controller.encoded_reply = None  # a program may keep the controller
             return self.owner.finish(self, reply)
@@ -317,59 +391,71 @@ class ServerCall(CallCore):
         self.returned_s = self.returned_s or monotonic_s()
         if self.number not in self.owner.in_flight:
             self.release()
-        if context is not None and (rest := self.rest) is not None:
-            # Only now: a context is entered by one thread at a time.
-            self.rest = None
-            self.after_deferred(lambda: context.run(rest))
+        leave = self.leave_interceptors
+        if context is not None and leave is not None:
+            # The run had to leave the context first, since only one thread at a time may enter it.
+            self.leave_interceptors = None
+            self.after_deferred(lambda: context.run(leave))
         self.run_over = True
 
     def release(self) -> None:
-        """Give back what a call holds that has ended, if its handler is done. Thread-safe.
-
-        The handler's thread sets `returned_s`, then looks whether the call has ended. A thread that
-        ends it does the reverse, so at least one of the two releases it.
-        """
-        if self.returned_s:
-            self.scope.call = self.controller = self.seen = None  # these references are cycles
-            if (on_release := vars(self).pop("on_release", None)) is not None:  # atomic
-                on_release(self)
+        """Give back what an ended call holds, if its run has returned (rule 2). Thread-safe."""
+        if not self.returned_s:
+            return
+        # Each of these three references is part of a cycle.
+        self.scope.call = None
+        self.controller = None
+        self.seen = None
+        if self.on_release is None:
+            return
+        with self.owner.lock:
+            on_release = self.on_release
+            self.on_release = None
+        if on_release is not None:
+            on_release(self)
 
     def add_end_hook(self, hook: Callable[[], object]) -> bool:
         """Have the thread that ends the call run `hook`; return False if it has ended. Thread-safe.
 
         The hook must neither block nor raise.
         """
-        hooks = vars(self).setdefault("_end_hooks", [])  # atomic
-        hooks.append(hook)
-        self.screened = True  # before `in_flight` is read: `finish` does the reverse
-        if self.ended:
-            with contextlib.suppress(ValueError):  # the thread that has ended it took the hook
-                hooks.remove(hook)
+        with self.owner.lock:
+            if self.end_hooks is None:
+                self.end_hooks = []
+            self.update_shortcut()  # before `in_flight` is read: rule 3
+            if self.ended:
                 return False
-        return True
+            self.end_hooks.append(hook)
+            return True
 
     def run_end_hooks(self) -> None:
         """Run each hook once. For the thread that has ended the call."""
-        with contextlib.suppress(IndexError):  # `add_end_hook` has taken the last one back
-            while self._end_hooks:
-                self._end_hooks.pop(0)()
+        if self.end_hooks is None:  # by rule 3, a hook that is being added now is refused
+            return
+        with self.owner.lock:
+            hooks = self.end_hooks
+            self.end_hooks = []
+        for hook in hooks:
+            hook()
 
     # -- messages of streams ------------------------------------------------------------
 
     def decode_message(self, data: bytes) -> Any:
         """Decode a request of the stream, and show it to the interceptors."""
         message = self.entry.decode(data, self.request.head.content_type)
-        for hook in () if (seen := self.seen) is None else seen.on_request:
-            hook(message)
+        if (seen := self.seen) is not None:
+            for hook in seen.on_request:
+                hook(message)
         return message
 
-    def encode_message(self, message: Any) -> bytes:
+    def encode_message(self, message: object) -> bytes:
         """Show a response of the stream to the interceptors, and encode it."""
         controller = self.controller
         if controller is not None and controller.aborted:  # the handler has caught the exception
             raise controller.failure or self.cancel_error()
-        for hook in () if (seen := self.seen) is None else seen.on_response:
-            hook(message)
+        if (seen := self.seen) is not None:
+            for hook in seen.on_response:
+                hook(message)
         assert self.stream is not None
         try:
             data = self.entry.encode(message, self.request.head.content_type)
@@ -382,27 +468,28 @@ class ServerCall(CallCore):
     # -- outcomes -----------------------------------------------------------------------
 
     def outcome_of(
-        self, result: Any, controller: ServerController | None, callee: Callee | None = None
+        self, result: object, controller: ServerController | None, callee: Callee | None = None
     ) -> Outcome:
         """Encode a result, with what the controller adds; one that cannot be sent is an error."""
         try:
             return self.encode_reply(result, controller, callee)
         except BaseException as exc:  # noqa: BLE001 - it is logged
-            return self.error_of(exc, controller, True)
+            return self.error_of(exc, controller, in_reply=True)
 
     def encode_reply(
-        self, result: Any, controller: ServerController | None, callee: Callee | None
+        self, result: object, controller: ServerController | None, callee: Callee | None
     ) -> Outcome:
         """Do `outcome_of`, but raise what the encoder raises."""
         request = self.request
         engine: ServerEngine = request.engine
-        attachment = controller is not None and controller.response_attachment
-        if attachment and not engine.features.attachments:
-            text = "the reply has an attachment, which only PRPC can carry"
-            raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
-        extras: Any = controller
-        if not (extras and (attachment or extras.response_fields or extras.compress_type)):
-            extras = None
+        extras = None
+        if controller is not None:
+            attachment = controller.response_attachment
+            if attachment and not engine.features.attachments:
+                text = "the reply has an attachment, which only PRPC can carry"
+                raise RpcError.from_errno(Errno.BAD_RESPONSE, text)
+            if attachment or controller.response_fields or controller.compress_type:
+                extras = controller
         reply = engine.encode(callee or self.entry, request, result, extras)
         return self.within_limit(reply)
 
@@ -431,7 +518,8 @@ class ServerCall(CallCore):
         try:
             if self.stream is not None:
                 self.stream.on_handler_error()
-            if isinstance(sent := exc if in_reply else self.entry.sent_for(exc), RpcError):
+            sent = exc if in_reply else self.entry.sent_for(exc)
+            if isinstance(sent, RpcError):
                 error = sent
                 if in_reply:
                     self.log_unsendable(error)
@@ -459,16 +547,18 @@ class ServerCall(CallCore):
                 failure.__traceback__ = None
 
     def finish_deferred(
-        self, result: Any, error: RpcError | None, controller: ServerController
+        self, result: object, error: RpcError | None, controller: ServerController
     ) -> bool:
         """Send a deferred result or error; return False if the call has ended. Thread-safe."""
-        if self.number not in self.owner.in_flight and (error is None or self.replied_early):
+        # A late error still passes `error_of`, which resets a raw stream, unless a reply was sent.
+        if self.ended and (error is None or self.replied_early):
             return False
         if error is None:
             outcome = self.outcome_of(result, controller)
-            error = outcome if isinstance(outcome, RpcError) and not self.request.oneway else None
+            if isinstance(outcome, RpcError) and not self.request.oneway:
+                error = outcome
         else:
-            outcome = self.error_of(error, controller, False)
+            outcome = self.error_of(error, controller, in_reply=False)
         if sent := self.owner.finish(self, outcome):
             self.replied_early = True
             controller.drop_cancel_hooks()
@@ -476,14 +566,20 @@ class ServerCall(CallCore):
         return sent
 
     def after_deferred(self, step: Callable[[], object]) -> None:
-        """Run `step` once `deferred_outcome` is set, on the thread that sets it."""
-        vars(self)["step"] = step
-        if self.deferred_outcome is not None:
-            self._settle(*self.deferred_outcome)
+        """Run `step` on the thread that sets `deferred_outcome`, or now if that is set."""
+        with self.owner.lock:
+            if self.deferred_outcome is None:
+                self._deferred_step = step
+                return
+        step()
 
-    def _settle(self, result: Any, error: RpcError | None) -> None:
-        self.deferred_outcome = result, error
-        if (step := vars(self).pop("step", None)) is not None:  # atomic: two threads may be here
+    def _settle(self, result: object, error: RpcError | None) -> None:
+        outcome = DeferredOutcome(result, error)
+        with self.owner.lock:
+            self.deferred_outcome = outcome
+            step = self._deferred_step
+            self._deferred_step = None
+        if step is not None:
             step()
 
     # -- cancellation -------------------------------------------------------------------
@@ -508,7 +604,9 @@ class ServerCall(CallCore):
 
     def in_place_of(self, exc: BaseException) -> BaseException:
         """Return why the task was cancelled instead of asyncio's CancelledError."""
-        return self.cancel_error() if self.cancelled and not isinstance(exc, Exception) else exc
+        if self.cancelled and not isinstance(exc, Exception):
+            return self.cancel_error()
+        return exc
 
 
 def running_call() -> ServerCall | None:
@@ -531,7 +629,7 @@ def current_controller() -> ServerController:
 
 def call_of(controller: ServerController) -> ServerCall:
     """Return the call of a controller, also after it has ended."""
-    return cast(ServerCall, controller._call)  # noqa: SLF001 - it is private to handlers
+    return cast(ServerCall, controlled_by(controller))
 
 
 def _described(exc: BaseException) -> str:
@@ -544,17 +642,20 @@ def _described(exc: BaseException) -> str:
     return text[:ERROR_TEXT_BYTES_MAX]
 
 
-def _sendable(error: RpcError, fields: Mapping[Any, Any]) -> RpcError:
+def _sendable(error: RpcError, fields: Mapping[Any, object]) -> RpcError:
     """Return the error without what cannot be sent: the caller waits for an answer.
 
     The handler was executed. If it failed with a number that means the contrary, as when it passes
     on the error of another server, the number is replaced: the client would repeat the call.
     """
-    errno, code = error.errno, error.code
+    errno = error.errno
+    code = error.code
     if code is StatusCode.OK or not 0 < errno <= _ERRNO_MAX:
-        errno, code = Errno.INTERNAL, StatusCode.INTERNAL
+        errno = Errno.INTERNAL
+        code = StatusCode.INTERNAL
     cancelled = errno == Errno.CANCELLED and code is StatusCode.CANCELLED
-    if (errno in _REPEATABLE_ERRNOS or errno <= _SYSTEM_ERRNO_MAX) and not cancelled:
+    invites_repeat = errno in _REPEATABLE_ERRNOS or errno <= _SYSTEM_ERRNO_MAX
+    if invites_repeat and not cancelled:
         errno = STATUS_ERRNO_BASE + code
     details = {
         key: value

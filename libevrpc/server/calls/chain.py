@@ -12,12 +12,12 @@ from functools import partial
 from typing import Any
 
 from libevrpc.call.interception import Call, Chain
+from libevrpc.call.stream import ServerStream
 from libevrpc.errors import RpcError
 from libevrpc.server.calls.call import DEFERRED, ServerCall, call_of
 from libevrpc.server.calls.check_points import CheckPoints
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.intercepted import InterceptedCall
-from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.services.methods import END_OF_STREAM, MethodEntry
 
 _Dump = Callable[[Any], Any] | None
@@ -27,23 +27,27 @@ def compose(entry: MethodEntry, chain: Chain) -> Callable[[ServerCall, Any], Any
     """Return what runs around the handler of a method; None if that is nothing."""
     if chain.interceptors:
         points = CheckPoints(chain.interceptors)
-        return partial(_intercept_async if entry.is_async else _intercept, chain, points)
+        if entry.is_async:
+            return partial(_intercept_async, chain, points)
+        return partial(_intercept, chain, points)
     if entry.is_async:
         return _serve_async
-    return _serve if any(entry.streams) else None
+    if any(entry.streams):
+        return _serve
+    return None
 
 
 # -- interceptors ---------------------------------------------------------------------------
 
 
-def _intercept(chain: Chain, points: CheckPoints, call: ServerCall, arguments: Any) -> Any:
+def _intercept(chain: Chain, points: CheckPoints, call: ServerCall, arguments: object) -> object:
     seen = InterceptedCall(call, arguments, points)
     try:
         chain.enter(seen)
         if _goes_on(call, seen):
             result = _serve(call, seen.request)
             if result is DEFERRED:
-                call.rest = partial(_leave_deferred, chain, call, seen)
+                call.leave_interceptors = partial(_leave_deferred, chain, call, seen)
                 return result
             seen.response = None if seen.streams_responses else result
     except BaseException as exc:  # noqa: BLE001 - raised again, unless an interceptor catches it
@@ -54,8 +58,8 @@ def _intercept(chain: Chain, points: CheckPoints, call: ServerCall, arguments: A
 
 
 async def _intercept_async(
-    chain: Chain, points: CheckPoints, call: ServerCall, arguments: Any
-) -> Any:
+    chain: Chain, points: CheckPoints, call: ServerCall, arguments: object
+) -> object:
     seen = InterceptedCall(call, arguments, points)
     try:
         await chain.enter_async(seen)
@@ -95,20 +99,22 @@ def _leave_deferred(chain: Chain, call: ServerCall, seen: Call) -> None:
         else:
             chain.leave(seen, None)
     except BaseException as exc:  # noqa: BLE001 - the reply has been sent, so it is only logged
-        call.error_of(exc, seen.controller, False)
+        call.error_of(exc, seen.controller, in_reply=False)
 
 
 # -- the handler ----------------------------------------------------------------------------
 
 
-def _serve(call: ServerCall, arguments: Any) -> Any:
+def _serve(call: ServerCall, arguments: object) -> object:
     """Run a plain handler, and send the responses that it yields."""
-    stream, entry = _begin(call), call.entry
-    if stream is not None and entry.streams[0]:
+    stream = _begin(call)
+    entry = call.entry
+    if stream is not None and entry.streams.requests:
         arguments = map(call.decode_message, stream)
-    result, controller = call.invoke(arguments), call.controller
+    result = call.invoke(arguments)
+    controller = call.controller
     deferred = controller is not None and controller.deferred
-    if entry.streams[1] and not (deferred and result is None):
+    if entry.streams.responses and not (deferred and result is None):
         send_all(call, result)
         result = END_OF_STREAM
     elif deferred and controller is not None and not controller.failed():
@@ -116,25 +122,27 @@ def _serve(call: ServerCall, arguments: Any) -> Any:
     return _checked(call, controller, result)
 
 
-async def _serve_async(call: ServerCall, arguments: Any) -> Any:
+async def _serve_async(call: ServerCall, arguments: object) -> object:
     """Run an async handler, send the responses that it yields, and wait for a deferred reply."""
-    stream, entry = _begin(call), call.entry
+    stream = _begin(call)
+    entry = call.entry
     try:
-        if stream is not None and entry.streams[0]:
+        if stream is not None and entry.streams.requests:
             arguments = _AsyncRequests(stream, call.decode_message)
         result = call.invoke(arguments)
         if inspect.iscoroutine(result) or inspect.isawaitable(result):  # the first test is faster
             result = await result
         controller = call.controller
         deferred = controller is not None and controller.deferred
-        if entry.streams[1] and not (deferred and result is None):
+        if entry.streams.responses and not (deferred and result is None):
             if result is not None:  # else it has used `controller.write`
                 await send_all_async(call, result)
             result = END_OF_STREAM
         elif deferred and controller is not None and not controller.failed():
             from libevrpc.net.asyncio_bridge import Waiter
 
-            call.after_deferred((waiter := Waiter()).wake)
+            waiter = Waiter()
+            call.after_deferred(waiter.wake)
             await waiter
             result = _deferred_result(call)
     except Exception:
@@ -150,11 +158,11 @@ def _begin(call: ServerCall) -> ServerStream | None:
         raise call.cancel_error()
     if call.stream is None or not any(call.entry.streams):
         return None
-    call.stream.accept()  # only now: a call that is refused before can be tried elsewhere
+    call.stream.accept()  # not earlier: until then, a client may retry the call elsewhere
     return call.stream
 
 
-def _checked(call: ServerCall, controller: Any, result: Any) -> Any:
+def _checked(call: ServerCall, controller: ServerController | None, result: object) -> object:
     if call.cancelled:
         raise call.cancel_error()
     if controller is not None and controller.failure is not None:
@@ -162,7 +170,7 @@ def _checked(call: ServerCall, controller: Any, result: Any) -> Any:
     return result
 
 
-def _deferred_result(call: ServerCall) -> Any:
+def _deferred_result(call: ServerCall) -> object:
     assert call.deferred_outcome is not None
     result, error = call.deferred_outcome
     if error is not None:
@@ -213,9 +221,10 @@ def start_non_blocking(
     function: Callable[..., object], controller: ServerController, dump: _Dump = None
 ) -> None:
     """Call a handler with a function that sends a response at any later time, or ends by None."""
-    call, deferred = call_of(controller), controller.defer()
+    call = call_of(controller)
+    deferred = controller.defer()
 
-    def send(message: Any) -> None:
+    def send(message: object) -> None:
         try:
             if message is None:
                 deferred.reply(END_OF_STREAM)
@@ -235,7 +244,8 @@ class _AsyncRequests(AsyncIterator[Any]):
     """
 
     def __init__(self, stream: ServerStream, decode: Callable[[bytes], Any]) -> None:
-        self._stream, self._decode = stream, decode
+        self._stream = stream
+        self._decode = decode
         self._closed = False
 
     async def aclose(self) -> None:

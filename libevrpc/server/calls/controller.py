@@ -4,20 +4,28 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Generator, Mapping
+from contextvars import copy_context
+from functools import partial
 from typing import Any, NoReturn, Protocol
 
-from libevrpc.call.scope import CallScope
-from libevrpc.call.stream import Stream
+from libevrpc.call.scope import CallScope, detached
+from libevrpc.call.stream import ServerStream, Stream
 from libevrpc.clock import monotonic_s
+from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import Errno, RpcError, StatusCode, UsageError
+from libevrpc.native import Lock
+from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.engine import Outcome
 from libevrpc.protocols.events import Request
-from libevrpc.protocols.metadata import Pairs
-from libevrpc.server.calls.grpcio_context import GrpcioContext, isolated
-from libevrpc.server.calls.stream import ServerStream
+from libevrpc.protocols.metadata import Metadatum, Pairs, fields_of, pairs_of
 
+log = get_logger(__name__)
+
+_IDENTITY_KEYS = "x509_subject_alternative_name", "x509_common_name"
+"""The first of these properties that a peer has is its identity (gRPC's ssl_utils.cc)."""
 _END_HOOKS_MAX = 64
 
 
@@ -32,8 +40,200 @@ class Controlled(Protocol):
     deadline_s: float
     cancelled: bool
 
-    def finish_deferred(self, result: Any, error: RpcError | None, controller: Any) -> bool:
+    def finish_deferred(
+        self, result: object, error: RpcError | None, controller: ServerController
+    ) -> bool:
         """Send a deferred result or error; return False if the call has ended."""
+
+
+class _Done:
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()
+
+
+class GrpcioContext:
+    """The methods of grpcio's `ServicerContext`, so that servicers run unchanged on any protocol.
+
+    It is the base of `ServerController`. Status codes may be grpcio's, ours or numbers.
+    """
+
+    # The defaults are attributes of the class, since most calls set none of them.
+    _call: Any  # a `ServerCall`, which makes its controller
+    _code: Any = None
+    _details = ""
+    _failure: RpcError | None = None
+    aborted = False
+    code_is_set = False
+    _next_uncompressed = False
+    response_fields: dict[str, str]
+    compress_type: int
+
+    # -- the status ---------------------------------------------------------------------
+
+    def abort(self, code: Any, details: str = "", trailing_metadata: Pairs = ()) -> NoReturn:
+        """Raise the `RpcError` that fails the call, even if the handler catches it."""
+        self._code = code
+        self._details = details
+        self.aborted = True
+        self.code_is_set = True
+        error = RpcError(code, details)
+        self._fail(error)  # first: the metadata may be invalid
+        error.details = fields_of(trailing_metadata)
+        raise error
+
+    def _fail(self, error: RpcError) -> None:
+        self._failure = error
+        call = self._call
+        if call.replied_early and call.stream is not None:  # no reply can carry the error
+            call.stream.on_handler_error()
+
+    def abort_with_status(self, status: Any) -> NoReturn:
+        """Abort with a `grpc.Status`."""
+        self.abort(status.code, status.details, status.trailing_metadata or ())
+
+    def set_code(self, code: Any) -> None:
+        """Fail the call with `code` unless that is OK, even if the handler raises afterwards."""
+        error = RpcError(code, self._details)
+        self._code = code
+        self.code_is_set = True
+        if error.code is not StatusCode.OK:
+            self._fail(error)
+        elif not self.aborted:
+            self._failure = None
+
+    def set_details(self, details: str) -> None:
+        """Set the text for `set_code`."""
+        self._details = details
+        if self._failure is not None:
+            self.code_is_set = True
+            self._fail(RpcError(self._failure.code, details))
+
+    def code(self) -> Any:
+        """Return the code as it was given to `set_code` or `abort`, or None."""
+        return self._code
+
+    def details(self) -> str:
+        """Return the text of `set_details` or `abort`."""
+        return self._details
+
+    # -- metadata and messages ----------------------------------------------------------
+
+    def invocation_metadata(self) -> tuple[Metadatum, ...]:
+        """Return the metadata of the request."""
+        return pairs_of(self._call.request.user_fields or {})
+
+    def set_trailing_metadata(self, metadata: Pairs) -> None:
+        """Add pairs to `response_fields`, the metadata that is sent with the reply or the error."""
+        self.response_fields.update(fields_of(metadata))
+
+    def trailing_metadata(self) -> tuple[Metadatum, ...]:
+        """Return `response_fields` as pairs."""
+        return pairs_of(self.response_fields)
+
+    def send_initial_metadata(self, metadata: Pairs) -> Awaitable[None]:
+        """Send metadata before the responses of a stream, or with the reply of a unary call.
+
+        Awaiting the result is optional.
+        """
+        fields = fields_of(metadata)
+        engine = self._call.request.engine
+        if engine is not None and (error := engine.metadata_error(fields)):
+            self._call.log_unsendable(error)
+            self._fail(error)  # the engine ends the call with it, but interceptors must see it too
+        if not self._call.owner.send_headers(self._call.request, fields, self.compress_type):
+            self.response_fields.update(fields)
+        return _Done()
+
+    def set_compression(self, compression: int) -> None:
+        """Compress the responses by a `grpc.Compression`; call it before the first is sent."""
+        call = self._call
+        compress_type = compress_type_of(compression)
+        if call.stream is not None and call.stream.streams.responses:
+            self.compress_type = compress_type
+            call.stream.compress_type = compress_type
+        elif not self._next_uncompressed:
+            self.compress_type = compress_type
+
+    def disable_next_message_compression(self) -> None:
+        """Send the next response uncompressed."""
+        if (stream := self._call.stream) is not None and stream.streams.responses:
+            stream.next_uncompressed = True
+        else:
+            self.compress_type = 0
+            self._next_uncompressed = True
+
+    async def read(self) -> Any:
+        """Return the next request of a stream.
+
+        At the end of the stream, return `grpc.aio.EOF` if the program uses grpcio, or else None.
+        """
+        call = self._call
+        streams = call.stream is not None and call.stream.streams.requests
+        if streams and (data := await call.stream.receive_async()) is not None:
+            return call.decode_message(data)
+        return getattr(sys.modules.get("grpc.aio"), "EOF", None)
+
+    async def write(self, message: Any) -> None:
+        """Send a response of a stream, instead of yielding it."""
+        call = self._call
+        if call.stream is None or not call.stream.streams.responses:
+            raise UsageError("write() is for methods with a stream of responses: return this one")
+        await call.stream.send_async(call.encode_message(message))
+
+    # -- the caller ---------------------------------------------------------------------
+
+    def auth_context(self) -> dict[str, list[bytes]]:
+        """Return the TLS properties of the connection, under the keys that gRPC uses."""
+        return dict(self._call.owner.auth_properties())
+
+    def peer_identity_key(self) -> str | None:
+        """Return the key of `peer_identities` in `auth_context`, or None without a certificate."""
+        return next(filter(self.auth_context().__contains__, _IDENTITY_KEYS), None)
+
+    def peer_identities(self) -> list[bytes] | None:
+        """Return the names in the caller's certificate, or None without one."""
+        return self.auth_context().get(self.peer_identity_key() or "")
+
+    # -- the end ------------------------------------------------------------------------
+
+    def time_remaining(self) -> float:
+        """Return the seconds until the deadline."""
+        return max(0.0, float(self._call.deadline_s) - monotonic_s())
+
+    def is_active(self) -> bool:
+        """Return False once the call is cancelled."""
+        return not self._call.cancelled
+
+    def done(self) -> bool:
+        """Return True once the call has ended in any way."""
+        return bool(self._call.ended)
+
+    def cancel(self) -> None:
+        """End the call now; its caller gets CANCELLED."""
+        self._call.owner.cancel_call(self._call)
+
+    def add_callback(self, callback: Callable[[], object]) -> bool:
+        """Run `callback` after the call has ended in any way; return False if it has already.
+
+        The callbacks of a server run one after the other, on the thread `libevrpc-callbacks`.
+        """
+        call = self._call
+        return bool(call.add_end_hook(partial(call.owner.run_callback, isolated(callback))))
+
+    def add_done_callback(self, callback: Callable[[Any], object]) -> None:
+        """Call `callback` with this controller once the call has ended, even if it already has.
+
+        The callback runs on the current asyncio loop, or as in `add_callback` if there is none.
+        """
+        from libevrpc.net.asyncio_bridge import running_loop  # loads asyncio
+
+        try:
+            post = running_loop().post
+        except RuntimeError:
+            post = self._call.owner.run_callback
+        hook = partial(post, isolated(partial(callback, self)))
+        if not self._call.add_end_hook(hook):
+            hook()
 
 
 class ServerController(GrpcioContext):
@@ -136,7 +336,8 @@ class ServerController(GrpcioContext):
         """
         event = self._cancel_event
         if event is None:
-            event = self._cancel_event = threading.Event()
+            event = threading.Event()
+            self._cancel_event = event
             self.on_cancel(event.set)
         event.wait(timeout_s)
         return self._call.cancelled
@@ -192,7 +393,8 @@ class ServerController(GrpcioContext):
         """
         event = self._stop_event
         if event is None:
-            event = self._stop_event = threading.Event()
+            event = threading.Event()
+            self._stop_event = event
             self.on_cancel(event.set)
         with self._call.owner.stop_notice.waking(event.set):
             return event.wait(timeout_s)
@@ -296,23 +498,46 @@ class Deferred:
 class EndHooks:
     """What to run when a connection ends. Thread-safe."""
 
-    __slots__ = ("_hooks",)
+    __slots__ = ("_hooks", "_lock")
 
     def __init__(self) -> None:
-        self._hooks: dict[object, Callable[[], object]] | None = {}
+        self._lock = Lock()
+        self._hooks: dict[object, Callable[[], object]] | None = {}  # None once they have run
 
     def add(self, key: object, hook: Callable[[], object]) -> bool:
         """See `ServerController.on_disconnect`."""
-        hooks = self._hooks
-        if hooks is None or (key not in hooks and len(hooks) >= _END_HOOKS_MAX):
-            return False
-        hooks[key] = hook
-        # If the connection has ended meanwhile, either `run` takes the hook or it is removed.
-        return self._hooks is not None or hooks.pop(key, None) is None
+        with self._lock:
+            if self._hooks is None:
+                return False
+            # This name keeps an earlier hook alive, so that no finalizer runs under the lock.
+            replaced = self._hooks.get(key)
+            if replaced is None and len(self._hooks) >= _END_HOOKS_MAX:
+                return False
+            self._hooks[key] = hook
+            return True
 
     def run(self) -> None:
         """Run the hooks, and take no more."""
-        hooks, self._hooks = self._hooks, None
-        for key in list(hooks or ()):
-            if hooks and (hook := hooks.pop(key, None)) is not None:
-                hook()
+        with self._lock:
+            hooks = self._hooks or {}
+            self._hooks = None
+        for hook in hooks.values():
+            hook()
+
+
+def controlled_by(controller: ServerController) -> Controlled:
+    """Return the call of a controller."""
+    return controller._call  # noqa: SLF001 - it is private to handlers
+
+
+def isolated(hook: Callable[[], object]) -> Callable[[], None]:
+    """Return a function that runs a handler's hook in a copy of the present context."""
+    return partial(copy_context().run, _run_hook, hook)
+
+
+def _run_hook(hook: Callable[[], object]) -> None:
+    try:
+        with detached():
+            hook()
+    except BaseException:  # noqa: BLE001 - sys.exit() must not end the loop
+        log_failure(log, "hook of a call failed hook=%r", hook)

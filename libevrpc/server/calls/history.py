@@ -64,7 +64,8 @@ class CallHistory:
     ) -> None:
         """Count and keep a call. Unknown methods have no name, or callers could add metrics."""
         names = (entry.service, entry.method) if isinstance(entry, MethodEntry) else ("", "")
-        code, text = error.code.name, error.text[:TEXT_CHARS_MAX]
+        code = error.code.name
+        text = error.text[:TEXT_CHARS_MAX]
         call = PastCall(monotonic_s(), "/".join(names).strip("/"), peer, stages_s, code, text)
         with self._lock:
             self.failed.append(call)

@@ -11,6 +11,7 @@ from libevrpc.errors import Errno, RpcError
 from libevrpc.protocols.engine import Outcome
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.check_points import CheckPoints
+from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.calls.snapshot import Snapshot
 from libevrpc.server.services.methods import END_OF_STREAM, MethodEntry
 
@@ -22,15 +23,24 @@ class InterceptedCall(Call):
     """A call as the interceptors of a server see it."""
 
     __slots__ = (
-        "_call", "_callee", "_extras", "_outcome", "_points", "_replaced", "_snapshot", "_was_read",
+        "_call",
+        "_callee",
+        "_controller",
+        "_extras",
+        "_outcome",
+        "_points",
+        "_replaced",
+        "_snapshot",
+        "_was_read",
         "_was_set",
-    )  # fmt: skip
+    )
 
-    def __init__(self, call: ServerCall, arguments: Any, points: CheckPoints) -> None:
+    def __init__(self, call: ServerCall, arguments: object, points: CheckPoints) -> None:
         request = call.request
         # The interceptors may change the metadata, and the handler gets what they leave.
         request.user_fields = request.user_fields or {}
-        holder = SimpleNamespace(controller=call.new_controller())  # the call drops it when it ends
+        self._controller = call.new_controller()  # the call drops its reference when it ends
+        holder = SimpleNamespace(controller=self._controller)
         metadata = request.user_fields
         Call.__init__(self, "server", call.entry, arguments, metadata, call.deadline_s, holder)
         self._call = call
@@ -39,7 +49,7 @@ class InterceptedCall(Call):
         self._callee: Any = None  # has the body of `_outcome`, unless that is only the body
         self._extras: object = None  # what the controller has added to `_outcome`
         self._snapshot: Snapshot | None = None  # of the response that `_outcome` was made of
-        self._was_read = False  # the response, since the last check
+        self._was_read = False  # an interceptor has read the response since the last check
         self._was_set = True
         self._replaced: RpcError | None = None  # the controller's failure when a response was set
 
@@ -47,21 +57,21 @@ class InterceptedCall(Call):
     def response(self) -> Any:
         """See `Call`. The interceptor that reads it may change it in place."""
         self._was_read = True
-        return self._response
+        return self.stored_response
 
     @response.setter
     def response(self, value: Any) -> None:
-        self._response = value
+        self.stored_response = value
         self.answered = True
         self._was_set = True
-        self._replaced = self._holder.controller.failure
+        self._replaced = self._controller.failure
 
     def check(self) -> None:
         """Raise the error that the caller would get if the remaining interceptors did nothing."""
         call = self._call
         if call.cancelled:
             raise call.cancel_error()
-        controller: Any = call.controller
+        controller = self._controller
         if (failure := controller.failure) is not None:
             # It is replaced if an interceptor has caught it, and then set a response.
             if failure.__traceback__ is None or failure is not self._replaced:
@@ -71,26 +81,26 @@ class InterceptedCall(Call):
             return
         if call.request.oneway:  # its caller gets no result, so that must not undo its work
             return
-        entered = self._entered
+        entered = self.entered
         if entered and (entered[-1] is None or len(entered) - 1 not in self._points.indexes):
             return
         self._update_outcome(controller)
         if isinstance(self._outcome, RpcError):
             raise copy(self._outcome)  # a traceback on the original would make a cycle
 
-    def conclude(self) -> Any:
+    def conclude(self) -> object:
         """Return the result after the last interceptor, and leave its reply with the controller."""
         self.check()
-        call: Any = self._call
+        call = self._call
         if call.stream is not None and any(call.entry.streams):
             call.stream.accept()  # if an interceptor has answered
-        call.controller.encoded_reply = self._outcome
+        self._controller.encoded_reply = self._outcome
         return self._result()
 
-    def _result(self) -> Any:
-        return END_OF_STREAM if self.streams_responses else self._response
+    def _result(self) -> object:
+        return END_OF_STREAM if self.streams_responses else self.stored_response
 
-    def _update_outcome(self, controller: Any) -> None:
+    def _update_outcome(self, controller: ServerController) -> None:
         """Make the outcome agree with the response, and with what the controller adds to it."""
         extras = None
         if controller.__dict__:
@@ -98,7 +108,7 @@ class InterceptedCall(Call):
             extras = fields, copy(controller.response_attachment), controller.compress_type
         snapshot = self._snapshot
         # A commit may change the result without `call.response`, so the last check always looks.
-        is_last = not (self._entered or self._was_set or isinstance(self._outcome, RpcError))
+        is_last = not (self.entered or self._was_set or isinstance(self._outcome, RpcError))
         if snapshot is not None and (self._was_read or is_last):
             self._follow_changes(snapshot, extras)
         elif self._was_set:
@@ -114,7 +124,7 @@ class InterceptedCall(Call):
         if snapshot.has_iterator:
             if has_changed:
                 error = RpcError.from_errno(Errno.BAD_RESPONSE, _EXHAUSTED)
-                self._outcome = self._call.error_of(error, None, True)
+                self._outcome = self._call.error_of(error, None, in_reply=True)
         elif has_changed:
             self._encode(extras)
         elif snapshot.has_hidden_state or snapshot.has_reloadable_row():
@@ -129,21 +139,24 @@ class InterceptedCall(Call):
         """
         call = self._call
         controller = call.controller if extras else None
-        is_only_body = call.request.plain and extras is None
+        is_only_body = call.request.allows_shortcuts and extras is None
         callee: Any = None if is_only_body else _EncodingOnce(call.entry, None)
         try:
             self._outcome = call.encode_reply(self._result(), controller, callee)
         except BaseException as exc:  # noqa: BLE001 - it is logged
             if may_be_closed:
                 return
-            self._outcome = call.error_of(exc, controller, True)
+            self._outcome = call.error_of(exc, controller, in_reply=True)
         self._callee = callee
         self._extras = extras
         self._snapshot = None
-        if len(self._entered) > self._points.observers and type(self._response) not in _SCALARS:
-            self._snapshot = Snapshot(self._response)
+        if (
+            len(self.entered) > self._points.observers
+            and type(self.stored_response) not in _SCALARS
+        ):
+            self._snapshot = Snapshot(self.stored_response)
 
-    def _replace_extras(self, controller: Any, extras: object) -> None:
+    def _replace_extras(self, controller: ServerController, extras: object) -> None:
         """Make the outcome of the body that is encoded already, with other metadata."""
         call = self._call
         self._extras = extras
@@ -165,7 +178,7 @@ class _EncodingOnce:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._entry, name)
 
-    def encode(self, result: Any, content_type: int) -> bytes:
+    def encode(self, result: object, content_type: int) -> bytes:
         """See `Callee`."""
         if self._body is None:
             self._body = self._entry.encode(result, content_type)

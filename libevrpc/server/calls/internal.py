@@ -97,7 +97,7 @@ def internal_entries(
     }
     entries = service_entries(descriptor, handlers, inline=True)
     for entry in entries:
-        entry.internal = entry.screened = True
+        entry.internal = True
     return entries
 
 

@@ -10,8 +10,10 @@ ALPHA = 0.3
 """Share by which the latency may exceed its value without load. It is brpc's default."""
 SLACK_S = 0.005
 """Added to the latency without load, so that bursts of very short calls are not refused."""
-WINDOW_S, WINDOW_CALLS = 0.1, 20
-"""A window of measurement ends once it has lasted this long and has this many calls."""
+WINDOW_S = 0.1
+"""A window of measurement lasts at least this long."""
+WINDOW_CALLS = 20
+"""A window of measurement has at least this many calls."""
 REMEASURE_S = 25.0
 SMOOTHING = 0.1
 
@@ -24,7 +26,8 @@ class Limiter:
     """
 
     def __init__(self, limit: int, owner: str = "") -> None:
-        self.limit, self.owner = limit, owner
+        self.limit = limit
+        self.owner = owner
         self.in_flight = 0
         self._refused = False
 
@@ -57,7 +60,8 @@ class AutoLimiter(Limiter):
         self._remeasure_at_s = 0.0
         self._halved_s = -inf
         self._measuring = False
-        self._began_s = self._sum_s = 0.0
+        self._began_s = 0.0
+        self._sum_s = 0.0
         self._calls = 0
 
     def release(self, admitted_s: float, now_s: float, measured: bool) -> None:
@@ -69,10 +73,13 @@ class AutoLimiter(Limiter):
             self._began_s = now_s
         self._calls += 1
         self._sum_s += now_s - admitted_s
-        span_s, latency_s = now_s - self._began_s, self._sum_s / self._calls
+        span_s = now_s - self._began_s
+        latency_s = self._sum_s / self._calls
         if self._calls >= WINDOW_CALLS and span_s >= max(WINDOW_S, latency_s):
             self._adjust(latency_s, self._calls / span_s, now_s)
-            self._calls, self._sum_s, self._refused = 0, 0.0, False
+            self._calls = 0
+            self._sum_s = 0.0
+            self._refused = False
 
     def _adjust(self, latency_s: float, rate: float, now_s: float) -> None:
         self._peak_rate = max(rate, self._peak_rate + (rate - self._peak_rate) * SMOOTHING**2)
@@ -87,11 +94,17 @@ class AutoLimiter(Limiter):
         slow = latency_s > base_s * (1 + ALPHA)
         needed = self._peak_rate * max(base_s, (2 + ALPHA) * base_s - latency_s)
         target = ceil(needed + 2 * sqrt(needed) + 1)  # calls do not arrive evenly
-        unsure = slow or self._measuring or self._halved_s == -inf  # it may start overloaded
+        never_halved = self._halved_s == -inf  # the method may have been overloaded from the start
+        unsure = slow or self._measuring or never_halved
         self._measuring = self._refused and unsure and now_s >= self._remeasure_at_s
         if self._measuring:
-            self.limit, self._halved_s = ceil(min(self.limit, self._peak_rate * base_s) / 2), now_s
+            self.limit = ceil(min(self.limit, self._peak_rate * base_s) / 2)
+            self._halved_s = now_s
+        elif slow and self._refused:
+            self.limit = target
         elif slow:
-            self.limit = target if self._refused else max(target, min(self.limit, FIRST_LIMIT))
+            self.limit = max(target, min(self.limit, FIRST_LIMIT))
+        elif self._refused:
+            self.limit = max(target, ceil(self.limit * (1 + ALPHA)))
         else:
-            self.limit = max(target, ceil(self.limit * (1 + ALPHA * self._refused)))
+            self.limit = max(target, self.limit)

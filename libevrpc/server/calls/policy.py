@@ -25,6 +25,7 @@ from libevrpc.protocols.events import (
     Request,
     Streams,
 )
+from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.chain import compose
 from libevrpc.server.calls.limiter import AutoLimiter, Limiter
@@ -53,8 +54,8 @@ class CallPolicy:
     Attributes:
         context: the context variables at the server's start; each call runs in a copy.
         stop_notice: set once a stop has closed the ports, and new calls are refused.
-        lock: of the limiters.
-        callbacks: runs those that handlers have added for the end of their calls.
+        lock: guards the limiters.
+        callbacks: runs the callbacks that handlers have added for the end of their calls.
         gate: for `libevrpc.testing`: gets a call's method and what closes its connection, and
             returns an error to refuse it with.
 
@@ -140,10 +141,14 @@ class CallPolicy:
             self._set_limiter(entry)
         for entry in (*entries, *namesakes):
             entry.callers = self._callers_of(entry)
-            entry.screened |= bool(entry.limiter or entry.callers is not None or self.gate)
+            self.update_shortcut(entry)
             for setting, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
                 if len(self._rules_of(rules, entry)) > 1:
                     log.warning(_SHARED_NAME, setting, entry.label)
+
+    def update_shortcut(self, entry: MethodEntry) -> None:
+        """Decide whether a method's requests may skip `admit`. Call it when a rule has changed."""
+        entry.needs_admission_checks = shortcuts.method_needs_checks(entry, self.gate)
 
     def _rules_of(self, rules: Mapping[str, str], method: MethodEntry | Request) -> set[str]:
         """Return the values of the rules that a call must all pass; an empty value means no rule.
@@ -185,19 +190,15 @@ class CallPolicy:
         callers = entry.callers
         called: MethodEntry | Request = entry
         if entry.method == ANY_METHOD:  # the rules are for the method that the request names
-            callers, called = self._callers_of(request), request
+            callers = self._callers_of(request)
+            called = request
         if callers is not None and callers.isdisjoint(names):
             caller = next(iter(names), "a caller without an identity")
             text = f"{caller} may not call {called.service}.{called.method}"
             return RpcError(StatusCode.PERMISSION_DENIED, text)
         offered = request.streams or UNARY
         if offered != entry.streams:
-            text = f"{entry.label} has {_KINDS[entry.streams]},"
-            text += f" but was called with {_KINDS[offered]}"
-            hint = "; use client.stream() for a generator" if entry.shape else ""
-            if not request.engine.features.streams:
-                hint = "; only PRPC and gRPC carry streams"
-            return RpcError.from_errno(Errno.BAD_REQUEST, text + hint)
+            return _mismatch_error(request, entry)
         if self.gate is not None and (error := self.gate(entry, close)):
             return error
         if entry.limiter is not None:
@@ -212,7 +213,7 @@ class CallPolicy:
         """Free the place of a call in its method's limiter."""
         assert call.entry.limiter is not None
         with self.lock:
-            call.entry.limiter.release(call.arrived_s, monotonic_s(), not call.failed)
+            call.entry.limiter.release(call.arrived_s, monotonic_s(), measured=not call.failed)
 
     def run_callback(self, callback: Callable[[], object]) -> None:
         """Run a callback of a call that has ended. It may block, so it must not run on a loop."""
@@ -231,6 +232,17 @@ class CallPolicy:
         for name, rules in (("allow", self._allow), ("concurrency_max", self._limits)):
             for pattern in rules.keys() - known:
                 log.warning("%s: %s is no service or method of this server", name, pattern)
+
+
+def _mismatch_error(request: Request, entry: MethodEntry) -> RpcError:
+    """Return the error for a request that offers other streams than its method has."""
+    offered = request.streams or UNARY
+    text = f"{entry.label} has {_KINDS[entry.streams]}, but was called with {_KINDS[offered]}"
+    if not request.engine.features.streams:
+        text += "; only PRPC and gRPC carry streams"
+    elif entry.shape:
+        text += "; use client.stream() for a generator"
+    return RpcError.from_errno(Errno.BAD_REQUEST, text)
 
 
 def _known_patterns(entries: Iterable[MethodEntry]) -> set[str]:
@@ -252,7 +264,8 @@ def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:
     def similar(one: str, other: str) -> bool:
         return SequenceMatcher(None, one, other).ratio() >= SIMILARITY_MIN
 
-    given, (*package, service, method) = words(pattern), words(entry.label)
+    given = words(pattern)
+    (*package, service, method) = words(entry.label)
     whole = "".join(package) + service
     given = [service if each == whole else each for each in given]  # such as ShopAdmin
     of_service = len(given) > 1 and similar(given[-2], service)

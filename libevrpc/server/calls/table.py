@@ -1,6 +1,7 @@
 """`CallTable`: admits the requests of one connection as calls, and finishes each call once.
 
 Each rule about which calls run and how they end is written here, for all protocols and executors.
+Common calls skip `screen` and `record`, so read `shortcuts` before you add a rule to either.
 """
 
 from __future__ import annotations
@@ -10,16 +11,17 @@ from contextvars import Context
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from typing import Any, Protocol
+from typing import Protocol
 
 from libevrpc.balancing.faults import is_fault
 from libevrpc.balancing.hangs import NEARLY_ALL
 from libevrpc.call.deadlines import Deadlines
 from libevrpc.call.scope import CallScope
+from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, RpcError, StatusCode
-from libevrpc.native import replaceable
+from libevrpc.native import Lock, replaceable
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.poller import Poller
 from libevrpc.net.timers import Timer
@@ -27,6 +29,7 @@ from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.engine import EXPIRED, NO_DEADLINE_S, MissingMethod, Outcome
 from libevrpc.protocols.events import Request
+from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import EndHooks
@@ -34,14 +37,14 @@ from libevrpc.server.calls.history import CallHistory, Ending
 from libevrpc.server.calls.internal import check_internal
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.stop_notice import StopNotice
-from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.executors.executors import Executors, runs_inline
 from libevrpc.server.services.methods import MethodEntry, MethodTable
 
 log = get_logger(__name__)
 
 STOPPING = "server is stopping"
-_CLASSES = ServerCall, CallScope
+_STALE_ENTRIES_MAX = 64
+"""An index is built anew once its ended calls outnumber the others by so many."""
 _REPLY_ROOM_BYTES_MAX = 4096
 """No protocol's `reply_room_bytes` is larger."""
 
@@ -68,6 +71,23 @@ class TableOwner(Protocol):
         """Close the connection."""
 
 
+@dataclass(frozen=True, slots=True)
+class CallLimits:
+    """The settings that a table reads for every call.
+
+    Attributes:
+        calls_max: `calls_per_connection_max`.
+        fitting_reply_bytes: a reply up to this length is within `body_bytes_max` in any protocol.
+        timeout_max_s: the time-out of a call that asks for none, or for a longer one.
+        slow_call_s: a call that takes longer is listed as slow.
+    """
+
+    calls_max: int
+    fitting_reply_bytes: int
+    timeout_max_s: float
+    slow_call_s: float
+
+
 @dataclass(slots=True)
 class CallHost:
     """What the tables of one pool thread share.
@@ -75,7 +95,7 @@ class CallHost:
     Attributes:
         methods: the current table, which the server replaces as a whole.
         stopping: new calls are refused.
-        calls: admitted so far.
+        calls: how many were admitted so far.
         inline_s: the time that slow inline handlers have blocked the loop.
     """
 
@@ -88,12 +108,15 @@ class CallHost:
     stopping: bool = False
     calls: int = 0
     inline_s: float = 0.0
-    limits: tuple[int, int, float, float] = field(init=False)  # see `TableCore`
+    limits: CallLimits = field(init=False)
 
     def __post_init__(self) -> None:
-        own = self.settings
-        sizes = own.calls_per_connection_max, own.body_bytes_max - _REPLY_ROOM_BYTES_MAX
-        self.limits = *sizes, own.call_timeout_max_s or NO_DEADLINE_S, own.slow_call_s
+        self.limits = CallLimits(
+            calls_max=self.settings.calls_per_connection_max,
+            fitting_reply_bytes=self.settings.body_bytes_max - _REPLY_ROOM_BYTES_MAX,
+            timeout_max_s=self.settings.call_timeout_max_s or NO_DEADLINE_S,
+            slow_call_s=self.settings.slow_call_s,
+        )
 
 
 class Interruption(RpcError):  # noqa: N818 - it is never raised
@@ -120,31 +143,25 @@ class Interruption(RpcError):  # noqa: N818 - it is never raised
 class TableCore:
     """What a table does for every call. Loop thread only, except for `finish`.
 
-    Args:
-        classes: of calls and their scopes.
-        limits: `calls_per_connection_max`, a length up to which every reply fits,
-            `call_timeout_max_s` and `slow_call_s`.
-
     Attributes:
         in_flight: the calls that have not ended, oldest first. Removing a key is atomic, and the
             thread that removes a call ends it.
-        last_number: of the newest call.
-        next_deadline_s: no call expires before.
-        screens: a rule of the connection may apply to any request.
+        last_number: the number of the newest call.
+        next_deadline_s: no call expires before this instant.
+        needs_admission_checks: no request of this connection skips `screen`; see `shortcuts`.
     """
 
     __slots__ = (
-        "_classes",
         "_finishing",
         "_limits",
         "context",
         "host",
         "in_flight",
         "last_number",
+        "needs_admission_checks",
         "next_deadline_s",
         "owner",
         "poller",
-        "screens",
     )
 
     # What the subclass does for the other cases:
@@ -160,13 +177,17 @@ class TableCore:
         host: CallHost,
         poller: Poller,
         context: Context,
-        classes: tuple[type[ServerCall], type[CallScope]],
-        limits: tuple[int, int, float, float],
+        limits: CallLimits,
     ) -> None:
-        self.owner, self.host, self.poller, self.context = owner, host, poller, context
+        self.owner = owner
+        self.host = host
+        self.poller = poller
+        self.context = context
         self.in_flight: dict[int, ServerCall] = {}
-        self.last_number, self.next_deadline_s, self.screens = 0, inf, True
-        self._classes, self._limits = classes, limits
+        self.last_number = 0
+        self.next_deadline_s = inf
+        self.needs_admission_checks = True
+        self._limits = limits
         self._finishing: list[None] = []  # a counter that needs no lock
 
     def count_unanswered(self) -> int:
@@ -180,20 +201,22 @@ class TableCore:
     def admit(self, request: Request, /) -> None:
         """Start a call, or refuse its request.
 
-        It skips `screen` only if no rule can apply and the call needs no place in a queue.
+        The request skips `screen` only if no rule can apply and the call needs no place in the
+        workers' queue. It then gets the thread that `Executors.start` would choose.
         """
-        entry, poller = self.host.methods.by_name.get(request.head.name), self.poller
+        entry = self.host.methods.by_name.get(request.head.name)
+        poller = self.poller
         if (
             entry is None
-            or entry.screened
-            or self.screens
-            or not request.plain
-            or len(self.in_flight) >= self._limits[0]
+            or entry.needs_admission_checks
+            or self.needs_admission_checks
+            or not request.allows_shortcuts
+            or len(self.in_flight) >= self._limits.calls_max
         ):
             self.screen(request)
-        elif entry.inline and poller.at_home:
+        elif entry.inline and poller.at_home:  # this is the pool thread
             self.enter(request, entry).run()
-        elif entry.fast and poller.takes_jobs:
+        elif entry.fast and poller.takes_jobs:  # this is a worker that runs the loop
             poller.jobs.append(self.enter(request, entry))
         elif entry.is_async:
             self.host.executors.start(self.enter(request, entry))
@@ -202,14 +225,25 @@ class TableCore:
 
     def enter(self, request: Request, entry: MethodEntry, /) -> ServerCall:
         """Count a call, give it its deadline, and enter it among those in flight."""
-        call, scope = self._classes[0](), self._classes[1]()
-        limit_s, longest_s = request.timeout_ms / 1000.0, self._limits[2]
-        call.owner, call.request, call.entry = self, request, entry  # type: ignore[assignment]
-        call.scope, scope.call, call.controller, call.screened = scope, call, None, False
-        call.arrived_s = now_s = self.poller.now_s
-        call.deadline_s = now_s + (limit_s if 0.0 < limit_s < longest_s else longest_s)
-        call.started_s = call.returned_s = 0.0
-        call.number = self.last_number = self.last_number + 1
+        timeout_s = request.timeout_ms / 1000.0
+        if not 0.0 < timeout_s < self._limits.timeout_max_s:
+            timeout_s = self._limits.timeout_max_s
+        self.last_number += 1
+
+        call = ServerCall()
+        call.number = self.last_number
+        call.owner = self  # type: ignore[assignment]
+        call.request = request
+        call.entry = entry
+        call.controller = None
+        call.needs_recording = False
+        call.arrived_s = self.poller.now_s
+        call.deadline_s = call.arrived_s + timeout_s
+        call.started_s = 0.0
+        call.returned_s = 0.0
+        call.scope = CallScope()
+        call.scope.call = call
+
         self.host.calls += 1
         entry.calls += 1
         self.in_flight[call.number] = call
@@ -223,16 +257,18 @@ class TableCore:
         try:
             if self.in_flight.pop(call.number, None) is None:
                 return False
-            call.entry.latency.add(took_s := monotonic_s() - call.arrived_s)
-            answer: Outcome | None = outcome
-            if (
+            took_s = monotonic_s() - call.arrived_s
+            call.entry.latency.add(took_s)
+            is_quick_success = (
                 type(outcome) is bytes
-                and len(outcome) <= self._limits[1]
-                and took_s <= self._limits[3]
-                and call.returned_s
-                and not call.screened
-            ):
-                call.scope.call = call.controller = None  # all that `release` has to do
+                and len(outcome) <= self._limits.fitting_reply_bytes
+                and took_s <= self._limits.slow_call_s
+            )
+            answer: Outcome | None = outcome
+            if is_quick_success and call.returned_s and not call.needs_recording:
+                # For such a call, `ServerCall.release` would only break these two cycles.
+                call.scope.call = None
+                call.controller = None
             else:
                 answer = self.record(call, outcome)
             if answer is not None and not self.owner.respond(call.request, answer):
@@ -247,34 +283,55 @@ class TableCore:
 class CallTable(TableCore):
     """The calls of one connection; see `CallOwner`. Loop thread only, unless marked otherwise."""
 
-    __slots__ = ("_end_hooks", "_index", "_timer", "abandoned", "credentials", "peer", "settings")
+    __slots__ = (
+        "_end_hooks",
+        "_index",
+        "_timer",
+        "abandoned",
+        "credentials",
+        "lock",
+        "peer",
+        "settings",
+    )
 
     def __init__(
         self, owner: TableOwner, host: CallHost, peer: str, credentials: PeerCredentials
     ) -> None:
-        super().__init__(owner, host, host.loop.poller, host.policy.context, _CLASSES, host.limits)
+        super().__init__(owner, host, host.loop.poller, host.policy.context, host.limits)
         self.settings = host.settings
-        self.peer, self.credentials, self.abandoned = peer, credentials, False
+        self.peer = peer
+        self.credentials = credentials
+        self.abandoned = False
+        self.lock = Lock()
         self._timer: Timer | None = None
         self._index: _CallIndex | None = None
         self._end_hooks: EndHooks | None = None
 
     # -- admission ----------------------------------------------------------------------
 
+    def update_shortcut(self) -> None:
+        """Decide whether requests may skip `screen`. Call it after a stop or a change of tokens."""
+        self.needs_admission_checks = shortcuts.connection_needs_checks(
+            self.credentials, self.settings, self.host.stopping
+        )
+
     def screen(self, request: Request) -> None:
         """Apply all rules to a request; then refuse it, or `enter` and start its call."""
-        host, credentials = self.host, self.credentials
+        host = self.host
+        credentials = self.credentials
         entry = host.methods.find(*request.head.name, request.streams)
         by_certificate = not isinstance(entry, MissingMethod) and entry.admits_certificates
         token_name = credentials.check(request, self.peer, self.poller.now_s, by_certificate)
-        self.screens = not credentials.settled or host.stopping or self.settings.log_calls
+        self.update_shortcut()
         if isinstance(token_name, RpcError):
             self.refuse(request, token_name)
         elif isinstance(entry, MissingMethod):
             self.refuse(request, entry.error())
         elif entry.internal:
             self._answer_internal(request, entry)
-        elif error := self._limit_error(request, entry) or host.policy.admit(
+        elif error := self._limit_error(request, entry):  # noqa: SIM114 - one rule after the other
+            self.refuse(request, error)
+        elif error := host.policy.admit(
             request, entry, credentials.identities(token_name), self.owner.close
         ):
             self.refuse(request, error)
@@ -288,9 +345,11 @@ class CallTable(TableCore):
         # A refused one-way call would be lost, since its client gets no answer.
         if self.host.stopping and request.engine.features.repeats_refusals and not request.oneway:
             return RpcError.from_errno(Errno.STOPPING, STOPPING)
-        in_flight, calls_max = len(self.in_flight), self.settings.calls_per_connection_max
+        in_flight = len(self.in_flight)
         if request.streams is not None:
-            in_flight = max(in_flight, request.engine.stream_counts()[0])
+            open_streams, _ = request.engine.stream_counts()
+            in_flight = max(in_flight, open_streams)
+        calls_max = self.host.limits.calls_max
         if in_flight - self.host.executors.count_postponed(self) >= calls_max:
             text = f"{calls_max} calls are in flight on this connection already"
             return RpcError.from_errno(Errno.LIMIT, text)
@@ -300,13 +359,15 @@ class CallTable(TableCore):
 
     def _equip(self, call: ServerCall, token_name: str) -> None:
         """Give a call what its request and its rules require beside the core's attributes."""
-        request, entry = call.request, call.entry
+        request = call.request
+        entry = call.entry
         if token_name:
             call.token_name = token_name
         if self.settings.log_calls:
-            call.call_log, call.screened = self._log_request(request), True
+            call.call_log = self._log_request(request)
         if entry.limiter is not None:
-            call.on_release, call.screened = self.host.policy.release, True
+            call.on_release = self.host.policy.release
+        call.update_shortcut()
         if request.streams is not None:
             call.stream = self.owner.open_stream(request)
             if any(entry.streams):
@@ -337,13 +398,16 @@ class CallTable(TableCore):
 
     def reject(self, request: Request, error: RpcError, answered: bool) -> None:
         """Refuse a request that its engine has rejected; without a valid token, for that reason."""
-        checked = "" if answered else self.credentials.check(request, self.peer, self.poller.now_s)
-        self.refuse(request, checked if isinstance(checked, RpcError) else error, answered)
+        if not answered:
+            checked = self.credentials.check(request, self.peer, self.poller.now_s)
+            if isinstance(checked, RpcError):
+                error = checked
+        self.refuse(request, error, answered)
 
     def refuse(self, request: Request, error: RpcError, answered: bool = False) -> None:
         """Count and answer a request whose method is not called."""
         entry = self.host.methods.find(*request.head.name, request.streams)
-        internal = getattr(entry, "internal", False)
+        internal = isinstance(entry, MethodEntry) and entry.internal
         fault = not internal and error.errno != Errno.STOPPING and is_fault(error)
         self.host.history.add_error("refused", entry, self.peer, error, fault=fault)
         if not internal and (call_log := self._log_request(request)):
@@ -365,8 +429,11 @@ class CallTable(TableCore):
 
     def record(self, call: ServerCall, outcome: Outcome) -> Outcome | None:
         """Check, count, log and release a call that has ended; return what to send, if anything."""
-        history, entry, now_s = self.host.history, call.entry, monotonic_s()
-        started_s, returned_s = call.started_s or now_s, call.returned_s or now_s
+        history = self.host.history
+        entry = call.entry
+        now_s = monotonic_s()
+        started_s = call.started_s or now_s
+        returned_s = call.returned_s or now_s
         stages_s = started_s - call.arrived_s, returned_s - started_s, now_s - returned_s
         outcome = call.within_limit(outcome)
         if isinstance(outcome, Interruption):
@@ -383,20 +450,15 @@ class CallTable(TableCore):
             history.add_error("failed", entry, self.peer, outcome, stages_s, fault=fault)
         elif now_s - call.arrived_s > self.settings.slow_call_s and not any(entry.streams):
             history.add_slow(entry, self.peer, stages_s)
-        unanswered = isinstance(outcome, Interruption) and not outcome.answered
         try:
             if call.call_log is not None:
-                if not isinstance(outcome, RpcError):  # the length includes an attachment
-                    has_length = call.request.engine.features.attachments
-                    call.call_log.on_reply(len(outcome) if has_length else None)
-                elif unanswered:
-                    call.call_log.on_no_reply(outcome.text)
-                else:
-                    call.call_log.on_reply(outcome)
+                _log_outcome(call.call_log, call.request, outcome)
         finally:
             call.release()  # before the answer: the caller's next request must find its place free
             call.run_end_hooks()
-        return None if unanswered else outcome
+        if isinstance(outcome, Interruption) and not outcome.answered:
+            return None
+        return outcome
 
     def within_limit(self, request: Request, outcome: Outcome) -> Outcome:
         """See `CallOwner`."""
@@ -430,7 +492,7 @@ class CallTable(TableCore):
     @property
     def end_hooks(self) -> EndHooks:
         """See `CallOwner`."""
-        with self.host.policy.lock:
+        with self.lock:
             self._end_hooks = self._end_hooks or EndHooks()
             return self._end_hooks
 
@@ -509,14 +571,21 @@ class CallTable(TableCore):
         cannot go on without it. Their deadline ends only those that may hold a task or a limit.
         """
         ended = Interruption.silent(reason)
-        self.interrupt(lambda call: None if call.request.oneway and not call.stream else ended)
-        left = [call.entry for call in list(self.in_flight.values())]
-        if self._timer is not None and not any(each.around or each.limiter for each in left):
+
+        def reason_for(call: ServerCall) -> Interruption | None:
+            goes_on = call.request.oneway and not call.stream
+            return None if goes_on else ended
+
+        self.interrupt(reason_for)
+        remaining = list(self.in_flight.values())
+        needs_timer = any(call.entry.around or call.entry.limiter for call in remaining)
+        if self._timer is not None and not needs_timer:
             self.host.loop.cancel(self._timer)
 
     def abandon(self) -> None:
         """Leave the calls to the parent process. In a forked child."""
         self.abandoned = True
+        self.lock = Lock()  # a thread of the parent may hold the old one
         self.in_flight.clear()
 
     def set_timer(self, deadline_s: float) -> None:
@@ -527,7 +596,8 @@ class CallTable(TableCore):
         self._timer = self.host.loop.call_at(deadline_s, self._expire)
 
     def _expire(self) -> None:
-        self.next_deadline_s, self._timer = inf, None
+        self.next_deadline_s = inf
+        self._timer = None
         if self.in_flight:  # with rare calls, as at a center, the timer fires after each one
             deadlines = self._indexed().deadlines
             for call in deadlines.pop_due(self.poller.now_s):
@@ -542,12 +612,25 @@ class CallTable(TableCore):
             self.in_flight.clear()  # a dict keeps the size that it has had
             if self._timer is not None:
                 self.host.loop.cancel(self._timer)
-            self.next_deadline_s, self._timer, self._index = inf, None, None
+            self.next_deadline_s = inf
+            self._timer = None
+            self._index = None
 
     def _indexed(self) -> _CallIndex:
         self._index = self._index or _CallIndex(self.in_flight)
         self._index.update(self.last_number)
         return self._index
+
+
+def _log_outcome(call_log: ServerCallLog, request: Request, outcome: Outcome) -> None:
+    if isinstance(outcome, Interruption) and not outcome.answered:
+        call_log.on_no_reply(outcome.text)
+    elif isinstance(outcome, RpcError):
+        call_log.on_reply(outcome)
+    elif request.engine.features.attachments:  # the length includes an attachment
+        call_log.on_reply(len(outcome))
+    else:
+        call_log.on_reply(None)
 
 
 def _ends_in_fault(call: ServerCall, error: RpcError, now_s: float) -> bool:
@@ -568,17 +651,25 @@ class _CallIndex:
     __slots__ = ("_by_id", "_entries", "_in_flight", "_last_number", "deadlines")
 
     def __init__(self, in_flight: dict[int, ServerCall]) -> None:
-        self._in_flight, self.deadlines = in_flight, Deadlines(in_flight)
-        self._by_id: dict[Any, list[int]] = {}
-        self._entries = self._last_number = 0
+        self._in_flight = in_flight
+        self.deadlines = Deadlines(in_flight)
+        self._by_id: dict[int, list[int]] = {}
+        self._entries = 0
+        self._last_number = 0
 
     def update(self, last_number: int) -> None:
         """Enter the calls that have come since the last update."""
-        in_flight, first = self._in_flight, self._last_number + 1
-        if self._entries > 2 * len(in_flight) + 64:  # most have ended
-            self._by_id, self._entries, self.deadlines, first = {}, 0, Deadlines(in_flight), 1
-        few = last_number - first < len(in_flight)
-        for number in range(first, last_number + 1) if few else list(in_flight):
+        in_flight = self._in_flight
+        first = self._last_number + 1
+        if self._entries > 2 * len(in_flight) + _STALE_ENTRIES_MAX:
+            self._by_id = {}
+            self._entries = 0
+            self.deadlines = Deadlines(in_flight)
+            first = 1
+        numbers: Collection[int] = range(first, last_number + 1)
+        if len(numbers) > len(in_flight):  # the shorter of the two is searched
+            numbers = list(in_flight)
+        for number in numbers:
             if number >= first and (call := in_flight.get(number)) is not None:
                 self.deadlines.add(number, call.deadline_s)
                 self._by_id.setdefault(call.request.correlation_id, []).append(number)

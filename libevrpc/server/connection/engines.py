@@ -16,7 +16,7 @@ class Engines:
     Attributes:
         current: reads the next bytes; None while their protocol is not known.
         bindings: in the order of their first messages.
-        names: of their protocols; one that HTTP's CONNECT has led to is not listed.
+        names: the names of their protocols; one that HTTP's CONNECT has led to is not listed.
         undecided: the first bytes of a message whose protocol is not known yet.
     """
 
@@ -25,7 +25,9 @@ class Engines:
     def __init__(
         self, adapters: Sequence[ProtocolAdapter], transport: Transport, owner: BindingOwner
     ) -> None:
-        self._adapters, self._transport, self._owner = adapters, transport, owner
+        self._adapters = adapters
+        self._transport = transport
+        self._owner = owner
         self.undecided = b""
         self.current: Binding[ServerEngine] | None = None
         self.bindings: tuple[Binding[ServerEngine], ...] = ()
@@ -34,7 +36,9 @@ class Engines:
     @property
     def partial(self) -> bool:
         """True in the middle of a message."""
-        return bool(self.undecided) if self.current is None else self.current.engine.partial
+        if self.current is None:
+            return bool(self.undecided)
+        return self.current.engine.partial
 
     @property
     def greeted(self) -> bool:
@@ -79,7 +83,8 @@ class Engines:
         Raises:
             ProtocolError: the message belongs to no protocol of this port.
         """
-        data, self.undecided = self.undecided + data, b""
+        data = self.undecided + data
+        self.undecided = b""
         adapter = detect(self._adapters, data, not self.bindings)
         if adapter is None:
             self.undecided = data

@@ -60,7 +60,9 @@ class Lifetime:
         limits: TimerLimits,
         on_timed_out: Callable[[], object],
     ) -> None:
-        self._transport, self._engines, self._calls = transport, engines, calls
+        self._transport = transport
+        self._engines = engines
+        self._calls = calls
         self._on_timed_out = on_timed_out
         self.timers = ConnectionTimers(limits, transport.loop.now_s, random.random())
         self.handshake_s = _NEVER_S
@@ -71,17 +73,17 @@ class Lifetime:
 
     def check_timers(self) -> None:
         """Close the connection if one of its time limits is over; else check again later."""
-        timers, transport, now_s = self.timers, self._transport, self._transport.loop.now_s
+        timers = self.timers
+        transport = self._transport
+        now_s = self._transport.loop.now_s
         settings = self._calls.settings
         self._calls.free_memory()
         if transport.paused:
             timers.skip_pause(now_s)
         elif (binding := self._engines.current) is not None:
-            spans_s = (
-                settings.half_request_timeout_s or inf,
-                settings.stalled_write_timeout_s or inf,
-            )
-            binding.act(binding.engine.expire_streams, now_s, *spans_s)
+            arrival_s = settings.half_request_timeout_s or inf
+            stall_s = settings.stalled_write_timeout_s or inf
+            binding.act(binding.engine.expire_streams, now_s, arrival_s, stall_s)
         # A peer is only asked to replace an old connection. Closing it could cut off a request, and
         # brpc's clients then fail all calls until their health check (Socket::OnFailed).
         if now_s >= timers.old_at_s:
@@ -138,7 +140,8 @@ class Lifetime:
         unsent = self._transport.unsent_bytes or self._engines.unsent_bytes
         if self._unanswered(closed_streams=True) > excepted or unsent or self._replies_travel():
             return False
-        timers, now_s = self.timers, self._transport.loop.now_s
+        timers = self.timers
+        now_s = self._transport.loop.now_s
         begun = timers.message_received and now_s - self.handshake_s >= _NEXT_BYTES_S
         if begun and not self._engines.partial:
             return True
@@ -161,7 +164,9 @@ class Lifetime:
         streams = 0
         for binding in self._engines.bindings:
             opened, closed = binding.engine.stream_counts()
-            streams += opened + (closed if closed_streams else 0)
+            streams += opened
+            if closed_streams:
+                streams += closed
             count += binding.is_busy
         return max(count, streams)
 
@@ -199,7 +204,8 @@ class Lifetime:
         if self._engines.greeted or not self._engines.lack_heartbeats:
             return
         self.send_goaway()  # that may not have been possible before, since a handshake was not over
-        sent_s, now_s = self._goaway_sent_s, self._transport.loop.now_s
+        sent_s = self._goaway_sent_s
+        now_s = self._transport.loop.now_s
         waits = sent_s is not None and now_s - sent_s < STOP_NOTICE_S
         if not waits and self.is_idle() and not self._engines.partial:
             self._announce_close()
@@ -237,7 +243,8 @@ class _Stop(Interruption):
 
     def __init__(self, call: ServerCall, answers_started: bool) -> None:
         super().__init__(StatusCode.UNAVAILABLE, STOPPING, errno=Errno.STOPPING)
-        self._call, self._answers_started = call, answers_started
+        self._call = call
+        self._answers_started = answers_started
 
     def on_ended(self) -> None:
         """See `Interruption`."""

@@ -35,8 +35,10 @@ class TokenWatch:
         authenticator: Authenticator,
         drain_s: float,
     ) -> None:
-        self._loop, self._open_sessions = loop, open_sessions
-        self._authenticator, self._drain_s = authenticator, drain_s
+        self._loop = loop
+        self._open_sessions = open_sessions
+        self._authenticator = authenticator
+        self._drain_s = drain_s
         self._seen: Tokens | None = None
         self._sessions: list[Session] = []
         self._calls: dict[ServerCall, float] = {}  # with the instant of their revocation
@@ -52,7 +54,9 @@ class TokenWatch:
         self._end_drained(loop.now_s)
 
     def _find_revoked(self, tokens: Tokens, now_s: float) -> None:
-        earlier, self._calls, self._sessions = self._calls, {}, []
+        earlier = self._calls
+        self._calls = {}
+        self._sessions = []
 
         def is_revoked(token: bytes, name: str) -> bool:
             return not tokens.accept(token) or tokens.name_of(token) != name
@@ -68,9 +72,13 @@ class TokenWatch:
             if revoked:
                 log.info("token revoked peer=%s name=%r", session.calls.peer, peer.token_name)
                 self._sessions.append(session)
-                session.calls.screens = True
-            peer.revoked_s = min(peer.revoked_s, now_s) if revoked else inf
-            for call in list(session.calls.in_flight.values()) if peer.token_name is None else ():
+                peer.revoked_s = min(peer.revoked_s, now_s)
+            else:
+                peer.revoked_s = inf
+            session.calls.update_shortcut()
+            if peer.token_name is not None:  # the connection's token covers all its calls
+                continue
+            for call in list(session.calls.in_flight.values()):
                 by_certificate = call.entry.admits_certificates and call.request.token is None
                 if not by_certificate and is_revoked(call.request.token or b"", call.token_name):
                     self._calls[call] = earlier.get(call, now_s)

@@ -8,6 +8,7 @@ from math import inf
 from typing import Any
 
 from libevrpc.call.binding import Binding
+from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, ProtocolError, RpcError
 from libevrpc.native import replaceable
@@ -34,7 +35,6 @@ from libevrpc.protocols.events import (
     Switch,
 )
 from libevrpc.server.calls.authentication import Authenticator, PeerCredentials
-from libevrpc.server.calls.stream import ServerStream
 from libevrpc.server.calls.table import CallHost, CallTable
 from libevrpc.server.connection.engines import Engines
 from libevrpc.server.connection.lifetime import Lifetime
@@ -60,7 +60,7 @@ class SessionHost:
     authenticator: Authenticator | None
     timer_limits: TimerLimits
     on_timed_out: Callable[[], object]
-    on_closed: Callable[[Any, str], object]
+    on_closed: Callable[[Session, str], object]
 
 
 @replaceable
@@ -68,7 +68,8 @@ class SessionCore:
     """What a session does for each plain request and its reply. Its subclass sets the attributes.
 
     Attributes:
-        frames: of the engine that reads the next message, if that begins with the next bytes.
+        frames: the current engine's reader of plain requests. It is None in the middle of a
+            message, and until the peer is authenticated; all bytes then go to `receive`.
     """
 
     __slots__ = ("calls", "frames", "poller", "timers", "transport")
@@ -87,13 +88,15 @@ class SessionCore:
     def on_bytes(self, data: bytes, /) -> None:
         """See `TransportOwner`."""
         self.timers.last_read_s = self.poller.now_s
-        events: list[Any] = []
-        end = 0 if self.frames is None else self.frames.cut(data, 0, events)
+        events: list[Any] = []  # `cut` adds only requests
+        end = 0
+        if self.frames is not None:
+            end = self.frames.cut(data, 0, events)
         if end < len(data):
             self.receive(events, data[end:])
         elif len(events) == 1:
             self.calls.admit(events[0])
-        else:  # their replies share their sends
+        else:  # the replies to several requests share their sends
             self.transport.cork()
             for request in events:
                 if not self.transport.closed:
@@ -102,9 +105,10 @@ class SessionCore:
 
     def respond(self, request: Request, outcome: Outcome, /) -> bool:
         """See `TableOwner`."""
-        frames, transport = request.engine.frames, self.transport
+        frames = request.engine.frames
+        transport = self.transport
         short = type(outcome) is bytes and len(outcome) < LONG_BYTES
-        if request.plain and short and frames is not None:
+        if request.allows_shortcuts and short and frames is not None:
             return transport.send(frames.reply_frame(request, outcome)) or transport.closed
         return self.respond_by_engine(request, outcome)
 
@@ -115,16 +119,20 @@ class Session(SessionCore):
     __slots__ = ("_drops", "_engines", "_host", "_paused", "_receiving", "lifetime")
 
     def __init__(self, host: SessionHost, transport: Transport) -> None:
-        self._host, self.transport, self.poller = host, transport, transport.loop.poller
+        self._host = host
+        self.transport = transport
+        self.poller = transport.loop.poller
         self._engines = Engines(host.adapters, transport, self)
         credentials = PeerCredentials(host.authenticator)
         self.calls = CallTable(self, host.calls, transport.peer, credentials)
         self.lifetime = Lifetime(
             transport, self._engines, self.calls, host.timer_limits, host.on_timed_out
         )
-        self.timers, self.frames = self.lifetime.timers, None
+        self.timers = self.lifetime.timers
+        self.frames = None
         self._drops: Throttle | None = None
-        self._receiving = self._paused = False
+        self._receiving = False
+        self._paused = False
 
     @property
     def unsent_bytes(self) -> int:
@@ -133,20 +141,32 @@ class Session(SessionCore):
 
     def describe(self) -> tuple[object, ...]:
         """Return its row of the page /connections. Thread-safe."""
-        transport, calls = self.transport, self.calls
-        state = len(calls.in_flight), monotonic_s() - self.timers.last_read_s
-        sizes = transport.bytes_out, transport.unsent_bytes
-        return transport.peer, self._engines.names, calls.credentials.names, *state, *sizes
+        transport = self.transport
+        calls = self.calls
+        silent_s = monotonic_s() - self.timers.last_read_s
+        return (
+            transport.peer,
+            self._engines.names,
+            calls.credentials.names,
+            len(calls.in_flight),
+            silent_s,
+            transport.bytes_out,
+            transport.unsent_bytes,
+        )
 
     # -- requests -----------------------------------------------------------------------
 
-    def receive(self, events: list[Event], data: bytes, binding: Any = None) -> None:
+    def receive(
+        self, events: list[Event], data: bytes, binding: Binding[ServerEngine] | None = None
+    ) -> None:
         """Handle the events of the current engine, then read on with `data`.
 
         Output is held meanwhile. That saves sends, and a refusal is counted before its peer has it.
         """
-        engines, transport = self._engines, self.transport
-        binding, count = binding or engines.current, 0
+        engines = self._engines
+        transport = self.transport
+        binding = binding or engines.current
+        count = 0
         self._receiving = True
         transport.cork()
         try:
@@ -157,17 +177,22 @@ class Session(SessionCore):
                         engines.switch_to(event.engine)
                         data = event.rest
                     else:
+                        assert binding is not None
                         self._on_event(binding, event)
                 if engines.current is None and data and not transport.closed:
                     data = engines.choose(data)
                 if (binding := engines.current) is None or not data:
                     break
-                events, data = binding.receive(data), b""
+                events = binding.receive(data)
+                data = b""
         except ProtocolError as error:
             self._break(error)
         finally:
             self._receiving = False
-            (self.uncork if count > 1 else transport.uncork)()  # one reply shares no send
+            if count > 1:
+                self.uncork()
+            else:  # a single reply has no other to share a send with
+                transport.uncork()
         self._after_read(count > 0)
 
     def uncork(self) -> None:
@@ -182,7 +207,8 @@ class Session(SessionCore):
             self.receive(events, b"", binding)
 
     def _on_event(self, binding: Binding[ServerEngine], event: Event) -> None:
-        calls, now_s = self.calls, self.poller.now_s
+        calls = self.calls
+        now_s = self.poller.now_s
         if type(event) is Request:
             if event.oneway or not self.transport.closed:  # no caller waits for a one-way call
                 calls.admit(event)
@@ -194,8 +220,9 @@ class Session(SessionCore):
                     calls.cancel(correlation_id)
                 # A handshake counts as the first message, unless a token is missing.
                 case Handshake(token) if calls.credentials.accepts(token):
-                    self.timers.message_received, self.lifetime.handshake_s = True, now_s
-                # Answered at once: the call that it came with may take an hour.
+                    self.timers.message_received = True
+                    self.lifetime.handshake_s = now_s
+                # A hello is answered at once: the call that it came with may take an hour.
                 case Hello(_, token) if calls.credentials.accepts(token):
                     ending = calls.host.stopping or calls.credentials.revoked_s < inf
                     binding.act(binding.engine.greet, calls.settings.client_timeout_s, ending)
@@ -217,9 +244,11 @@ class Session(SessionCore):
 
     def _after_read(self, progress: bool) -> None:
         """Update the timers, and decide how the next bytes are read."""
-        timers, transport, binding = self.timers, self.transport, self._engines.current
-        credentials, partial = self.calls.credentials, self._engines.partial
-        engine = None if binding is None else binding.engine
+        timers = self.timers
+        transport = self.transport
+        binding = self._engines.current
+        credentials = self.calls.credentials
+        partial = self._engines.partial
         timers.message_received |= credentials.has_passed
         if credentials.ends_connection:
             transport.finish("its token is wrong")
@@ -227,14 +256,23 @@ class Session(SessionCore):
             timers.partial_since_s = None
         elif progress or timers.partial_since_s is None:  # else the same message goes on
             timers.partial_since_s = self.poller.now_s
-        frames = None if engine is None or partial else engine.frames
-        self.frames = frames if frames and timers.message_received and credentials.settled else None
-        if engine is not None and frames is None and (expected := engine.expected_bytes())[0]:
-            transport.expect(*expected)
-        full = engine is not None and engine.features.ordered and engine.held_bytes > HELD_BYTES_MAX
+        self.frames = None
+        full = False
+        if binding is not None:
+            engine = binding.engine
+            if partial or engine.frames is None:
+                missing_bytes, buffered_bytes = engine.expected_bytes()
+                if missing_bytes:
+                    transport.expect(missing_bytes, buffered_bytes)
+            elif timers.message_received and credentials.settled:
+                self.frames = engine.frames
+            full = engine.features.ordered and engine.held_bytes > HELD_BYTES_MAX
         if full != self._paused:
             self._paused = full
-            (transport.pause_reading if full else transport.resume_reading)()
+            if full:
+                transport.pause_reading()
+            else:
+                transport.resume_reading()
 
     def _start_page(self, binding: Binding[ServerEngine], page: PageRequest) -> None:
         def answer(made: object) -> None:
@@ -247,7 +285,10 @@ class Session(SessionCore):
         write = log.debug if isinstance(error, NotAcceptingError) else log.warning
         write("closing peer=%s: %s", self.transport.peer, error)
         self.transport.uncork()
-        (self.transport.finish if notified else self.transport.close)(str(error))
+        if notified:  # the peer should be able to read the reason
+            self.transport.finish(str(error))
+        else:
+            self.transport.close(str(error))
 
     def _log_drops(self, count: int, reason: str) -> None:
         if count:
@@ -307,7 +348,8 @@ class Session(SessionCore):
         for binding in self._engines.bindings:
             for stream in list(binding.streams.values()):
                 stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, reason))
-        self._log_drops(self._drops.count if self._drops else 0, "since the last warning")
+        if self._drops is not None:
+            self._log_drops(self._drops.count, "since the last warning")
         self._host.on_closed(self, reason)
         self.calls.end_hooks.run()
         self.transport.loop.post(self._end_cycles)
@@ -315,7 +357,8 @@ class Session(SessionCore):
     def _end_cycles(self) -> None:
         """Let reference counting free the connection: see `center/memory.py` for the reason."""
         if not self.calls.count_unanswered():  # else a one-way call still runs
-            self.calls.owner = self.transport.owner = _CLOSED
+            self.calls.owner = _CLOSED
+            self.transport.owner = _CLOSED
             self._engines.on_closed(_CLOSED)
 
 

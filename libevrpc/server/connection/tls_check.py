@@ -19,7 +19,9 @@ class TlsCheck:
     """Owns a transport until its first message: refuses plaintext, or notes the certificate."""
 
     def __init__(self, tls: ServerTls, sock: AcceptedSocket, session: Session) -> None:
-        self._tls, self._sock, self._session = tls, sock, session
+        self._tls = tls
+        self._sock = sock
+        self._session = session
         self._passed = False
 
     def on_bytes(self, data: bytes) -> None:
@@ -29,7 +31,8 @@ class TlsCheck:
             return
         if not self._passed:
             credentials = self._session.calls.credentials
-            self._passed, credentials.names = True, self._sock.peer_names()
+            self._passed = True
+            credentials.names = self._sock.peer_names()
             if not self._sock.plaintext:
                 credentials.properties = partial(_properties, self._sock)
             self._session.transport.start(self._session)
@@ -65,7 +68,8 @@ def _properties(sock: AcceptedSocket) -> dict[str, list[bytes]]:
     import ssl  # a server without TLS does not load OpenSSL
 
     with sock.tls_lock:
-        reused, encoded = sock.tls.session_reused, sock.tls.getpeercert(binary_form=True)
+        reused = sock.tls.session_reused
+        encoded = sock.tls.getpeercert(binary_form=True)
         certificate: Any = sock.tls.getpeercert() or {}
     subject = [pair for part in certificate.get("subject", ()) for pair in part]
     others = certificate.get("subjectAltName", ())

@@ -21,7 +21,7 @@ from libevrpc.server.services.methods import MethodEntry
 log = get_logger(__name__)
 
 CHECK_WAITING_S = 0.001
-"""How often a loop checks for calls that wait for a worker."""
+"""How often a loop checks for calls that wait although a worker is free; see `may_stall`."""
 TAKEOVER_S = 0.002
 """The pool thread takes its loop over from a worker whose handler runs for one or two of these."""
 _INLINE_BYTES_MAX = 64 * 1024
@@ -52,12 +52,16 @@ class Executors:
         after_turn: Callable[[], float | None],
         count_calls: Callable[[], int],
     ) -> None:
-        self._loop, self._workers, self._count_calls = loop, workers, count_calls
-        self._start_tasks, self._after_turn = start_tasks, after_turn
+        self._loop = loop
+        self._workers = workers
+        self._count_calls = count_calls
+        self._start_tasks = start_tasks
+        self._after_turn = after_turn
         self._handover: _Handover | None = None
-        self._batch: list[ServerCall] = []  # for the workers, at the end of this turn
+        self._batch: list[ServerCall] = []  # these calls go to the workers after this turn
         self._coroutines: list[ServerCall] = []
-        self._inline: dict[CallOwner, list[ServerCall]] = {}  # until the loop is given back
+        # These inline calls wait until a worker gives the loop back.
+        self._inline: dict[CallOwner, list[ServerCall]] = {}
 
     def has_room(self, entry: MethodEntry, request: Request) -> bool:
         """Return False if the call would have to wait for a worker, and too many do."""
@@ -70,8 +74,12 @@ class Executors:
         return len(self._inline.get(owner, ()))
 
     def start(self, call: ServerCall) -> None:
-        """Run the call now, or after this turn of the loop."""
-        entry, poller = call.entry, self._loop.poller
+        """Run the call now, or after this turn of the loop.
+
+        `TableCore.admit` repeats the first and the inline case as shortcuts. A test compares them.
+        """
+        entry = call.entry
+        poller = self._loop.poller
         if entry.fast and poller.takes_jobs:
             poller.jobs.append(call)
             return
@@ -112,13 +120,17 @@ class Executors:
         else:
             self._workers.wake_if_stalled()
         again_s = self._after_turn()
-        if self._batch or self._coroutines:  # they have come since this method began
+        if self._batch or self._coroutines:  # calls have come since this method began
             return 0.0
-        return CHECK_WAITING_S if self._workers.may_stall() else again_s
+        if self._workers.may_stall():
+            return CHECK_WAITING_S
+        return again_s
 
     def abandon(self) -> None:
         """Drop the calls that have not started. In a forked child."""
-        self._batch, self._coroutines, self._inline = [], [], {}
+        self._batch = []
+        self._coroutines = []
+        self._inline = {}
 
     def _start_on_workers(self, calls: list[ServerCall]) -> bool:
         may_hand_over = self._handover is None and all(call.entry.fast for call in calls)
@@ -132,7 +144,9 @@ class Executors:
         handover = _Handover(self._loop, self._workers, self._count_calls)
         poller.jobs.extend(calls)
         calls.clear()
-        self._handover, poller.at_home, poller.takes_jobs = handover, False, True
+        self._handover = handover
+        poller.at_home = False
+        poller.takes_jobs = True
         try:
             poller.leave()
             self._workers.submit([handover])
@@ -150,7 +164,9 @@ class Executors:
     def _take_back(self, handover: _Handover, calls: list[ServerCall]) -> None:
         """End a handover, move its waiting calls to `calls`, and run inline ones. Repeatable."""
         poller = self._loop.poller
-        poller.at_home, poller.takes_jobs, self._handover = True, False, None
+        poller.at_home = True
+        poller.takes_jobs = False
+        self._handover = None
         if isinstance(poller.running, ServerCall):
             handover.overdue = poller.running
             handover.overdue.entry.note_overdue()
@@ -176,7 +192,9 @@ class _Handover:
     def __init__(
         self, loop: EventLoop, workers: WorkerPool, count_calls: Callable[[], int]
     ) -> None:
-        self._loop, self._workers, self._count_calls = loop, workers, count_calls
+        self._loop = loop
+        self._workers = workers
+        self._count_calls = count_calls
         self._ticket = loop.poller.ticket + 1  # the pool thread leaves the loop next
         self._recalled_at: int | None = None  # the count of calls at the recall
         self.overdue: ServerCall | None = None  # the call in which its worker has lost the loop

@@ -25,7 +25,8 @@ class Forecast:
     """
 
     def __init__(self, workers: int, until_s: float) -> None:
-        self._workers, self._until_s = workers, until_s
+        self._workers = workers
+        self._until_s = until_s
         self._watched: set[ServerCall] = set()  # seen waiting, and not measured yet
         self._runs_s: defaultdict[MethodEntry, list[float]] = defaultdict(list)
 
@@ -49,7 +50,8 @@ class Forecast:
         for call in waiting:
             if call.ended:
                 continue
-            start_s, takes_s = free_s[0], duration_s[call.entry]
+            start_s = free_s[0]
+            takes_s = duration_s[call.entry]
             may_be_cut_off = now_s + _SLOW_RUN * takes_s + _LAST_CHANCE_S > self._until_s
             if may_be_cut_off or start_s + takes_s > min(call.deadline_s, self._until_s):
                 late.append(call)

@@ -6,7 +6,8 @@ Waking a sleeping thread costs more than most handlers, so few are woken:
   woken before, runs a handler known to be fast, or only has its reply left to send;
 * a worker that takes a call known to be slow wakes another one first if more calls wait;
 * if no call was taken within a millisecond and some wait, one more is woken (`wake_if_stalled`),
-  unless a single call waits for a worker that only has a reply left to send.
+  unless a single call waits for a worker that only has a reply left to send. While all workers
+  are busy, the loops do not check for this.
 
 So the calls of a lone sequential caller stay on one thread, as a kept sqlite3 connection needs. For
 the same reason, a worker that runs a loop is recalled for such a caller's next call.
@@ -78,12 +79,13 @@ class WorkerPool:
         self._lock = Lock()
         self._jobs: deque[Job] = deque()
         self._idle: list[Callable[[], object]] = []  # each wakes a worker
-        self._handovers: dict[Handover, None] = {}  # whose workers run a loop
+        self._handovers: dict[Handover, None] = {}  # the jobs whose workers run a loop now
         self._threads: list[threading.Thread] = []
         self._searching = False  # a worker was woken and has not looked at the queue yet
-        self._running_fast: set[object] = set()  # busy without a slow handler: free again soon
+        self._running_fast: set[object] = set()  # busy workers that will be free again soon
         self._last_slow: Job | None = None  # the slow job that began last, while it runs
-        self._busy_s = self._counted_s = 0.0  # the time of all busy workers, and until when
+        self._busy_s = 0.0  # the time of all busy workers
+        self._counted_s = 0.0  # the instant up to which `_busy_s` is counted
         self._taken: dict[object, Job | None] = {}  # the latest job of each worker that is awake
         self._queued_s = -inf  # when the latest job came
         self._overlap_s = -inf  # when there last were two calls at once
@@ -120,14 +122,23 @@ class WorkerPool:
             self._queued_s = monotonic_s()
             if len(self._jobs) > 1:
                 self.note_overlap()
-            wake = None if self._has_taker() or self._is_lone() else self._next_wakeup()
+            if self._has_taker() or self._is_lone():
+                return True
+            wake = self._next_wakeup()
         if wake is not None:
             wake()
         return True
 
     def may_stall(self) -> bool:
-        """Return True if calls wait other than the one that a woken worker is about to take."""
-        return len(self._jobs) > (self._searching and not self._handovers)
+        """Return True if calls wait for which `wake_if_stalled` may have to wake a worker.
+
+        It is False while all workers are busy, since each looks at the queue before it sleeps. A
+        worker that goes on to run a loop asks this again after the first turn of that loop.
+        """
+        if not self._jobs:
+            return False
+        is_being_taken = len(self._jobs) == 1 and self._searching and not self._handovers
+        return not is_being_taken and (self._has_spare_worker() or bool(self._handovers))
 
     def wake_if_stalled(self) -> None:
         """Wake one more worker if calls wait and none was taken since this was last called."""
@@ -163,7 +174,9 @@ class WorkerPool:
         with self._lock:
             self._count_busy_time()
             self._handovers[handover] = None
-            wake = None if self._has_taker() else self._next_wakeup()
+            if self._has_taker():
+                return
+            wake = self._next_wakeup()
         if wake is not None:
             wake()
 
@@ -171,8 +184,10 @@ class WorkerPool:
         """Count its worker as busy again, with `overdue` after a takeover. Repeatable."""
         with self._lock:
             self._count_busy_time()
-            if self._handovers.pop(handover, self) is None:
-                self._last_slow, self._searching = overdue or handover, False
+            if handover in self._handovers:
+                del self._handovers[handover]
+                self._last_slow = overdue or handover
+                self._searching = False
             with contextlib.suppress(ValueError):  # a worker has taken it
                 self._jobs.remove(handover)
 
@@ -181,7 +196,8 @@ class WorkerPool:
     def snapshot(self) -> tuple[list[Job], list[Job]]:
         """Return the latest job of each worker that is awake, and the jobs that wait."""
         with self._lock:  # workers take jobs without it, so both are copied in one step each
-            taken, waiting = self._taken.copy(), self._jobs.copy()
+            taken = self._taken.copy()
+            waiting = self._jobs.copy()
         return [job for job in taken.values() if job is not None], list(waiting)
 
     def withdraw(self, job: Job) -> bool:
@@ -201,7 +217,8 @@ class WorkerPool:
         """
         with self._lock:
             self._stopping = True
-            idle, self._idle = self._idle, []
+            idle = self._idle
+            self._idle = []
         for wake in idle:
             wake()
         until_s = None if timeout_s is None else monotonic_s() + timeout_s
@@ -224,6 +241,10 @@ class WorkerPool:
     def _busy(self) -> int:
         """The workers that neither wait for calls nor run a loop."""
         return len(self._taken) - len(self._handovers)
+
+    def _has_spare_worker(self) -> bool:
+        """Return True if a worker sleeps, or another one may be started."""
+        return bool(self._idle) or len(self._threads) < self._size
 
     def _has_taker(self) -> bool:
         """Return True if a busy worker is about to look at the queue."""
@@ -250,18 +271,21 @@ class WorkerPool:
             return None
         if self._busy:
             self.note_overlap()
-        has_other = self._idle or len(self._threads) < self._size
+        has_other = self._has_spare_worker()
         wake: Callable[[], object] | None = None
         if self._handovers and (not has_other or monotonic_s() - self._overlap_s > LONE_S):
-            wake, self._searching = next(reversed(self._handovers)).recall, True
+            wake = next(reversed(self._handovers)).recall
+            self._searching = True
         elif self._idle:
-            wake, self._searching = self._idle.pop(), True
+            wake = self._idle.pop()
+            self._searching = True
         elif has_other:
             self._start_thread()
         return wake
 
     def _start_thread(self) -> None:
-        number, sleep = len(self._threads), threading.Lock()
+        number = len(self._threads)
+        sleep = threading.Lock()
         sleep.acquire()
         thread = threading.Thread(
             target=self._work, args=(sleep, sleep.release), name=f"libevrpc-work-{number}"
@@ -288,7 +312,8 @@ class WorkerPool:
             try:
                 with self._lock:
                     self._count_busy_time()
-                    self._taken[worker], self._searching = None, False
+                    self._taken[worker] = None
+                    self._searching = False
                     self._running_fast.add(worker)
                 while True:
                     self._run_queued(worker)
@@ -315,7 +340,8 @@ class WorkerPool:
                 job = jobs.popleft()
             except IndexError:  # another worker has taken the last one
                 return
-            self._taken[worker], self._progressed = job, True
+            self._taken[worker] = job
+            self._progressed = True
             if job.fast:
                 job.run()
                 continue

@@ -46,7 +46,7 @@ class MethodEntry:
         is_async, streams: the kind of its handler.
         callers: identities that may call it; None: all.
         limiter: of its calls at once.
-        screened: one of its rules may refuse a call.
+        needs_admission_checks: its requests cannot skip `CallTable.screen`; see `shortcuts`.
         fast: a run takes less time than waking another worker.
         unremarkable_s: a shorter run changes nothing, so it need not be `measured`.
         times: processor and waiting time of some of its runs.
@@ -75,7 +75,7 @@ class MethodEntry:
         "latency",
         "limiter",
         "method",
-        "screened",
+        "needs_admission_checks",
         "service",
         "shape",
         "streams",
@@ -112,7 +112,7 @@ class MethodEntry:
         self.declared: Callable[[BaseException], BaseException] | None = None
         self.callers: frozenset[str] | None = None
         self.limiter: Limiter | None = None
-        self.screened = any(streams)
+        self.needs_admission_checks = True  # until `CallPolicy.update_shortcut` finds no rule
         self.internal = self.fast = self.admits_certificates = False
         self.times, self.latency, self.warnings = HandlerTimes(handler), Histogram(), Throttle()
         if is_async:  # calling it only makes a coroutine, so there is nothing to measure

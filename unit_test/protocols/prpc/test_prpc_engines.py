@@ -111,7 +111,11 @@ def test_the_first_request_with_room_for_the_hello_carries_it():
     assert b"evrpc-hello" not in pair.frame(payload=bytes(170))
     assert not pair.client.takes_frames
     hello, request = events_of(pair.server, pair.frame({"key": "value"}))
-    assert (hello, request.user_fields, request.plain) == (Hello(30.0), {"key": "value"}, True)
+    assert (hello, request.user_fields, request.allows_shortcuts) == (
+        Hello(30.0),
+        {"key": "value"},
+        True,
+    )
     assert pair.client.takes_frames
     assert b"evrpc-hello" not in pair.frame()
     assert b"evrpc-hello" not in Pair().frame({"key": "v" * (codec.META_BYTES_MAX - 40)})
@@ -134,7 +138,7 @@ def test_a_token_comes_first_in_a_heartbeat_whose_refusal_ends_the_connection():
     pair.client = PrpcClient(LIMITS, 0, b"secret")
     [ping] = pair.to_server()
     assert (ping.method, ping.correlation_id, ping.token) == ("Ping", PING_ID, b"secret")
-    assert not ping.plain
+    assert not ping.allows_shortcuts
     assert events_of(pair.client, connection_refusal(b"PRPC", "no")) == [Unauthenticated("no")]
     assert connection_refusal(b"GET ", "no") == b""
 
@@ -172,7 +176,7 @@ def test_the_adapter_recognizes_both_magics():
 def test_a_one_way_call_gets_no_answer():
     pair = Pair()
     request = pair.request(oneway=True)
-    assert (request.oneway, request.plain, request.user_fields) == (True, False, {})
+    assert (request.oneway, request.allows_shortcuts, request.user_fields) == (True, False, {})
     pair.server.respond(request, FAILURE)
     assert pair.to_client() == []
 

@@ -138,7 +138,7 @@ def test_the_cutter_takes_plain_requests_and_makes_the_same_reply(tail, content_
     assert decoder.cut(data, 0, requests) == len(data)
     assert len(requests) == 3
     for request in requests:
-        assert (request.payload, request.content_type, request.plain) == (
+        assert (request.payload, request.content_type, request.allows_shortcuts) == (
             b"body",
             content_type,
             True,

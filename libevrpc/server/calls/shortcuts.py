@@ -1,0 +1,57 @@
+"""Decides which calls of a server may skip a step, because the step would do nothing for them.
+
+Every call is correct on the full path. Four flags let the common ones leave out parts of it, in
+Python and in C alike:
+
+- `CallTable.screen` is skipped if neither the method nor the connection `needs_admission_checks`,
+  and the request `allows_shortcuts`.
+- The engine's `decode`, `encode` and `respond` are skipped if the request `allows_shortcuts`. That
+  flag is set a layer below, by `ServerEngine.decide_shortcuts`.
+- `CallTable.record` is skipped after a quick success, unless the call `needs_recording`.
+
+So a new rule in `screen` or `record` needs its condition in a function of this file. The flags are
+stored, and code that changes an input calls `update_shortcut` of the policy, table or call.
+unit_test/server/test_shortcuts.py fails if a rule reads a value that no flag depends on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from libevrpc.config.settings import ServerSettings
+from libevrpc.observe.call_log import ServerCallLog
+from libevrpc.server.calls.authentication import PeerCredentials
+from libevrpc.server.services.methods import MethodEntry
+
+
+class RecordedCall(Protocol):
+    """What `CallTable.record` has to do for a `ServerCall`, whatever its outcome."""
+
+    call_log: ServerCallLog | None
+    on_release: Callable[[Any], object] | None
+    end_hooks: list[Callable[[], object]] | None
+
+
+def method_needs_checks(entry: MethodEntry, gate: object) -> bool:
+    """Return True if a rule of the method, or `CallPolicy.gate`, may apply to any request."""
+    return (
+        entry.internal
+        or any(entry.streams)
+        or entry.callers is not None
+        or entry.limiter is not None
+        or gate is not None
+    )
+
+
+def connection_needs_checks(
+    credentials: PeerCredentials, settings: ServerSettings, stopping: bool
+) -> bool:
+    """Return True if a rule of the connection or of the server may apply to any request."""
+    is_authenticated = credentials.has_passed and credentials.settled
+    return not is_authenticated or stopping or settings.log_calls
+
+
+def call_needs_recording(call: RecordedCall) -> bool:
+    """Return True if the end of a call needs more than a reply, even after a quick success."""
+    return call.call_log is not None or call.on_release is not None or call.end_hooks is not None
