@@ -187,3 +187,19 @@ def test_a_descriptor_may_supply_an_argument_of_a_plain_object(rpc_serve):
             return [database, item]
 
     assert rpc_serve(Stock()).client.call("Stock.count", "bolt") == ["database", "bolt"]
+
+
+def test_an_inherited_method_is_implemented_if_only_some_cases_are_not():
+    @libevrpc.service
+    class Base:
+        def count(self, step: int) -> Iterator[int]:
+            if step < 0:
+                raise NotImplementedError
+            while True:
+                yield step
+
+    class Child(Base):
+        pass
+
+    with testing.serve(Child()) as served:
+        assert next(served.client.proxy(Base).count(3)) == 3

@@ -32,6 +32,7 @@ _CONTROLLER_TYPE = re.compile(r"\b(ServerController|ServicerContext)\b")
 _METHOD_MAKERS = (classmethod, functools.partialmethod, functools.singledispatchmethod)
 """Descriptors that give a method and are not callable themselves."""
 _UNIMPLEMENTED = frozenset({"NotImplementedError", "UNIMPLEMENTED", "NO_METHOD"})
+_BRANCH_OR_YIELD = re.compile("_IF_|FOR_ITER|YIELD_VALUE")
 _CONSTANT_LOADS = ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT")
 
 
@@ -115,8 +116,10 @@ def has_no_body(function: Function) -> bool:
     function = inspect.unwrap(function)
     if not _is_placeholder(function):
         return False
-    if function.__code__.co_names:  # it raises "not implemented"
-        return True
+    if function.__code__.co_names:  # It raises "not implemented", but perhaps only in some cases.
+        return not any(
+            _BRANCH_OR_YIELD.search(each.opname) for each in dis.get_instructions(function)
+        )
     for each in dis.get_instructions(function):
         is_value = each.opname in _CONSTANT_LOADS and each.argval is not None
         if is_value or each.opname.startswith("BUILD_"):
