@@ -41,7 +41,11 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
         interceptors: the server's interceptors.
         **settings: the server's settings.
     """
-    defaults = asdict(ServerSettings(listen=("127.0.0.1:0",), drain_s=0.0, switch_interval_s=0.0))
+    defaults = asdict(
+        ServerSettings(
+            listen=("127.0.0.1:0",), drain_s=0.0, switch_interval_s=0.0, keep_freed_bytes=0
+        )
+    )
     server = RpcServer(interceptors=interceptors, **(defaults | settings))
     for each in services:
         if isinstance(each, tuple) and isinstance(each[-1], type):
@@ -73,7 +77,9 @@ class Served:
         self.faults = faults
 
     def _connect(self) -> Self:
-        settings = asdict(ClientSettings(token_file=self.server.settings.token_file))
+        settings = asdict(
+            ClientSettings(token_file=self.server.settings.token_file, keep_freed_bytes=0)
+        )
         self.address = self.server.address
         self.client = RpcClient(self.address, **settings)
         self.async_client = aio.RpcClient(self.address, **settings)

@@ -35,7 +35,7 @@ class ConnectionOptions:
     unsent_bytes_max: int
     token: bytes = field(default=b"", repr=False)
     read_token: Callable[[], bytes] | None = field(default=None, repr=False)
-    keep_freed_bytes: int = 0
+    keep_freed_bytes: int | None = 0
     stream_buffer_bytes_max: int = 64 * 2**20
     on_stream_lost: Callable[[RpcError], object] | None = field(default=None, repr=False)
     silence_s_max: float = 0.0

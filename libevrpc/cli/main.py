@@ -13,7 +13,9 @@ from typing import Protocol
 from libevrpc import __version__, native
 from libevrpc.cli.arguments import Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
+from libevrpc.config.rules import KEEP_FREED_BYTES
 from libevrpc.errors import ConfigError, EvrpcError
+from libevrpc.net.allocator import owning_process
 
 
 class Command(Protocol):
@@ -102,7 +104,8 @@ def _run(words: list[str], as_json: bool) -> int:
         if words[:1] == ["center"]:
             return _run_center(words[1:])
         given = parser(*words[:1]).parse_args(words, argparse.Namespace(words=words))
-        result: ExitStatus = given.run(given)
+        with owning_process(KEEP_FREED_BYTES):
+            result: ExitStatus = given.run(given)
     except EvrpcError as exc:
         print_error(exc, as_json)
         return status_of_error(exc)

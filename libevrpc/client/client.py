@@ -41,7 +41,7 @@ from libevrpc.client.stubs import MethodBase, Stub
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import ShownToken
 from libevrpc.config.loading import adjusted, load_settings
-from libevrpc.config.settings import ClientSettings, tls_mode
+from libevrpc.config.settings import ClientSettings, requested_keep_bytes, tls_mode
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
 from libevrpc.net.addresses import Endpoint
@@ -155,6 +155,7 @@ class ClientBase:
     def _arguments(self) -> tuple[str, dict[str, Any]]:
         """Return the target and all settings, as arguments of an equal client."""
         settings = dataclasses.asdict(self.settings) | {"timeout_s": self.timeout_s}
+        settings["keep_freed_bytes"] = requested_keep_bytes(self.settings)
         settings |= {"interceptors": self._chain.interceptors, "ssl_context": self._ssl_context}
         if self._balancer_class is not None:
             settings["balancer"] = self._balancer_class
@@ -350,7 +351,7 @@ class ClientBase:
             calls_max=settings.calls_per_connection_max,
             unsent_bytes_max=settings.unsent_bytes_max,
             read_token=self._token,
-            keep_freed_bytes=settings.keep_freed_bytes,
+            keep_freed_bytes=requested_keep_bytes(settings),
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             on_stream_lost=self._lost_streams.append,
             silence_s_max=self._silence_s_max,

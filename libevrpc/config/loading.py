@@ -66,15 +66,11 @@ def load_settings(
     given = _from_environ(kind, environ) | _from_arguments(kind, arguments or {})
     places = {name: place for name, place in places.items() if name not in given}
     try:
-        return _with_places(kind(**{**in_file, **given}), places)
+        values = in_file | given
+        return kind(**values).note_origins(values, places)
     except MisfitError as exc:
         where = next((f"{places[name]}: " for name in exc.names if name in places), "")
         raise ConfigError(f"{where}[{kind.SECTION}] {exc}") from exc
-
-
-def _with_places(settings: AnySettings, places: Mapping[str, str]) -> AnySettings:
-    object.__setattr__(settings, "_places", places)
-    return settings
 
 
 def parse_value(kind: type[Settings], name: str, text: str) -> object:
@@ -198,7 +194,8 @@ def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySetti
     """
     given = _from_arguments(type(settings), arguments)
     places = {name: place for name, place in settings.places().items() if name not in given}
-    return _with_places(dataclasses.replace(settings, **given), places)
+    given_names = settings.given_names().union(given)
+    return dataclasses.replace(settings, **given).note_origins(given_names, places)
 
 
 def _from_environ(kind: type[Settings], environ: Mapping[str, str]) -> dict[str, object]:

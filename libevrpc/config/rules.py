@@ -96,14 +96,20 @@ def stream_buffer() -> Any:
     )
 
 
+KEEP_FREED_BYTES = 64 * MIB
+"""The default of `keep_freed_bytes`."""
+
+
 def keep_freed() -> Any:
     """Declare `keep_freed_bytes`, which servers and clients have."""
     purpose = (
         "how much freed memory glibc keeps for reuse at the end of each heap, once the process"
         " has seen a message of 64 KiB or more. The largest value in a process applies. A value of"
-        " 1 MiB or less leaves the allocator unchanged"
+        " 1 MiB or less leaves the allocator unchanged. The default applies only under"
+        " `RpcServer.run`, in a server's child processes and in the `libevrpc` command. Any other"
+        " program must set a value"
     )
-    return setting(64 * MIB, purpose, 0, 1024 * MIB)
+    return setting(KEEP_FREED_BYTES, purpose, 0, 1024 * MIB)
 
 
 def token_file(about: str) -> Any:

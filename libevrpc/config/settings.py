@@ -10,9 +10,9 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import ClassVar
+from typing import ClassVar, Self
 
 from libevrpc.config import rules
 from libevrpc.config.rules import BODY_BYTES_LEAST, KIB, MIB, Rule, require
@@ -45,19 +45,20 @@ BALANCER_NAMES = ("p2c", "round_robin", "random", "weighted", "vnode", "lars")
 """The built-in balancers; a program may pass a class of its own instead."""
 
 
-class _FromFile:
-    """Holds ``file:line`` of each value from an ini file.
+class _WithOrigins:
+    """Holds where the values come from.
 
-    It is no field of the dataclass, so settings from different files can be equal.
+    These are no fields of the dataclass, so settings from different sources can be equal.
     """
 
-    __slots__ = ("_places",)
+    __slots__ = ("_given", "_places")
 
+    _given: frozenset[str]
     _places: Mapping[str, str]
 
 
 @dataclass(frozen=True, slots=True)
-class Settings(_FromFile):
+class Settings(_WithOrigins):
     """Base of all kinds of settings: checks every value when an object is made."""
 
     SECTION: ClassVar[str]
@@ -83,6 +84,16 @@ class Settings(_FromFile):
     def places(self) -> Mapping[str, str]:
         """Return ``file:line`` of each setting whose value is from an ini file."""
         return getattr(self, "_places", {})
+
+    def given_names(self) -> frozenset[str]:
+        """Return the settings that an argument, a variable or a file has set. Not for users."""
+        return getattr(self, "_given", frozenset())
+
+    def note_origins(self, given_names: Iterable[str], places: Mapping[str, str]) -> Self:
+        """Store the results of `given_names` and `places` in a new object. Not for users."""
+        object.__setattr__(self, "_given", frozenset(given_names))
+        object.__setattr__(self, "_places", places)
+        return self
 
     def __post_init__(self) -> None:
         for name, rule in rules_of(type(self)).items():
@@ -215,7 +226,7 @@ class ServerSettings(Settings):
         0.0005,
         "value that the server passes to `sys.setswitchinterval` when it starts, so that busy"
         " handlers do not delay the event loops. The interval is left unchanged if this is 0 or"
-        " the program has set its own",
+        " the program has set its own. The last server that stops restores it",
         0.0,
     )
     registry: str = rules.setting("", "registries to register with, separated by spaces")
@@ -782,6 +793,13 @@ KINDS: Mapping[str, type[Settings]] = {
         ReporterSettings,
     )
 }
+
+
+def requested_keep_bytes(settings: ServerSettings | ClientSettings) -> int | None:
+    """Return `keep_freed_bytes` if the user has set it, even to its default; otherwise None."""
+    if "keep_freed_bytes" in settings.given_names():
+        return settings.keep_freed_bytes
+    return None
 
 
 def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:

@@ -25,7 +25,7 @@ class ServerArguments(TypedDict, total=False):
     inflated_bytes_max: int | None
     """Maximum size of a body after decompression."""
     keep_freed_bytes: int | None
-    """How much freed memory glibc keeps for reuse at the end of each heap, once the process has seen a message of 64 KiB or more. The largest value in a process applies. A value of 1 MiB or less leaves the allocator unchanged."""
+    """How much freed memory glibc keeps for reuse at the end of each heap, once the process has seen a message of 64 KiB or more. The largest value in a process applies. A value of 1 MiB or less leaves the allocator unchanged. The default applies only under `RpcServer.run`, in a server's child processes and in the `libevrpc` command. Any other program must set a value."""
     calls_per_connection_max: int | None
     """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004)."""
     unsent_bytes_max: int | None
@@ -55,7 +55,7 @@ class ServerArguments(TypedDict, total=False):
     log_calls: bool | None
     """Log a line for each request and each reply (logger libevrpc.calls.server)."""
     switch_interval_s: float | None
-    """Value that the server passes to `sys.setswitchinterval` when it starts, so that busy handlers do not delay the event loops. The interval is left unchanged if this is 0 or the program has set its own."""
+    """Value that the server passes to `sys.setswitchinterval` when it starts, so that busy handlers do not delay the event loops. The interval is left unchanged if this is 0 or the program has set its own. The last server that stops restores it."""
     report_s: float | None
     """How often the server reports its load to the centers."""
     weight: float | None
@@ -142,7 +142,7 @@ class ClientArguments(TypedDict, total=False):
     inflated_bytes_max: int | None
     """Maximum size of a body after decompression."""
     keep_freed_bytes: int | None
-    """How much freed memory glibc keeps for reuse at the end of each heap, once the process has seen a message of 64 KiB or more. The largest value in a process applies. A value of 1 MiB or less leaves the allocator unchanged."""
+    """How much freed memory glibc keeps for reuse at the end of each heap, once the process has seen a message of 64 KiB or more. The largest value in a process applies. A value of 1 MiB or less leaves the allocator unchanged. The default applies only under `RpcServer.run`, in a server's child processes and in the `libevrpc` command. Any other program must set a value."""
     calls_per_connection_max: int | None
     """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004)."""
     unsent_bytes_max: int | None

@@ -272,7 +272,7 @@ class Transport(TransportCore):
         peer: str,
         unsent_bytes_max: int,
         unsent_pause_bytes: int,
-        keep_freed_bytes: int = 0,
+        keep_freed_bytes: int | None = 0,
     ) -> None:
         super().__init__(sock, Lock(), unsent_bytes_max)
         self.fd = sock.fileno() if type(sock) is socket.socket else -1

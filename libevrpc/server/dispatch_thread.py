@@ -10,7 +10,7 @@ import logging
 import mmap
 import socket
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -23,6 +23,7 @@ from libevrpc.observe.failures import Throttle
 log = logging.getLogger(__name__)
 
 _PUBLISH_S = 0.25
+"""The connections that end within this time are reported to the other processes together."""
 _YIELDS_PER_S_MAX = 50
 """How often a process leaves a connection to the others. This bounds the delay that a frozen
 process causes; many connections in a second spread evenly by chance."""
@@ -30,6 +31,8 @@ process causes; many connections in a second spread evenly by chance."""
 
 class PoolMember(Protocol):
     """A thread that serves connections."""
+
+    on_closed: Callable[[], None]
 
     @property
     def closed(self) -> int:
@@ -107,12 +110,15 @@ class DispatchThread:
             Listener(sock, endpoint, self._loop, self._distribute) for sock, endpoint in sockets
         ]
         self._common = common
+        self._will_publish = False
         if common is not None:
             self._listeners += [
                 Listener(*each, self._loop, self._distribute, partial(self._may_accept, common))
                 for each in common.sockets
             ]
-            self._loop.post(partial(self._keep_publishing, common))
+            self._loop.post(partial(self._publish, common))
+            for thread in pool:
+                thread.on_closed = partial(self._publish_soon, common)
 
     def start(self) -> None:
         """Start accepting. Once."""
@@ -152,10 +158,16 @@ class DispatchThread:
     def _may_accept(self, common: SharedPort) -> bool:
         return common.may_accept(sum(self._loads()), self._loop.now_s)
 
-    def _keep_publishing(self, common: SharedPort) -> None:
-        """Publish the number of connections now and then: pool threads do not report their end."""
+    def _publish_soon(self, common: SharedPort) -> None:
+        """Plan to publish the number of connections, unless that is planned. Any thread."""
+        if not self._will_publish:
+            self._will_publish = True
+            publish = partial(self._publish, common)
+            self._loop.post(partial(self._loop.call_at, monotonic_s() + _PUBLISH_S, publish))
+
+    def _publish(self, common: SharedPort) -> None:
+        self._will_publish = False  # This precedes the count, so that no later end is missed.
         common.publish(sum(self._loads()))
-        self._loop.call_at(self._loop.now_s + _PUBLISH_S, partial(self._keep_publishing, common))
 
     def _distribute(self, sock: socket.socket, peer: str) -> None:
         loads = self._loads()

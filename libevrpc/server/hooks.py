@@ -14,6 +14,7 @@ from libevrpc.call.hooks import hook_kind
 from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import UsageError
 from libevrpc.observe.failures import get_logger
+from libevrpc.server.waiting import InterruptibleEvent, wait_until
 
 log = get_logger(__name__)
 
@@ -21,7 +22,6 @@ Hook = Callable[[], object]
 """A function or a coroutine function without parameters."""
 WaitFor = Callable[[Awaitable[object], Callable[[], object]], object]
 """See `ServerThreads.wait_for`."""
-_CHECK_S = 0.1
 _LATE_START_S = 5.0
 """How long a stop waits for a start hook that runs on another thread, to stop its object too."""
 
@@ -63,7 +63,7 @@ class Hooks:
         self._running: list[HookOwner] = []  # their start hooks
         self._changed = threading.Condition()
         self._stopped = self._in_hook = self.interrupted = self.have_run = False
-        self.abandoned = threading.Event()
+        self.abandoned = InterruptibleEvent()
 
     @staticmethod
     def of(target: object) -> HookOwner | None:
@@ -171,13 +171,23 @@ class Hooks:
 
     def _run_aside(self, work: Callable[[], None]) -> None:
         """Do work on a thread of its own, so that the wait for it can be `abandoned`."""
-        thread = threading.Thread(target=work, name="libevrpc-hooks", daemon=True)
+        done = InterruptibleEvent()
+
+        def run() -> None:
+            try:
+                work()
+            finally:
+                done.set()
+
+        thread = threading.Thread(target=run, name="libevrpc-hooks", daemon=True)
         try:
             thread.start()
         except RuntimeError:  # Python 3.12 starts no thread in an exit function
             work()
-        while thread.is_alive() and not self.abandoned.is_set():
-            thread.join(_CHECK_S)
+            return
+        wait_until(lambda: done.is_set() or self.abandoned.is_set(), [done, self.abandoned])
+        if done.is_set():
+            thread.join()
 
 
 def _checked(owner: HookOwner) -> HookOwner:

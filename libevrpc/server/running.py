@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable
 
 from libevrpc.errors import EvrpcError
+from libevrpc.net.allocator import owning_process
 from libevrpc.server.hooks import StartInterrupted
 from libevrpc.server.lifecycle import log
 from libevrpc.server.parts import ServerParts
@@ -16,7 +17,10 @@ from libevrpc.server.waiting import SignalPipe, waking
 def run_until_signal(parts: ServerParts, started: Callable[[], object] | None) -> None:
     """Start, wait and stop; see `RpcServer.run`."""
     lifecycle = parts.lifecycle
-    with StopSignals(lifecycle.abort, on_first=parts.hooks.interrupt) as signals:
+    with (
+        StopSignals(lifecycle.abort, on_first=parts.hooks.interrupt) as signals,
+        owning_process(parts.server.settings.keep_freed_bytes),
+    ):
         if not parts.state.has_started:
             with contextlib.suppress(StartInterrupted):
                 parts.server.start()

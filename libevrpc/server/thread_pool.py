@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import logging
 import socket
-import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from libevrpc.config.settings import ServerSettings
+from libevrpc.config.settings import ServerSettings, requested_keep_bytes
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.detection import ProtocolAdapter
@@ -24,6 +23,7 @@ from libevrpc.server.connection_timers import TimerLimits
 from libevrpc.server.executors.executors import Executors
 from libevrpc.server.executors.workers import WorkerPool
 from libevrpc.server.services.methods import MethodTable
+from libevrpc.server.waiting import InterruptibleEvent
 
 if TYPE_CHECKING:
     from libevrpc.net.tls import ServerTls
@@ -31,7 +31,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _CHECK_DRAINED_S = 0.005
-"""How often a stopping loop checks whether its last call has ended: workers do not report it."""
+"""How often a stopping loop checks a connection whose calls have ended, until that is idle. No
+event shows that a peer has acknowledged the last reply."""
+_AFTER_ANY_TURN_S = 3600.0
+"""Keeps the check after each turn of the loop, while no connection needs to be polled."""
 
 
 class PoolThread:
@@ -46,6 +49,7 @@ class PoolThread:
         calls: what the calls of its connections share.
         sessions: the open connections.
         accepted, closed, timed_out: connections so far; see `ServerStatistics`.
+        on_closed: called after the end of each connection.
     """
 
     def __init__(
@@ -65,6 +69,7 @@ class PoolThread:
         self.sessions: dict[Session, None] = {}
         self._sessions_by_table: dict[CallOwner, Session] = {}
         self.accepted = self.closed = self.timed_out = 0
+        self.on_closed: Callable[[], None] = lambda: None
         self._executors = Executors(
             self.loop, workers, start_tasks, self._check_drained, lambda: self.calls.calls
         )
@@ -85,10 +90,11 @@ class PoolThread:
         if authenticator is not None:
             watch = TokenWatch(self.loop, self.sessions, authenticator, settings.drain_s)
             self.loop.post(watch.check)
-        self._drained: threading.Event | None = None
+        self._drained: InterruptibleEvent | None = None
         self._drain_from_s = 0.0
+        self._awaited_calls: dict[Session, ServerCall] = {}  # The end of each wakes the loop.
         self._drain_except: ServerCall | None = None
-        self._all_closed: threading.Event | None = None
+        self._all_closed: InterruptibleEvent | None = None
 
     def add_connection(self, sock: socket.socket, peer: str) -> bool:
         """Take over an accepted socket. Thread-safe; return False if the loop is closed."""
@@ -102,7 +108,7 @@ class PoolThread:
             peer=peer,
             unsent_bytes_max=self._settings.unsent_bytes_max,
             unsent_pause_bytes=self._settings.unsent_pause_bytes,
-            keep_freed_bytes=self._settings.keep_freed_bytes,
+            keep_freed_bytes=requested_keep_bytes(self._settings),
         )
         session = Session(self._host, transport)
         self.accepted += 1
@@ -121,17 +127,19 @@ class PoolThread:
     def _remove(self, session: Session, reason: str) -> None:
         self.sessions.pop(session, None)
         self._sessions_by_table.pop(session.calls, None)
+        self._awaited_calls.pop(session, None)
         self.closed += 1
+        self.on_closed()
         log.debug("connection closed peer=%s reason=%s", session.transport.peer, reason)
 
     # -- stopping -----------------------------------------------------------------------
 
-    def drain(self, except_call: ServerCall | None = None) -> threading.Event:
+    def drain(self, except_call: ServerCall | None = None) -> InterruptibleEvent:
         """Refuse new calls and notify the peers; the event is set while no call is left.
 
         Thread-safe. `except_call` is not waited for.
         """
-        drained = threading.Event()
+        drained = InterruptibleEvent()
 
         def begin() -> None:
             self.calls.stopping = True
@@ -155,14 +163,14 @@ class PoolThread:
 
         self.loop.post(offer)
 
-    def close_connections(self) -> threading.Event:
+    def close_connections(self) -> InterruptibleEvent:
         """Close idle connections whose peers do not; the event is set once none is left.
 
         Thread-safe. A peer that supports GOAWAY closes its connection once it has its replies.
         If the server closed first, it could cut off a request that is on its way, which it
         would have refused.
         """
-        all_closed = threading.Event()
+        all_closed = InterruptibleEvent()
 
         def begin() -> None:
             self._all_closed = all_closed
@@ -207,10 +215,25 @@ class PoolThread:
             notified = lifetime.notified or lifetime.send_goaway()
             if not notified and lifetime.is_idle(self._drain_except):
                 lifetime.abort()
-        if all(lifetime.is_idle(self._drain_except) for lifetime in lifetimes):
-            drained.set()
-        else:  # protocols without GOAWAY are served until they are closed
+        busy = [each for each in self.sessions if not each.lifetime.is_idle(self._drain_except)]
+        if busy:  # A protocol without GOAWAY can bring new calls until its connection is closed.
             drained.clear()
+        else:
+            drained.set()
         if all_closed is not None and not self.sessions:
             all_closed.set()
+        closing = [each for each in self.sessions if each.lifetime.closes_between_calls]
+        if all(map(self._await_call, busy + closing)):
+            return _AFTER_ANY_TURN_S
         return _CHECK_DRAINED_S
+
+    def _await_call(self, session: Session) -> bool:
+        """Wake the loop when one call of a connection ends; return False if it has no call."""
+        awaited = self._awaited_calls.get(session)
+        if awaited is not None and not awaited.ended:
+            return True
+        for call in session.calls.in_flight.copy().values():
+            if call is not self._drain_except and call.add_end_hook(self.loop.wake):
+                self._awaited_calls[session] = call
+                return True
+        return False

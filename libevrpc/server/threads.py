@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import resource
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING
@@ -12,6 +11,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import UsageError
 from libevrpc.protocols.detection import ProtocolAdapter
+from libevrpc.server import process_settings
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import ServerCall, running_call
 from libevrpc.server.calls.policy import CallPolicy
@@ -24,6 +24,7 @@ from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.ports import Sockets
 from libevrpc.server.services.methods import MethodTable
 from libevrpc.server.thread_pool import PoolThread
+from libevrpc.server.waiting import InterruptibleEvent, wait_until
 
 if TYPE_CHECKING:
     import asyncio
@@ -33,8 +34,6 @@ if TYPE_CHECKING:
 
 _SPARE_DESCRIPTORS = 64
 """Descriptors kept for files, pipes and the program itself."""
-_INTERPRETER_SWITCH_S = 0.005
-"""CPython's default switch interval. It is lowered; a program that has set another keeps it."""
 _JOIN_S = 5.0
 """How long a stop waits for a thread that should end at once."""
 _OFFER_EVERY_S = 0.1
@@ -93,13 +92,16 @@ class ServerThreads:
             )
             for number in range(settings.threads)
         )
-        if settings.switch_interval_s and sys.getswitchinterval() == _INTERPRETER_SWITCH_S:
-            sys.setswitchinterval(settings.switch_interval_s)
         for thread in self.pool:
             thread.loop.start()
         connections_max = _connections_max(settings)
         self._dispatch_thread = DispatchThread(sockets, self.pool, connections_max, common)
         self._dispatch_thread.start()
+        # The process is changed last, so that a start that fails has nothing to restore.
+        if settings.switch_interval_s:
+            process_settings.lower_switch_interval(self, settings.switch_interval_s)
+        if self.runner is not None:
+            process_settings.escape_asyncio_log(self)
 
     def start_runner(self, loop: asyncio.AbstractEventLoop | None = None) -> None:
         """Run async handlers on this loop, or on a new one, unless they have one already."""
@@ -108,6 +110,8 @@ class ServerThreads:
         with self._runner_lock:
             if self.runner is None and not self._ended:
                 self.runner = CoroutineRunner(loop)
+                if self._dispatch_thread is not None:  # Otherwise `start` does this.
+                    process_settings.escape_asyncio_log(self)
 
     def wait_for(self, awaitable: Awaitable[object], check: Callable[[], object] = bool) -> object:
         """Return the result of an async hook or `ready_check`, which runs beside the handlers.
@@ -128,15 +132,22 @@ class ServerThreads:
         return self.runner is not None and self.runner.submit(calls)
 
     def stop(
-        self, drain_s: float, hurry: threading.Event, after_calls: Callable[[], object]
+        self, drain_s: float, hurry: InterruptibleEvent, after_calls: Callable[[], object]
     ) -> None:
         """Finish the running calls, until `drain_s` is over or `hurry` is set; end all threads.
 
         `after_calls` is called when the handlers are done, and can still use their asyncio loop.
         """
+        try:
+            self._finish_calls(drain_s, hurry)
+            self._end_threads(hurry, after_calls)
+        finally:
+            process_settings.restore(self)
+
+    def _finish_calls(self, drain_s: float, hurry: InterruptibleEvent) -> None:
         if self._dispatch_thread is not None:
             self._dispatch_thread.stop(_JOIN_S)
-        own_call = running_call()  # if a handler stops the server
+        own_call = running_call()  # A handler that stops the server is not waited for.
         drained = [thread.drain(own_call) for thread in self.pool]
         self._policy.stop_notice.set()
         until_s = monotonic_s() + drain_s
@@ -144,20 +155,25 @@ class ServerThreads:
         closed = [thread.close_connections() for thread in self.pool]
         _wait_for_all(closed, min(until_s, monotonic_s() + _LEAVE_S), hurry)
         _wait_for_all(drained, until_s, hurry)  # a further call may have begun in the meantime
+
+    def _end_threads(self, hurry: InterruptibleEvent, after_calls: Callable[[], object]) -> None:
+        def join_s() -> float:
+            return 0.0 if hurry.is_set() else _JOIN_S
+
         for thread in self.pool:
             thread.stop(_JOIN_S)
-        self._workers.stop(0.0 if hurry.is_set() else _JOIN_S)
+        self._workers.stop(join_s())
         if self.runner is not None:
-            self.runner.finish(0.0 if hurry.is_set() else _JOIN_S)
+            self.runner.finish(join_s())
         after_calls()
         with self._runner_lock:
             self._ended = True
         if self.runner is not None:
-            self.runner.stop(0.0 if hurry.is_set() else _JOIN_S)
-        self._policy.callbacks.finish(0.0 if hurry.is_set() else _JOIN_S)
+            self.runner.stop(join_s())
+        self._policy.callbacks.finish(join_s())
 
     def _drain(
-        self, drained: list[threading.Event], until_s: float, hurry: threading.Event
+        self, drained: list[InterruptibleEvent], until_s: float, hurry: InterruptibleEvent
     ) -> None:
         """Wait like `_wait_for_all`, and offer the late calls to their clients meanwhile."""
         forecast = Forecast(self._settings.workers, until_s)
@@ -166,7 +182,13 @@ class ServerThreads:
         while not (hurry.is_set() or all(event.is_set() for event in drained)):
             if (now_s := monotonic_s()) >= until_s:
                 return
+            refuses_calls = all(thread.calls.stopping for thread in self.pool)
             running, waiting = self._workers.snapshot()
+            if (
+                refuses_calls and not waiting and now_s >= offers_from_s
+            ):  # Nothing is left to offer.
+                _wait_for_all(drained, until_s, hurry)
+                return
             late = set(forecast.late_calls(calls_of(running), calls_of(waiting), now_s))
             if late and now_s >= offers_from_s:
                 for thread in self.pool:
@@ -215,12 +237,15 @@ class ServerThreads:
         )
 
 
-def _wait_for_all(events: list[threading.Event], until_s: float, hurry: threading.Event) -> None:
+def _wait_for_all(
+    events: list[InterruptibleEvent], until_s: float, hurry: InterruptibleEvent
+) -> None:
     """Wait until all `events` are set together, `until_s` comes, or `hurry` is set."""
-    while unset := [event for event in events if not event.is_set()]:
-        if hurry.is_set() or monotonic_s() >= until_s:
-            return
-        unset[0].wait(min(until_s - monotonic_s(), 0.1))
+
+    def is_over() -> bool:
+        return hurry.is_set() or all(event.is_set() for event in events)
+
+    wait_until(is_over, [hurry, *events], until_s)
 
 
 def _connections_max(settings: ServerSettings) -> int:

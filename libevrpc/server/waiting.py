@@ -29,6 +29,9 @@ _NO_WAKEUP_FD = -1
 _NO_SIGNAL = b"\0"
 """Python writes the number of each signal as one byte, and no signal has the number 0."""
 
+_own_write_fds: set[int] = set()
+"""The write ends of the open signal pipes. A signal handler can wait within another wait."""
+
 
 class InterruptibleEvent(StopNotice):
     """An event during whose `wait` a signal handler can run. The handler may call `set`."""
@@ -47,7 +50,9 @@ class SignalPipe:
         os.set_blocking(self.read_fd, False)
         os.set_blocking(self._write_fd, False)
         self._receives_signals = False
+        self._outer_fd = _NO_WAKEUP_FD
         self._closed = False
+        _own_write_fds.add(self._write_fd)
         # No thread may write to a closed descriptor, whose number could be in use again. The lock
         # is reentrant because a signal handler may call `wake` during `close`.
         self._lock = threading.RLock()
@@ -55,8 +60,11 @@ class SignalPipe:
     def receive_signals(self) -> bool:
         """Become the process's one wakeup descriptor; return False if the program has its own."""
         self._receives_signals = True
+        # Python cannot report the descriptor without replacing it.
         earlier_fd = signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
-        if earlier_fd != _NO_WAKEUP_FD:  # Python cannot report the descriptor without replacing it.
+        if earlier_fd in _own_write_fds:
+            self._outer_fd = earlier_fd
+        elif earlier_fd != _NO_WAKEUP_FD:
             self._give_back(earlier_fd)
         return self._receives_signals
 
@@ -96,7 +104,8 @@ class SignalPipe:
             if current_fd not in (self._write_fd, _NO_WAKEUP_FD):  # The program has set it since.
                 self._give_back(current_fd)
         if self._receives_signals:
-            signal.set_wakeup_fd(_NO_WAKEUP_FD)
+            signal.set_wakeup_fd(self._outer_fd, warn_on_full_buffer=False)
+        _own_write_fds.discard(self._write_fd)
         with self._lock:
             self._closed = True
             os.close(self.read_fd)

@@ -25,6 +25,8 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
 
+import os
+
 from launch.process import Process
 
 from libevrpc import (
@@ -355,6 +357,8 @@ def main() -> None:
     parser.add_argument("part", nargs="?", choices=parts, help="default: all, about three minutes")
     parser.add_argument("--child", nargs="+", help=argparse.SUPPRESS)
     given = parser.parse_args()
+    # The servers stand for programs that call `run`, where this value is the default.
+    os.environ.setdefault("LIBEVRPC_SERVER_KEEP_FREED_BYTES", "64 MiB")
     if given.child:
         globals()[f"serve_{given.child[0]}"](*given.child[1:])
         return

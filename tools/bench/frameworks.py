@@ -27,8 +27,8 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from dataclasses import asdict, astuple, dataclass, replace
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, astuple, dataclass, field, replace
 from html import escape
 from pathlib import Path
 from statistics import mean, median
@@ -85,6 +85,7 @@ class Peer:
         only: letters of its cells.
         path: another checkout of libevrpc.
         processes: how many serve; more than one share all processors with the client.
+        variables: further environment variables of the server and the client.
     """
 
     server: Sequence[str]
@@ -93,15 +94,28 @@ class Peer:
     only: str = "abcdefgh"
     path: str = ""
     processes: int = 1
+    variables: Mapping[str, str] = field(default_factory=dict)
 
     @property
-    def environment(self) -> dict[str, str] | None:
-        return {**os.environ, "PYTHONPATH": self.path} if self.path else None
+    def environment(self) -> dict[str, str]:
+        environment = {**os.environ, **self.variables}
+        if self.path:
+            environment["PYTHONPATH"] = self.path
+        return environment
 
 
 def python(name: str) -> tuple[str, ...]:
     """Return the command of a server in Python."""
     return sys.executable, str(BENCH / "servers.py"), name
+
+
+def with_kept_memory(server: str, client: str) -> Peer:
+    """Return libevrpc's server and client with these values of `keep_freed_bytes`."""
+    variables = {
+        "LIBEVRPC_SERVER_KEEP_FREED_BYTES": server,
+        "LIBEVRPC_CLIENT_KEEP_FREED_BYTES": client,
+    }
+    return Peer(python("libevrpc-inline"), "libevrpc", only="ei", variables=variables)
 
 
 PEERS = {
@@ -112,6 +126,9 @@ PEERS = {
     "libevrpc inline, 2 processes": Peer(python("libevrpc-inline-2"), only="fk", processes=2),
     "libevrpc workers, 2 processes": Peer(python("libevrpc-workers-2"), only="fk", processes=2),
     "libevrpc, its own client": Peer(python("libevrpc-inline"), "libevrpc", only="abcde"),
+    "malloc tuned at both ends": with_kept_memory(server="64 MiB", client="64 MiB"),
+    "malloc tuned at the server": with_kept_memory(server="64 MiB", client="0"),
+    "malloc tuned at neither end": with_kept_memory(server="0", client="0"),
     "thriftpy2": Peer(python("thriftpy2"), "thriftpy2", only="acdefg"),
     "grpcio": Peer(python("grpcio"), "grpcio", only="abcdefg"),
     "grpc.aio": Peer(python("grpc.aio"), "grpc.aio", only="abcdefg"),

@@ -14,6 +14,9 @@ A rung is the echo of 32 bytes with one thing changed. Its servers and its clien
 their own, on loopback; each reply is checked. The figures of `stream` are for one message; those
 of open streams are for the whole life of one, with two echoes.
 
+Only the servers tune malloc for long messages. LIBEVRPC_CLIENT_KEEP_FREED_BYTES=64MiB tunes the
+client too, and LIBEVRPC_SERVER_KEEP_FREED_BYTES=0 leaves the servers untuned.
+
 Processor time is user and system time of all threads. The rungs take turns, and a ratio is the
 median of the ratios within each round. All processes share one core unless `--apart` is given.
 Instructions are those of user space in the cheapest of four windows after a warm-up; they leave
@@ -251,6 +254,8 @@ def main() -> None:
     chosen |= {RUNGS[name].rival for name in chosen}
     names = [name for name in RUNGS if name in chosen]
     os.environ |= {"PYTHONHASHSEED": "0"}
+    # The servers stand for programs that call `run`, where this value is the default.
+    os.environ.setdefault("LIBEVRPC_SERVER_KEEP_FREED_BYTES", "64 MiB")
     with tempfile.TemporaryDirectory() as folder:
         given.folder = Path(folder)
         os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or each child would compile it all

@@ -102,7 +102,9 @@ def entry_of(setting: dataclasses.Field[object]) -> Iterator[str]:
     )
     if values := values_text(setting.name, rule):
         yield f"# {values}"
-    yield f"{setting.name} = {value_text(setting.name, setting.default)}".rstrip()
+    line = f"{setting.name} = {value_text(setting.name, setting.default)}".rstrip()
+    # A copy of the file must not count as a request to change the allocator.
+    yield f"# {line}" if setting.name == "keep_freed_bytes" else line
 
 
 def lines_of(section: str) -> Iterator[str]:

@@ -195,13 +195,18 @@ class Lifetime:
             if ids := [each.correlation_id for each in requests if each.engine is binding.engine]:
                 binding.act(binding.engine.offer_back, ids, drain_s)
 
+    @property
+    def closes_between_calls(self) -> bool:
+        """True if `close_between_calls` applies to the protocol of this connection."""
+        return self._engines.lack_heartbeats and not self._engines.greeted
+
     def close_between_calls(self) -> None:
         """Close the idle connection of a stopping server if its protocol has no hello.
 
         brpc's servers do the same (StopAccept in acceptor.cpp). Where there is a GOAWAY, our
         clients close the connection, and others ignore it: they have `STOP_NOTICE_S`.
         """
-        if self._engines.greeted or not self._engines.lack_heartbeats:
+        if not self.closes_between_calls:
             return
         self.send_goaway()  # that may not have been possible before, since a handshake was not over
         sent_s = self._goaway_sent_s

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-import logging
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
-from libevrpc.observe.failures import escape_traceback
 from libevrpc.server.calls.call import ServerCall
 
 _CHECK_S = 0.1
@@ -30,8 +28,6 @@ class CoroutineRunner:
         self._tasks: dict[ServerCall, asyncio.Task[None]] = {}
         self._stopped = False
         self._thread: threading.Thread | None = None
-        # asyncio logs the exceptions of tasks that handlers start, with their callers' text.
-        logging.getLogger("asyncio").addFilter(escape_traceback)
         if loop is None:
             self._thread = threading.Thread(target=self._run, name="libevrpc-asyncio", daemon=True)
             self._thread.start()

@@ -24,6 +24,7 @@ import msgpack
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, RpcError, StatusCode
 from libevrpc.gen.internal_pb2 import SteerRequest, SteerResponse
+from libevrpc.net.allocator import owning_process
 from libevrpc.net.inbox import Inbox
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.exporters import flush_providers
@@ -60,6 +61,7 @@ class ChildServer:
         release: closes this process's descriptors of the common listening sockets.
         steering: that of a child passes commands on to that of the parent.
         stop_begun, stopped: see `Lifecycle`.
+        keep_freed_bytes: the setting of that name.
     """
 
     start_hooks: Callable[[], None]
@@ -78,6 +80,7 @@ class ChildServer:
     steering: Steering
     stop_begun: InterruptibleEvent
     stopped: InterruptibleEvent
+    keep_freed_bytes: int
 
     def stop_aside(self, drain_s: float | None) -> None:
         """Call `stop` on a thread of its own."""
@@ -137,7 +140,8 @@ def run_child(server: ChildServer, number: int, sock: socket.socket) -> None:
     reset_signals_in_children(True)
     sock.settimeout(None)
     try:
-        _Child(server, number, sock).run()
+        with owning_process(server.keep_freed_bytes):
+            _Child(server, number, sock).run()
     finally:
         flush_providers()
 

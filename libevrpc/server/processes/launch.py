@@ -67,6 +67,7 @@ def _child_server(parts: ServerParts, common: SharedPort) -> ChildServer:
         steering=parts.membership.steering,
         stop_begun=parts.lifecycle.stop_begun,
         stopped=parts.lifecycle.stopped,
+        keep_freed_bytes=parts.server.settings.keep_freed_bytes,
     )
 
 

@@ -1,0 +1,140 @@
+"""No thread of a server polls while its calls only wait, and signals still end the waits."""
+
+import asyncio
+import os
+import signal
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from unittest.mock import Mock
+
+import psutil
+import pytest
+
+from libevrpc import RpcClient, RpcServer
+from libevrpc.clock import monotonic_s
+from libevrpc.server import waiting
+from libevrpc.server.waiting import InterruptibleEvent, SignalPipe
+from unit_test.support.rpc import WAIT_S, wait_until
+
+QUIET_S = 0.3
+
+
+def wait_until_asleep():
+    """Wait until neither the main thread nor a thread of the server has woken for `QUIET_S`."""
+    names = ("Main", "libevrpc-loop", "libevrpc-dispatch", "libevrpc-asyncio", "libevrpc-stop")
+    first_seen_s = {}
+
+    def is_quiet():
+        threads = [each for each in threading.enumerate() if each.name.startswith(names)]
+        ids = [each.native_id for each in threads]
+        if None in ids:  # A thread is starting.
+            return False
+        try:
+            switches = tuple(psutil.Process(each).num_ctx_switches() for each in ids)
+        except psutil.NoSuchProcess:  # A thread has just ended.
+            return False
+        return monotonic_s() - first_seen_s.setdefault(switches, monotonic_s()) > QUIET_S
+
+    wait_until(is_quiet)
+
+
+def signal_this_thread(number):
+    signal.pthread_kill(threading.get_ident(), number)
+
+
+class Gate:
+    def __init__(self):
+        self.entered = threading.Event()
+        self.opened = threading.Event()
+
+    def enter(self):
+        self.entered.set()
+        return self.opened.wait(4 * WAIT_S)
+
+
+def wait_with_own_handler(server):
+    before = signal.signal(signal.SIGTERM, lambda *_: server.stop())
+    try:
+        server.wait()
+    finally:
+        signal.signal(signal.SIGTERM, before)
+
+
+WAITS = {
+    "run": RpcServer.run,
+    "run_async": lambda server: asyncio.run(server.run_async()),
+    "wait": wait_with_own_handler,
+}
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("wait", WAITS)
+def test_a_server_sleeps_while_a_call_waits_and_during_its_drain(wait):
+    def watch():
+        try:
+            assert gate.entered.wait(WAIT_S)
+            wait_until_asleep()
+            signal_this_thread(signal.SIGTERM)
+            wait_until(lambda: server.stopping)
+            wait_until_asleep()
+            gate.opened.set()
+            assert server.wait(WAIT_S)
+        finally:
+            gate.opened.set()
+            server.stop()
+
+    gate = Gate()
+    server = RpcServer("127.0.0.1:0", drain_s=4 * WAIT_S)
+    server.add_object(gate)
+    client_settings = {"timeout_s": 4 * WAIT_S}
+    with (
+        server,
+        RpcClient(server.address, **client_settings) as client,
+        ThreadPoolExecutor() as pool,
+    ):
+        reply = pool.submit(client.call, "Gate.enter")
+        watched = pool.submit(watch)
+        WAITS[wait](server)
+        watched.result()
+        assert reply.result() is True
+    assert signal.set_wakeup_fd(-1) == -1
+
+
+@pytest.fixture
+def programs_fd():
+    reader, writer = socket.socketpair()
+    with reader, writer:
+        writer.setblocking(False)
+        yield writer.fileno()
+        signal.set_wakeup_fd(-1)
+
+
+def test_a_wakeup_descriptor_that_the_program_sets_later_stays(programs_fd):
+    with closing(SignalPipe()) as pipe:
+        assert pipe.receive_signals()
+        signal.set_wakeup_fd(programs_fd)
+    pipe.wake()
+    assert signal.set_wakeup_fd(-1) == programs_fd
+
+
+@pytest.mark.parametrize("has_descriptors", [True, False])
+def test_a_handler_runs_during_a_wait_without_the_pipe(programs_fd, has_descriptors, monkeypatch):
+    def send():
+        wait_until(lambda: make_pipe.called)
+        signal_this_thread(signal.SIGUSR1)
+
+    make_pipe = Mock(side_effect=os.pipe if has_descriptors else OSError)
+    monkeypatch.setattr(os, "pipe", make_pipe)
+    monkeypatch.setattr(waiting, "_HANDLER_DELAY_S", 0.01)
+    event = InterruptibleEvent()
+    signal.set_wakeup_fd(programs_fd)
+    before = signal.signal(signal.SIGUSR1, lambda *_: event.set())
+    try:
+        with ThreadPoolExecutor() as pool:
+            pool.submit(send)
+            event.wait()
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert signal.set_wakeup_fd(-1) == programs_fd
