@@ -13,7 +13,7 @@ if [ $# = 0 ]; then
   oldest=$("$python" tools/checks/find_pythons.py 3.11)
   if [ -n "$oldest" ]; then oldest=$(tools/checks/venv_for.sh "$oldest"); else oldest=$python; fi
   require_plane "$oldest"
-  "$oldest" "${pytest[@]}" -m live unit_test/{call,channel,client,contract,net,protocols,server} \
+  "$oldest" "${pytest[@]}" -m 'live or virtual' unit_test/{call,channel,client,contract,net,protocols,server} \
     --ignore unit_test/contract/test_run.py
   "$oldest" "${pytest[@]}" unit_test/native
   set -- "${pytest[@]}" unit_test/native \

@@ -13,7 +13,7 @@ from unit_test.call.test_streams import DATA, frame, read
 from unit_test.support.rpc import ECHO, WAIT_S, Raw, echo_pb2, request, wait_until
 from unit_test.support.streams import BLOCK
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 
 NAMES = f"0a18 0a10{b'echo.EchoService'.hex()} 1204{b'Echo'.hex()}"
 OFFER = frame(b"PRPC", NAMES + "1800 208280808010 4206 0800 1001 1801 5000 5800 6200")
@@ -104,15 +104,13 @@ def test_an_upload_goes_on_without_the_first_feedback():
 
 
 @pytest.mark.parametrize("server", ["stalls", "dies", "resets"])
-def test_a_closing_client_raises_for_an_unconfirmed_end(monkeypatch, server):
+def test_a_closing_client_raises_for_an_unconfirmed_end(server):
     with brpc_server() as (client, stream, sock):
         with stream:
             stream.send(BLOCK)
-        if server == "stalls":
-            monkeypatch.setattr("libevrpc.channel.closing.STALL_S", 0.05)
-        elif server == "dies":
+        if server == "dies":
             sock.close()
-        else:
+        elif server == "resets":
             sock.sendall(frame(b"STRM", "0801 1801") * 2 + PING_REFUSED)
         with pytest.raises(RpcError, match="DATA_LOSS"):
             client.close()
@@ -120,9 +118,8 @@ def test_a_closing_client_raises_for_an_unconfirmed_end(monkeypatch, server):
 
 
 @pytest.mark.parametrize("before", [b"", frame(b"STRM", "0801 1801")], ids=["open", "closed"])
-def test_any_reply_to_the_ping_confirms_the_end(monkeypatch, caplog, before):
+def test_any_reply_to_the_ping_confirms_the_end(caplog, before):
     """A server that has closed the stream behind the last message answers our CLOSE with RST."""
-    monkeypatch.setattr("libevrpc.client.client._DRAIN_S", 0.05)
     with brpc_server() as (client, stream, sock):
         with stream:
             stream.send(b"a")
@@ -133,17 +130,17 @@ def test_any_reply_to_the_ping_confirms_the_end(monkeypatch, caplog, before):
 
 
 @pytest.mark.parametrize("first_frame", [True, False])
-def test_the_end_of_a_stream_does_not_overtake_its_reply(offer, monkeypatch, first_frame):
-    if first_frame:
-        monkeypatch.setattr("libevrpc.protocols.prpc.server.HELD_END_S", 3600)
+def test_the_end_of_a_stream_does_not_overtake_its_reply(world, offer, first_frame):
     served = offer(OFFER)
     with served.accepted[0] as stream:
         stream.send(b"a")
     assert read(served.peer.sock)[1] == b"a"
     if first_frame:
-        assert not select.select([served.peer.sock], [], [], 0.05)[0]
+        world.advance(0.05)
+        assert not select.select([served.peer.sock], [], [], 0)[0]
         served.peer.send(frame(b"STRM", "0800 1000 1804 2a02 0801"))
-    assert read(served.peer.sock)[0] == "0800 1000 1802"
+    with world.takes(0 if first_frame else 0.1):
+        assert read(served.peer.sock)[0] == "0800 1000 1802"
 
 
 def test_a_client_that_confirms_no_end_becomes_idle(offer):
@@ -159,7 +156,7 @@ def test_a_stopping_server_waits_until_the_end_is_confirmed(offer):
         stream.send(BLOCK)
     with ThreadPoolExecutor() as pool:
         pool.submit(served.server.stop, 3 * WAIT_S)
-        assert not served.server.wait(0.5)
+        assert not served.server.wait(2)
         assert [read(served.peer.sock)[1] for _ in range(2)] == [BLOCK, b""]
         served.peer.send(frame(b"STRM", "0800 1000 1802"))
         assert served.server.wait(WAIT_S)

@@ -7,10 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from libevrpc import RpcClient, RpcError, StatusCode
-from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.rpc import WAIT_S
 from unit_test.support.streams import KINDS, message
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 
 
 class Back:
@@ -60,7 +60,8 @@ def test_a_server_that_hangs_is_set_aside(chain):
     [owner] = {call(WAIT_S).result() for _ in range(30)}
     delays_s[owner] = 3600
     assert call(0.2).exception().code is StatusCode.DEADLINE_EXCEEDED
-    wait_until(lambda: call(0.2).exception() is None)
+    for _ in range(9):
+        call(0.2).exception()
     assert call(WAIT_S).result() != owner
 
 
@@ -92,11 +93,8 @@ def test_an_upload_counts_only_the_time_that_it_waits_for_the_server(rpc_serve, 
         front = serve(lambda requests: backs.stub(KINDS).Up(requests, key="k")).client.stub(KINDS)
         [owner] = {front.Up([message(b"")]).value for _ in range(5)}
         with ThreadPoolExecutor(8) as pool:
-            # On a busy machine, one round may leave the back server too little of its time.
-            for _ in range(10 if slow == "server" else 1):
-                list(pool.map(fails, range(8)))
-                if moved := front.Up([message(b"")]).value != owner:
-                    break
+            list(pool.map(fails, range(8)))
+        moved = front.Up([message(b"")]).value != owner
         over.set()
     assert moved == (slow == "server")
 
@@ -126,5 +124,6 @@ def test_a_server_that_hangs_in_a_dialogue_is_set_aside(rpc_serve, wire):
         client = rpc_serve(Dialogue()).client
         hanging.update([client.call("Dialogue.ask")[0] for _ in range(10)])
         assert client.future("Dialogue.ask", timeout_s=0.3).exception()
-        wait_until(lambda: not client.future("Dialogue.ask", timeout_s=0.3).exception())
+        for _ in range(9):
+            client.future("Dialogue.ask", timeout_s=0.3).exception()
         assert client.call("Dialogue.ask")[0] not in hanging

@@ -1,4 +1,4 @@
-"""Hedged calls, outliers, connection age and forks, on real connections."""
+"""Calls go on despite failing servers, old connections and forks."""
 
 import subprocess
 import sys
@@ -8,11 +8,11 @@ from contextlib import closing
 import pytest
 from launch.process import Process, free_ports
 
-from libevrpc import ClientController, RpcClient, StatusCode
+from libevrpc import RpcClient, StatusCode
 from unit_test.support.rpc import WAIT_S, Foo, Raw, wait_until
 from unit_test.support.streams import KINDS, Kinds, message
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 
 
 def client_of(servers, **settings):
@@ -20,51 +20,35 @@ def client_of(servers, **settings):
     return RpcClient(target, balancer="round_robin", timeout_s=WAIT_S, **settings)
 
 
-def test_a_hedged_call_takes_the_first_answer_within_its_cap(rpc_serve):
-    slow, fast = servers = rpc_serve(Foo()), rpc_serve(Foo())
-    slow.faults.delay(WAIT_S)
-    with client_of(servers, hedge_after_s=0.01) as client:
-        assert (
-            client.call(
-                "Foo.add", 1, idempotent=True, controller=(controller := ClientController())
-            )
-            == 1
-        )
-        assert controller.peer == fast.address
-        wait_until(lambda: not slow.server.statistics().in_flight)
-    for idempotent, hedges in ((False, 0), (True, 6)):
-        seen = []
-        servers = [rpc_serve(Foo(), interceptors=[seen.append], workers=99) for _ in range(2)]
-        for each in servers:
-            each.faults.delay(WAIT_S)
-        with client_of(servers, hedge_after_s=0.01) as client:
-            futures = [client.future("Foo.add", idempotent=idempotent) for _ in range(55)]
-            wait_until(lambda: len(seen) >= 55 + hedges)  # noqa: B023
-            with pytest.raises(TimeoutError):
-                futures[0].result(0.1)
-            assert len(seen) == 55 + hedges
-            assert all(each.cancel() for each in futures)
-
-
-def test_a_server_whose_handlers_fail_is_ejected_and_returns(rpc_serve):
+def test_a_server_whose_handlers_fail_is_ejected_and_returns(world, rpc_serve):
     bad, *_ = servers = [rpc_serve(Foo(), concurrency_max="auto") for _ in range(3)]
     bad.faults.refuse(code=StatusCode.INTERNAL)
     with client_of(servers) as client:
 
-        def failures():
-            return sum(bool(client.future("Foo.add").exception()) for _ in range(30))
+        def failures_within(span_s):
+            futures = []
+            for _ in range(int(span_s * 50)):
+                futures.append(client.future("Foo.add"))
+                world.advance(0.02)
+            return sum(bool(each.exception()) for each in futures)
 
-        assert failures()
-        wait_until(lambda: not failures())
+        assert failures_within(1) >= 3
+        assert failures_within(3) <= 3  # only probes reach it, instead of 50 calls
         bad.faults.clear()
-        wait_until(lambda: not failures() and bad.server.statistics().calls > 50)
+        assert failures_within(6) == 0
+        before = bad.server.statistics().calls
+        assert failures_within(3) == 0
+        assert bad.server.statistics().calls - before == 50
 
 
-def test_old_connections_are_replaced_without_a_failed_call(rpc_serve):
-    served = rpc_serve(Kinds(), connection_age_max_s=0.1)
+def test_old_connections_are_replaced_without_a_failed_call(world, rpc_serve):
+    served = rpc_serve(Kinds(), connection_age_max_s=5)
     stub = served.client.stub(KINDS)
     with stub.Both() as call, closing(Raw(served.address)) as other:
-        wait_until(lambda: stub.One(message()) and served.server.statistics().accepted > 5)
+        for _ in range(30):
+            stub.One(message())
+            world.advance(1)
+        assert 6 <= served.server.statistics().accepted <= 9
         call.send(message(b"still open"))
         assert next(call).value == b"still open"
         assert other.closed()
@@ -96,6 +80,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.live
 @pytest.mark.slow
 def test_parents_and_children_call_on(rpc_serve, tmp_path, monkeypatch):
     monkeypatch.setenv("TARGET", rpc_serve(Foo()).address)

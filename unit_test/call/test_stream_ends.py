@@ -2,11 +2,8 @@
 
 import asyncio
 import queue
-import socket
 import ssl
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 
 import pytest
 import trustme
@@ -15,7 +12,7 @@ from libevrpc import RpcClient, RpcError, StatusCode, aio
 from unit_test.support.rpc import ECHO, WAIT_S, echo_pb2, request, wait_until
 from unit_test.support.streams import BLOCK
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 
 
 def outcome(stream):
@@ -85,34 +82,14 @@ def test_a_clients_exception_follows_its_messages(rpc_serve):
 
 
 @pytest.fixture
-def slow_link(monkeypatch):
-    """Give a relay for one connection, which needs longer for 1 MiB than a close's fixed wait."""
-    monkeypatch.setattr("libevrpc.client.client._DRAIN_S", 0.1)
+def slow_link(world):
+    """Give a function after which 1 MiB to a server takes longer than a close's fixed wait."""
 
-    def copy(source, sink, pause_s):
-        with suppress(OSError):
-            while data := source.recv(16384):
-                sink.sendall(data)
-                threading.Event().wait(pause_s)
-        with suppress(OSError):
-            sink.shutdown(socket.SHUT_WR)
+    def slow_down(served):
+        world.link(served.address).bytes_per_s = 300_000
+        return served.address
 
-    @contextmanager
-    def relay(served):
-        def run():
-            address = "127.0.0.1", int(served.address.rpartition(":")[2])
-            with listener.accept()[0] as near, socket.create_connection(address) as far:
-                back = pool.submit(copy, far, near, 0.0)
-                copy(near, far, 0.008)
-                back.result()
-
-        with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 32768)
-            listener.settimeout(WAIT_S)
-            pool.submit(run)
-            yield f"127.0.0.1:{listener.getsockname()[1]}"
-
-    return relay
+    return slow_down
 
 
 @pytest.mark.parametrize("way", ["plain", "tls", "left open", "beside a call", "old connection"])
@@ -125,7 +102,7 @@ def test_a_closing_client_delivers_a_stream(rpc_serve, slow_link, caplog, way):
         issuer.issue_cert("127.0.0.1").configure_cert(theirs)
     age_s = 0.3 if way == "old connection" else 0.0
     served = rpc_serve(files := Files(), ssl_context=theirs, connection_age_max_s=age_s)
-    with slow_link(served) as address, RpcClient(address, ssl_context=ours) as client:
+    with RpcClient(slow_link(served), ssl_context=ours) as client:
         stream = client.open_stream("Files.upload")
         if way == "beside a call":
             client.future("Files.hang")
@@ -145,16 +122,15 @@ def test_a_closing_asyncio_client_delivers_a_stream(rpc_serve, slow_link):
                 for _ in range(16):
                     await stream.send_async(BLOCK)
 
-    with slow_link(rpc_serve(files := Files())) as address:
-        asyncio.run(main())
+    address = slow_link(rpc_serve(files := Files()))
+    asyncio.run(main())
     assert files.seen.get(timeout=WAIT_S) == (16, StatusCode.OK)
 
 
 @pytest.mark.parametrize("wire", ["prpc", "tinyrpc"])
-def test_a_closing_client_delivers_oneway_calls(rpc_serve, slow_link, monkeypatch, wire):
-    monkeypatch.setattr("libevrpc.client.client._DRAIN_S", 0.5)
+def test_a_closing_client_delivers_oneway_calls(rpc_serve, slow_link, wire):
     served = rpc_serve(files := Files())
-    with slow_link(served) as address, RpcClient(address, wire=wire, timeout_s=WAIT_S) as client:
+    with RpcClient(slow_link(served), wire=wire, timeout_s=WAIT_S) as client:
         client.call("Files.take", BLOCK)
         for _ in range(32):
             client.oneway("Files.take", BLOCK)
@@ -165,15 +141,13 @@ def test_a_closing_client_delivers_oneway_calls(rpc_serve, slow_link, monkeypatc
 
 @pytest.mark.parametrize("wire", ["grpc", "mprpc"])
 def test_a_closing_client_waits_for_oneway_calls_that_its_end_would_cancel(
-    rpc_serve, slow_link, monkeypatch, wire
+    rpc_serve, slow_link, wire
 ):
-    monkeypatch.setattr("libevrpc.client.client._DRAIN_S", 0.5)  # includes the dial
     seen = []
     served = rpc_serve(({"Echo": lambda each: seen.append(each) or echo_pb2.EchoResponse()}, ECHO))
-    with slow_link(served) as address:
-        with RpcClient(address, wire=wire, timeout_s=WAIT_S) as client:
-            client.stub(ECHO).Echo.oneway(request("x" * 2**21))
-        assert len(seen) == 1
+    with RpcClient(slow_link(served), wire=wire, timeout_s=WAIT_S) as client:
+        client.stub(ECHO).Echo.oneway(request("x" * 2**21))
+    assert len(seen) == 1
 
 
 def test_set_failed_within_the_block_resets_a_raw_stream(rpc_serve):

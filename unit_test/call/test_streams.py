@@ -90,12 +90,13 @@ def test_errors_follow_the_messages(served):
             list(method(1 / each for each in [0]))
 
 
+@pytest.mark.virtual
 @pytest.mark.parametrize("end", ["cancel", "drop", "expire", "close"])
-def test_a_slow_reader_holds_the_sender_and_its_end_leaves_nothing(served, end):
+def test_a_slow_reader_holds_the_sender_and_its_end_leaves_nothing(world, served, end):
     call = served.stub.Down(message(), timeout_s=1.0 if end == "expire" else None)
-    wait_until(lambda: served.handler.sent >= streams.WINDOW_BYTES)
+    world.advance(0.5)
     served.stub.One(message())  # the connection is still read
-    assert served.handler.sent <= streams.WINDOW_BYTES + len(BLOCK)
+    assert streams.WINDOW_BYTES <= served.handler.sent <= streams.WINDOW_BYTES + len(BLOCK)
     if end != "drop":
         {"cancel": call.cancel, "close": served.client.close, "expire": int}[end]()
         wait_until(served.handler.ended.qsize)
@@ -120,12 +121,13 @@ def test_many_streams_share_a_crowded_connection(rpc_serve, monkeypatch):
     assert values(asyncio.run(main())) == [b"2097152"] * 30
 
 
+@pytest.mark.virtual
 def test_a_refused_stream_is_retried_and_a_running_one_drained(served):
     served.faults.refuse(times=2)
     with served.stub.Both() as call, ThreadPoolExecutor() as pool:
         call.send(message(b"a"))
         pool.submit(served.server.stop, WAIT_S)
-        assert not served.server.wait(0.1)
+        assert not served.server.wait(WAIT_S - 1)
         call.done_sending()
         assert values(call) == [b"a"]
 

@@ -24,7 +24,7 @@ from unit_test.support.channel import LIMITS, Fake
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import WAIT_S, Serving, wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 TIMES = DialOptions(resolve_s=1.0, connect_s=1.0)
 
 

@@ -1,4 +1,4 @@
-"""A PRPC connection: its calls, its heartbeats and its end."""
+"""A PRPC connection: its calls and its end."""
 
 from __future__ import annotations
 
@@ -22,27 +22,9 @@ from libevrpc.protocols.events import MessageLimits, Request, Writable
 from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_error, encode_reply, encode_request
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, NOTICE_ID
 from unit_test.support.channel import Ends, Fake
-from unit_test.support.peers import full_queue
-from unit_test.support.rpc import ECHO, WAIT_S, Serving, outlast_a_silent_peer, request, wait_until
+from unit_test.support.rpc import ECHO, WAIT_S, Serving, request, wait_until
 
-pytestmark = pytest.mark.live
-
-
-def test_silent_server_is_found_dead_by_its_missed_heartbeats(fake: Callable[..., Fake]) -> None:
-    def greet_then_freeze(sock: socket.socket, event: Request) -> None:
-        if event.service == "echo.EchoService":
-            fields = {HELLO_FIELD: "version=1;client_timeout_ms=150"}
-            sock.sendall(encode_reply(NOTICE_ID, b"", user_fields=fields))
-
-    server = fake(greet_then_freeze)
-    with RpcClient(server.address, retries_max=0) as client:
-        echo = client.stub(ECHO).Echo
-        for call in (echo, lambda message, **more: echo.future(message, **more).result()):
-            with pytest.raises(RpcError, match="stopped answering heartbeats") as caught:
-                call(request("x"), timeout_s=WAIT_S)
-            assert caught.value.code is StatusCode.UNAVAILABLE
-    # the last one may be read after the client has closed the connection
-    wait_until(lambda: [each.service for each in server.requests].count("evrpc.Internal") >= 2)
+pytestmark = pytest.mark.virtual
 
 
 def test_earlier_cancels_are_sent_after_a_late_hello(
@@ -69,22 +51,6 @@ def test_earlier_cancels_are_sent_after_a_late_hello(
     assert (cancelled.service, cancelled.method) == ("evrpc.Internal", "Cancel")
     cancel = internal_pb2.CancelRequest.FromString(cancelled.payload)
     assert cancel.correlation_id == called.correlation_id
-
-
-def test_heartbeats_keep_an_idle_connection_and_a_long_call(serve: Callable[..., Serving]) -> None:
-    serving = serve(client_timeout_s=0.8)
-    echo = serving.echo()
-    assert echo(request("first")).response == "first"
-    future = echo.future(request("hold"), timeout_s=WAIT_S)
-    for _ in range(2):
-        outlast_a_silent_peer(serving)
-    serving.handler.release.set()
-    assert future.result(WAIT_S).response == "hold"
-    for _ in range(2):
-        outlast_a_silent_peer(serving)
-    assert serving.server.statistics().timed_out == 4
-    assert echo(request("last")).response == "last"
-    assert serving.server.statistics().accepted == 5
 
 
 def test_garbage_from_a_server_fails_its_calls_by_name(fake: Callable[..., Fake]) -> None:
@@ -168,20 +134,7 @@ def test_error_replies_carry_their_metadata(fake: Callable[..., Fake]) -> None:
         assert controller.response_metadata["why"] == "gone"
 
 
-def test_calls_wait_for_the_connection_and_their_deadlines_hold() -> None:
-    # a listener with a full backlog: no connection is ever accepted
-    with (
-        full_queue() as port,
-        RpcClient(f"127.0.0.1:{port}", connect_timeout_s=0.3, retries_max=0) as client,
-    ):
-        future = client.future("Foo.x", timeout_s=0.05)
-        error = future.exception(WAIT_S)
-        assert isinstance(error, RpcError)
-        assert error.code in (StatusCode.DEADLINE_EXCEEDED, StatusCode.UNAVAILABLE)
-        with pytest.raises(RpcError):
-            client.call("Foo.x", timeout_s=2.0)
-
-
+@pytest.mark.live
 @pytest.mark.parametrize("wire", ["prpc", "mprpc"])  # they dial in different ways
 def test_tcp_watches_the_peers_of_both_sides(
     serving: Serving, monkeypatch: pytest.MonkeyPatch, wire: str

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer
-from libevrpc.channel import heartbeats
 from libevrpc.config.credentials import write_secret
 from libevrpc.gen import center_pb2
 from libevrpc.protocols.events import Request
@@ -20,9 +19,9 @@ from libevrpc.protocols.prpc.codec import encode_reply
 from libevrpc.registry.backends.center.link import CenterLink
 from unit_test.support.channel import Fake
 from unit_test.support.peers import Peers
-from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.rpc import WAIT_S
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 
 
 class Shop:
@@ -72,7 +71,6 @@ def moving(wire: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Host, l
         return real(named[0], port, *more, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", answer)
-    monkeypatch.setattr(heartbeats, "ANSWER_S", 0.05)
     with RpcServer("127.0.0.3:0", threads=1, wires=() if wire == "prpc" else wire) as server:
         server.add_object(Shop())
         port = int(server.address.rpartition(":")[2])
@@ -90,15 +88,17 @@ def answers(client: RpcClient) -> bool:
 
 @pytest.mark.parametrize("wire", ["prpc", "tinyrpc", "geerpc"])
 def test_a_host_that_returns_with_another_address_is_called_there(
-    moving: tuple[Host, list[str], int], wire: str
+    world, moving: tuple[Host, list[str], int], wire: str
 ) -> None:
     host, named, port = moving
     with RpcClient(f"shop.test:{port}", wire=wire, timeout_s=WAIT_S) as client:
-        wait_until(lambda: answers(client))
+        assert answers(client)
         host.gone.set()
         assert not answers(client)
         named[0] = "127.0.0.3"
-        wait_until(lambda: answers(client), WAIT_S / 2)
+        assert not answers(client)  # without pings, only a second call shows the silence
+        world.advance(1.1)
+        assert answers(client)
 
 
 @pytest.fixture
@@ -110,21 +110,22 @@ def guarded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_new_address_is_shown_the_token(
-    guarded: None, moving: tuple[Host, list[str], int], caplog: pytest.LogCaptureFixture
+    world, guarded: None, moving: tuple[Host, list[str], int], caplog: pytest.LogCaptureFixture
 ) -> None:
     host, named, port = moving
     with RpcClient(f"shop.test:{port}", timeout_s=WAIT_S) as client:
-        wait_until(lambda: answers(client))
+        assert answers(client)
         host.gone.set()
         assert not answers(client)
         named[0] = "127.0.0.3"
-        wait_until(lambda: answers(client))
+        world.advance(1.1)
+        assert answers(client)
     assert "token" not in caplog.text  # the server logs each peer that does not show it
 
 
 @pytest.mark.parametrize("wire", ["prpc", "tinyrpc"])
 def test_callers_that_cancel_instead_of_a_deadline_are_served_there_too(
-    moving: tuple[Host, list[str], int], wire: str
+    world, moving: tuple[Host, list[str], int], wire: str
 ) -> None:
     host, named, port = moving
 
@@ -137,18 +138,19 @@ def test_callers_that_cancel_instead_of_a_deadline_are_served_there_too(
             return False
 
     with RpcClient(f"shop.test:{port}", wire=wire) as client:
-        wait_until(answered)
+        assert answered()
         host.gone.set()
         assert not answered()
         named[0] = "127.0.0.3"
-        wait_until(answered, WAIT_S / 2)
+        assert not answered()
+        world.advance(1.1)
+        assert answered()
 
 
 def test_a_connection_that_a_nat_has_forgotten_is_replaced_without_a_hello(
-    fake: Callable[..., Fake], monkeypatch: pytest.MonkeyPatch
+    world, fake: Callable[..., Fake]
 ) -> None:
     """As with brpc's servers, which send no hello with a time-out."""
-    monkeypatch.setattr(heartbeats, "ANSWER_S", 0.5)
     known: set[socket.socket] = set()
     forgotten: set[socket.socket] = set()
 
@@ -158,29 +160,32 @@ def test_a_connection_that_a_nat_has_forgotten_is_replaced_without_a_hello(
             sock.sendall(encode_reply(request.correlation_id, b"\x04"))
 
     with RpcClient(fake(answer).address) as client:
-        wait_until(lambda: answers(client))
+        assert answers(client)
         forgotten |= known
         assert not answers(client)
-        wait_until(lambda: answers(client))
+        world.advance(1.1)
+        assert answers(client)
         assert len(known) == 2
 
 
 def test_a_server_that_is_frozen_keeps_its_connection(
+    world,
     moving: tuple[Host, list[str], int],
 ) -> None:
     host, _, port = moving
     with RpcClient(f"shop.test:{port}") as client:
-        wait_until(lambda: answers(client))
+        assert answers(client)
         host.gone.set()
-        wait_until(lambda: answers(client) or host.peers.accepted == 2)
         for _ in range(5):
             assert not answers(client)
+            world.advance(1.1)
         assert host.peers.accepted == 2  # one beside the old one, however many calls fail
         host.gone.clear()
-        wait_until(lambda: answers(client))
+        assert answers(client)
 
 
 def test_a_center_that_has_moved_is_asked_at_its_new_address(
+    world,
     moving: tuple[Host, list[str], int],
 ) -> None:
     host, named, port = moving
@@ -196,10 +201,11 @@ def test_a_center_that_has_moved_is_asked_at_its_new_address(
         return "not a center" in errors[0]  # but a server of another service
 
     try:
-        wait_until(answered)
+        assert answered()
         host.gone.set()
         assert not answered()
         named[0] = "127.0.0.3"
-        wait_until(answered, WAIT_S / 2)
+        world.advance(1.1)
+        assert answered()
     finally:
         link.close()

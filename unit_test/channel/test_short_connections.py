@@ -207,28 +207,25 @@ def test_a_server_that_hangs_up_in_the_middle_of_a_request_gave_no_reply(line: L
     assert "before it had the whole request" in failure.text
 
 
-def test_a_deadline_ends_a_call_and_its_connection(line: Line) -> None:
-    gone = threading.Semaphore(0)
+@pytest.mark.virtual
+@pytest.mark.parametrize("blocking", [True, False])
+def test_a_deadline_ends_a_call_and_its_connection(world, line: Line, blocking) -> None:
+    gone = threading.Event()
 
     def watch(sock: socket.socket) -> None:
-        if sock.recv(1):
-            read_to_end(sock)
-            gone.release()
+        read_exactly(sock, len(ASKED))
+        read_to_end(sock)
+        gone.set()
 
-    def hangs_up(blocking: bool) -> bool:  # on a busy machine the deadline may precede the request
-        if blocking:
-            call = run(connection, 0.05)
-        else:
-            call, done = started(connection, 0.05)
-            assert done.wait(WAIT_S)
-        assert call.failure is not None
-        assert call.failure.errno == Errno.TIMED_OUT
-        return gone.acquire(timeout=1.0)
-
-    with Peers(watch) as peers:
+    with Peers(watch) as peers, world.takes(2):
         connection = line.to(peers.address)
-        wait_until(lambda: hangs_up(True))
-        wait_until(lambda: hangs_up(False))
+        if blocking:
+            call = run(connection, 2)
+        else:
+            call, done = started(connection, 2)
+            done.wait()
+        gone.wait()
+    assert call.failure.errno == Errno.TIMED_OUT
 
 
 def test_a_cancelled_call_hangs_up(line: Line) -> None:

@@ -17,7 +17,7 @@ from libevrpc.net.addresses import Endpoint, parse_endpoint
 from unit_test.support.net import dead_address, free_port
 from unit_test.support.rpc import WAIT_S, wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 
 
 class Named:

@@ -171,8 +171,7 @@ def test_closing_ends_a_broadcast(foos: dict[str, Foo]) -> None:
 
     thread = threading.Thread(target=caller)
     thread.start()
-    while not all(foo.calls for foo in foos.values()):
-        threading.Event().wait(0.005)
+    wait_until(lambda: all(foo.calls for foo in foos.values()))
     client.close()
     found: Any = caught.get(timeout=WAIT_S)
     thread.join()

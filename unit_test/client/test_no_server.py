@@ -14,7 +14,7 @@ from unit_test.registry.fake_center import FakeCenter, map_of
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import WAIT_S
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 Way = Callable[[RpcClient, float], Any]
 
 

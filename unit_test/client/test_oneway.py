@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from libevrpc import Balancer, EndpointState, RpcClient, RpcError, RpcServer
-from libevrpc.client import client as client_module
 from libevrpc.protocols.events import Request
 from unit_test.client.test_cached_endpoints import cache, center, client_at, dead, foo_map
 from unit_test.registry.fake_center import FakeCenter
@@ -139,12 +138,12 @@ def test_a_client_that_closes_logs_what_it_could_not_send(caplog: pytest.LogCapt
     assert "one-way calls lost count=1" in caplog.text
 
 
+@pytest.mark.virtual
 @pytest.mark.parametrize("greeted", [True, False])
 def test_a_client_that_closes_lets_long_ones_leave(
-    serve: Callable[..., Serving], monkeypatch: pytest.MonkeyPatch, greeted: bool
+    serve: Callable[..., Serving], greeted: bool
 ) -> None:
     """The kernel does not keep all of them, and the server answers a hello or ping meanwhile."""
-    monkeypatch.setattr(client_module, "_DRAIN_S", WAIT_S)
 
     class Lengths(Receiver):
         def take(self, data: bytes) -> None:

@@ -17,7 +17,7 @@ from libevrpc.protocols.prpc.extensions import PING_ID
 from unit_test.support.channel import Fake
 from unit_test.support.rpc import WAIT_S, Serving, wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 
 SUM = ("Foo.Sum", 1, 2)
 

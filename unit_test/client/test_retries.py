@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Collection, Sequence
+from itertools import pairwise
 
 import pytest
 
@@ -19,8 +20,6 @@ from libevrpc import (
 )
 from libevrpc import UsageError as Misuse
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.client.drivers import LoopDriver
-from libevrpc.clock import monotonic_s
 from libevrpc.net.background_loop import acquire_loop, release_loop
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.codec import encode_error, encode_reply
@@ -29,7 +28,7 @@ from unit_test.support.fork import result_in_child
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import WAIT_S, Serving, wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 ONE = b"\x01"
 Answer = Callable[[socket.socket, Request], None]
 
@@ -96,15 +95,11 @@ def test_the_table_of_retries(
 )
 def test_budget_bounds_repeated_work(fake: Callable[..., Fake], percent: float, floor: int) -> None:
     busy = fake(refuse(2004))
-    started_s = monotonic_s()
     with RpcClient(busy.address, retries_max=1, retry_budget_percent=percent) as client:
         for _ in range(150):
             with pytest.raises(RpcError):
                 client.call("Foo.x")
-    windows = 1 + int((monotonic_s() - started_s) / 9.0)  # more than one on a very busy machine
-    repeated = len(busy.requests) - 150
-    assert bool(floor) == bool(repeated)
-    assert repeated <= floor * windows
+    assert len(busy.requests) == 150 + floor
 
 
 @pytest.mark.parametrize("waiting", [True, False], ids=["waiting", "future"])
@@ -129,12 +124,29 @@ def test_time_that_is_over_sends_nothing(serving: Serving, waiting: bool) -> Non
     assert serving.server.statistics().calls == 0
 
 
-def test_a_retry_tells_the_server_what_is_left_of_the_time(fake: Callable[..., Fake]) -> None:
-    busy = fake(refuse(2004))
-    with RpcClient(busy.address, retries_max=2) as client, pytest.raises(RpcError):
-        client.call("Foo.x", timeout_s=5.0)
-    first, second, third = (each.timeout_ms for each in busy.requests if each.service == "Foo")
-    assert 5000 == first > second > third
+@pytest.mark.parametrize("waiting", [True, False], ids=["waiting", "future"])
+def test_retries_back_off_and_carry_what_is_left_of_the_time(world, fake, waiting):
+    def note(sock, event):
+        tried_s.append(world.now_s)
+        assert world.now_s + event.timeout_ms / 1000 == pytest.approx(deadline_s, abs=0.002)
+        refuse(2004)(sock, event)
+
+    tried_s = []
+    deadline_s = world.now_s + 5
+    with RpcClient(fake(note).address, retries_max=8) as client:
+        call = client.call if waiting else lambda name: client.future(name).result()
+        with pytest.raises(RpcError, match="2004"):
+            call("Foo.x")
+    longest_ms = [5, 10, 20, 40, 80, 160, 200, 200]
+    for (before_s, after_s), most_ms in zip(pairwise(tried_s), longest_ms, strict=True):
+        assert most_ms / 2 <= (after_s - before_s) * 1000 <= most_ms + 2
+
+
+def test_no_retry_begins_whose_pause_would_outlast_the_deadline(world, fake):
+    with RpcClient(fake(refuse(2004)).address, retries_max=100) as client:
+        deadline_s = world.now_s + 2
+        assert client.future("Foo.x", timeout_s=2).exception().errno == 2004
+        assert deadline_s - 0.2 < world.now_s < deadline_s
 
 
 def test_requests_that_are_too_long_fail_their_future(serving: Serving) -> None:
@@ -170,7 +182,6 @@ class Choiceless(Balancer):
         return None
 
 
-@pytest.mark.timeout(WAIT_S)
 @pytest.mark.parametrize("waiting", [True, False], ids=["waiting", "future"])
 def test_a_balancer_without_a_choice_ends_the_call_at_its_deadline(
     serve: Callable[..., Serving], waiting: bool
@@ -182,24 +193,20 @@ def test_a_balancer_without_a_choice_ends_the_call_at_its_deadline(
             call("Foo.Sum")
 
 
-def test_a_future_can_be_cancelled_between_its_tries(
-    fake: Callable[..., Fake], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pauses: list[Callable[[], object]] = []
-    monkeypatch.setattr(LoopDriver, "_call_at", lambda self, at_s, step: pauses.append(step))
+@pytest.mark.parametrize(("end", "words"), [("cancel", "CANCELLED"), ("close", "client is closed")])
+def test_a_future_can_be_ended_between_its_tries(world, fake, end, words):
     busy = fake(refuse(2004))
     with RpcClient(busy.address, retries_max=100, timeout_s=60.0) as client:
         future = client.future("Foo.x")
-        wait_until(lambda: pauses)
-        assert future.cancel()
-        assert isinstance(future.exception(WAIT_S), RpcError)
-        assert future.cancelled()
-        assert not future.cancel()
+        world.advance(1)
         tries = len(busy.requests)
-        pauses[0]()  # the end of the pause starts no other try
-        client.future("Foo.last")
-        wait_until(lambda: any(each.method == "last" for each in busy.requests))
-        assert [each.method for each in busy.requests].count("x") == tries
+        with world.takes(0):
+            {"cancel": future.cancel, "close": client.close}[end]()
+            assert words in str(future.exception())
+        assert future.cancelled() == (end == "cancel")
+        assert not future.cancel()
+        world.advance(10)
+    assert len(busy.requests) == tries > 5
 
 
 def test_closed_client_probes_no_more(fake: Callable[..., Fake]) -> None:
@@ -221,6 +228,7 @@ def test_closed_client_probes_no_more(fake: Callable[..., Fake]) -> None:
         release_loop()
 
 
+@pytest.mark.live
 def test_child_made_while_others_call_has_a_channel_of_its_own(serving: Serving) -> None:
     client = serving.client()
     ended = threading.Event()

@@ -22,7 +22,7 @@ from unit_test.protocols.tinyrpc.tiny import Args
 from unit_test.support.channel import Ends, without_hello
 from unit_test.support.rpc import ECHO, WAIT_S, EchoHandler, request, wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 
 WIRES = ["prpc", "mprpc", "mprpc-be", "tinyrpc", "tinyrpc-http", "geerpc", "geerpc-http"]
 

@@ -11,7 +11,7 @@ from unit_test.call.test_brpc_streams import NAMES
 from unit_test.call.test_streams import frame
 from unit_test.support.rpc import ECHO, WAIT_S, Raw, echo_pb2, wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 
 
 class Foo:
@@ -22,35 +22,33 @@ class Foo:
 @pytest.fixture
 def served(rpc_serve):
     echo = {"Echo": lambda _: echo_pb2.EchoResponse()}, ECHO
-    return rpc_serve(Foo(), echo, connection_age_max_s=0.2)
+    return rpc_serve(Foo(), echo, connection_age_max_s=2)
 
 
-def wait_for_age(served):
-    """Wait until younger connections without a request have been closed for their age."""
-    for _ in range(2):
-        with closing(Raw(served.address)) as silent:
-            assert silent.closed()
+def test_a_connection_without_a_request_is_closed(world, served):
+    with closing(Raw(served.address)) as silent, world.takes(2, within_s=0.3):
+        assert silent.closed()
 
 
-def test_a_brpc_client_keeps_its_connection(served):
+def test_a_brpc_client_keeps_its_connection(world, served):
     call = frame(b"PRPC", NAMES + "1800 208280808010 5000 5800 6200")
     with closing(Raw(served.address)) as peer:
         peer.send(call)
-        wait_for_age(served)
+        world.advance(4)
         peer.send(call)
         assert [peer.reply().error_code for _ in range(2)] == [0, 0]
 
 
-def test_a_go_client_keeps_its_connection(served):
+def test_a_go_client_keeps_its_connection(world, served):
     with closing(Raw(served.address)) as peer:
         peer.send(b'{"MagicNumber":3927900,"CodecType":"application/json"}\n')
-        wait_for_age(served)
+        world.advance(4)
         peer.send(b'{"ServiceMethod":"Foo.same","Seq":1,"Error":""}\n7\n')
         with peer.sock.makefile("rb") as lines:
             assert b"7\n" in lines
 
 
-def test_an_http_client_is_notified_in_its_next_answer(served):
+def test_an_http_client_is_notified_in_its_next_answer(world, served):
     def post():
         peer.request("POST", "/Foo/same", "[1]", {"Content-Type": "application/json"})
         answer = peer.getresponse()
@@ -58,17 +56,20 @@ def test_an_http_client_is_notified_in_its_next_answer(served):
         return answer.getheader("Connection")
 
     with closing(http.client.HTTPConnection(served.address, timeout=WAIT_S)) as peer:
-        wait_until(lambda: post() != "close")
-        wait_for_age(served)
+        assert post() != "close"
+        world.advance(4)
         assert post() == "close"
 
 
-def test_our_tinyrpc_client_moves_without_a_retry(served):
+def test_our_tinyrpc_client_moves_without_a_retry(world, served):
     with RpcClient(served.address, wire="tinyrpc", retries_max=0) as client:
-        wait_until(lambda: client.call("Foo.same", 1) and served.server.statistics().accepted > 4)
+        for _ in range(20):
+            assert client.call("Foo.same", 1) == 1
+            world.advance(1)
+    assert served.server.statistics().accepted > 4
 
 
-def test_our_tinyrpc_client_stays_for_its_queued_oneway_calls(rpc_serve):
+def test_our_tinyrpc_client_stays_for_its_queued_oneway_calls(world, rpc_serve):
     seen, release = [], threading.Event()
 
     class Slow:
@@ -77,10 +78,10 @@ def test_our_tinyrpc_client_stays_for_its_queued_oneway_calls(rpc_serve):
             seen.append(number)
             return number
 
-    served = rpc_serve(Slow(), workers=1, connection_age_max_s=0.2)
+    served = rpc_serve(Slow(), workers=1, connection_age_max_s=2)
     with RpcClient(served.address, wire="tinyrpc") as client:
         for number in range(3):
             client.oneway("Slow.take", number)
-        wait_for_age(served)
+        world.advance(4)
         release.set()
         wait_until(lambda: len(seen) == 3)

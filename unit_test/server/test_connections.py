@@ -11,25 +11,25 @@ from collections.abc import Callable
 import pytest
 
 from libevrpc import RpcClient, RpcServer, ServerController
-from libevrpc.clock import monotonic_s
 from libevrpc.gen.internal_pb2 import CancelRequest, CancelResponse
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.protocols.prpc.extensions import HELLO_FIELD, ONEWAY_FIELD
 from libevrpc.server.connection.session import Session
 from unit_test.support.rpc import WAIT_S, Raw, Serving, body, wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 NAME = "echo.EchoService.Echo"
 
 
 def test_requests_that_always_overlap_reads_are_not_half_a_request(
+    world,
     serve: Callable[..., Serving],
 ) -> None:
     raw = serve(half_request_timeout_s=0.8).raw()
     frame = encode_request("echo.EchoService", "Echo", 1, body("x"), timeout_ms=5000)
-    until_s = monotonic_s() + 1.8
     raw.send(frame[:10])
-    while monotonic_s() < until_s:  # a message begins with every read, and is whole at the next
+    for _ in range(5):  # a message begins with every read, and is whole at the next
+        world.advance(0.7)
         raw.send(frame[10:] + frame[:10])
         assert raw.reply().error_code == 0
     assert raw.closed()  # the last one never becomes whole
@@ -51,12 +51,9 @@ def test_calls_of_a_full_connection_can_be_cancelled(serve: Callable[..., Servin
 def test_an_expired_one_way_call_gets_no_reply(serving: Serving) -> None:
     raw = serving.raw()
     fields = {ONEWAY_FIELD: "1"}
-    calls = 0
-    while not serving.handler.entered.is_set():  # its time may be over before a worker has it
-        calls += 1
-        raw.call(NAME, body("until cancelled"), 1, timeout_ms=30, user_fields=fields)
-        wait_until(lambda: serving.server.statistics().expired == calls)  # noqa: B023 - called here
+    raw.call(NAME, body("until cancelled"), 1, timeout_ms=30, user_fields=fields)
     assert serving.handler.cancelled.wait(WAIT_S)
+    assert serving.server.statistics().expired == 1
     raw.call(NAME, body("next"), 2)
     assert raw.reply().correlation_id == 2
 
@@ -124,6 +121,7 @@ class ThreadName:
         return threading.current_thread().name
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("method", ["direct", "controlled"])
 def test_compressed_requests_of_inline_methods_are_inflated_by_workers(method: str) -> None:
     server = RpcServer("127.0.0.1:0")

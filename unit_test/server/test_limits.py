@@ -14,7 +14,6 @@ from libevrpc import ConfigError, Deferred, RpcError, RpcServer, ServerControlle
 from libevrpc.gen import internal_pb2
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD, NOTICE_ID, hello_field
-from libevrpc.server import connection_timers
 from unit_test.support.rpc import (
     ECHO,
     WAIT_S,
@@ -23,11 +22,10 @@ from unit_test.support.rpc import (
     Raw,
     Serving,
     body,
-    outlast_a_silent_peer,
     wait_until,
 )
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 NAME = "echo.EchoService.Echo"
 HELLO = hello_field()
 
@@ -57,15 +55,13 @@ def test_calls_over_the_queue_are_refused(serve: Callable[..., Serving]) -> None
     assert [raw.reply().correlation_id for _ in range(2)] == [1, 2]
 
 
-def test_deadline_is_answered_and_cancels_the_handler(serving: Serving) -> None:
+def test_deadline_is_answered_and_cancels_the_handler(world, serving: Serving) -> None:
     raw = serving.raw()
-    calls = 0
-    while not serving.handler.entered.is_set():  # its time may be over before a worker has it
-        calls += 1
-        raw.call(NAME, body("until cancelled"), calls, timeout_ms=50)
+    raw.call(NAME, body("until cancelled"), timeout_ms=3000)
+    with world.takes(3):
         assert raw.reply().error_code == 1008
-    assert serving.handler.cancelled.wait(WAIT_S)
-    assert serving.server.statistics().expired == calls
+        assert serving.handler.cancelled.wait()
+    assert serving.server.statistics().expired == 1
 
 
 def test_expired_in_the_queue_is_never_run(serve: Callable[..., Serving]) -> None:
@@ -82,11 +78,12 @@ def test_expired_in_the_queue_is_never_run(serve: Callable[..., Serving]) -> Non
     assert serving.handler.calls == ["hold", "next"]
 
 
-def test_absent_timeout_means_the_servers_own(serve: Callable[..., Serving]) -> None:
+def test_absent_timeout_means_the_servers_own(world, serve: Callable[..., Serving]) -> None:
     raw = serve(call_timeout_max_s=0.05).raw()
     for timeout_ms in (0, -5, 100_000):
         raw.call(NAME, body("until cancelled"), 1, timeout_ms=timeout_ms)
-        assert raw.reply().error_code == 1008
+        with world.takes(0.05):
+            assert raw.reply().error_code == 1008
 
 
 def test_closed_connection_cancels_its_calls(serving: Serving) -> None:
@@ -111,17 +108,16 @@ def test_silent_peer_that_promised_heartbeats_is_gone(serve: Callable[..., Servi
     assert serving.server.statistics().timed_out == 1
 
 
-def test_peer_that_copied_a_hello_may_be_silent(serve: Callable[..., Serving]) -> None:
+def test_peer_that_copied_a_hello_may_be_silent(world, serve: Callable[..., Serving]) -> None:
     """A C++ server may send on the metadata that a client of ours sent to it."""
     serving = serve(client_timeout_s=0.1)
     raw = serving.raw()
     raw.call(NAME, body("hold"), 2**32 + 2, timeout_ms=0, user_fields={HELLO_FIELD: HELLO})
     assert serving.handler.entered.wait(WAIT_S)
-    for _ in range(3):
-        outlast_a_silent_peer(serving)
+    world.advance(4)
     serving.handler.release.set()
     assert raw.reply().error_code == 0
-    assert serving.server.statistics().timed_out == 3
+    assert serving.server.statistics().timed_out == 0
 
 
 def test_stop_breaks_no_call_of_a_peer_that_copied_a_hello(serve: Callable[..., Serving]) -> None:
@@ -133,33 +129,33 @@ def test_stop_breaks_no_call_of_a_peer_that_copied_a_hello(serve: Callable[..., 
     assert raw.reply().error_code == 4014  # a broken connection would have brpc call again
 
 
-def test_foreign_peer_may_be_silent_during_a_call(serve: Callable[..., Serving]) -> None:
+def test_foreign_peer_may_be_silent_during_a_call(world, serve: Callable[..., Serving]) -> None:
     serving = serve(client_timeout_s=0.1)
     raw = serving.raw()
     raw.call(NAME, body("hold"))
     assert serving.handler.entered.wait(WAIT_S)
-    for _ in range(3):
-        outlast_a_silent_peer(serving)
+    world.advance(4)
     serving.handler.release.set()
     assert raw.reply().error_code == 0
-    assert serving.server.statistics().timed_out == 3
+    assert serving.server.statistics().timed_out == 0
 
 
 @pytest.mark.parametrize(
     ("settings", "first"),
     [
-        ({"handshake_timeout_s": 0.1}, b""),
-        ({"half_request_timeout_s": 0.1}, b"PRPC\0\0"),
-        ({"idle_timeout_s": 0.1}, encode_request("Foo", "who", 1, b"[]", timeout_ms=9)),
+        ({"handshake_timeout_s": 7}, b""),
+        ({"half_request_timeout_s": 7}, b"PRPC\0\0"),
+        ({"idle_timeout_s": 7}, encode_request("Foo", "who", 1, b"[]", timeout_ms=9)),
     ],
 )
 def test_connections_have_their_time(
-    serve: Callable[..., Serving], settings: dict[str, float], first: bytes
+    world, serve: Callable[..., Serving], settings: dict[str, float], first: bytes
 ) -> None:
     serving = serve(**settings)
     raw = serving.raw()
     raw.send(first)
-    assert raw.closed()
+    with world.takes(7):
+        assert raw.closed()
     assert serving.server.statistics().timed_out == 1
 
 
@@ -178,14 +174,12 @@ def test_an_idle_peer_of_ours_is_asked_before_it_is_closed(
     assert serving.server.statistics().timed_out == 1
 
 
-def test_a_peer_that_does_not_hang_up_is_closed(
-    serve: Callable[..., Serving], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(connection_timers, "TIMEOUT_NOTICE_S", 0.1)
+def test_a_peer_that_does_not_hang_up_is_closed(world, serve: Callable[..., Serving]) -> None:
     raw = serve(idle_timeout_s=0.1).raw()
     raw.call(NAME, body("hello"), 1, user_fields={HELLO_FIELD: HELLO})
     assert [raw.next_reply().correlation_id for _ in range(3)] == [NOTICE_ID, 1, NOTICE_ID]
-    assert raw.closed()
+    with world.takes(2):
+        assert raw.closed()
 
 
 def test_peer_that_does_not_read_is_closed(serve: Callable[..., Serving]) -> None:
@@ -198,6 +192,7 @@ def test_peer_that_does_not_read_is_closed(serve: Callable[..., Serving]) -> Non
     wait_until(lambda: serving.server.statistics().timed_out == 1)
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("inline", [False, True])
 def test_a_reply_without_room_is_an_error_that_no_client_repeats(
     serve: Callable[..., Serving], inline: bool
@@ -229,6 +224,7 @@ class Long:
         return "x" * 60_000
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("inline", [False, True])
 def test_a_peer_that_reads_late_finds_an_answer_to_every_call(inline: bool) -> None:
     """To close its connection would have brpc's clients repeat all that was executed."""
@@ -251,6 +247,7 @@ def test_a_peer_that_reads_late_finds_an_answer_to_every_call(inline: bool) -> N
         assert {reply.error_code for reply in replies.values()} == {0, 4008}
 
 
+@pytest.mark.live
 def test_connections_over_the_limit_are_refused(serve: Callable[..., Serving]) -> None:
     serving = serve(connections_max=2)
     kept = [serving.raw() for _ in range(2)]
@@ -358,6 +355,7 @@ def test_services_come_and_go_while_serving(serving: Serving) -> None:
         server.add_object(Foo())
 
 
+@pytest.mark.live
 def test_several_addresses_lead_to_one_server(tmp_path: Path) -> None:
     from libevrpc import RpcClient
 
@@ -372,6 +370,7 @@ def test_several_addresses_lead_to_one_server(tmp_path: Path) -> None:
     assert not path.exists()
 
 
+@pytest.mark.live
 def test_stale_socket_file_is_replaced_and_a_live_one_is_not(tmp_path: Path) -> None:
     path = tmp_path / "s.sock"
     with socket.socket(socket.AF_UNIX) as stale:
@@ -384,6 +383,7 @@ def test_stale_socket_file_is_replaced_and_a_live_one_is_not(tmp_path: Path) -> 
         RpcServer(f"unix://{path}").start()
 
 
+@pytest.mark.live
 def test_server_too_busy_to_accept_is_a_live_one(tmp_path: Path) -> None:
     path = tmp_path / "s.sock"
     with socket.socket(socket.AF_UNIX) as busy, contextlib.ExitStack() as stack:
@@ -399,6 +399,7 @@ def test_server_too_busy_to_accept_is_a_live_one(tmp_path: Path) -> None:
     assert path.exists()
 
 
+@pytest.mark.live
 def test_failed_start_leaves_no_socket_file(tmp_path: Path, serving: Serving) -> None:
     path = tmp_path / "s.sock"
     with pytest.raises(ConfigError, match="another process listens there"):
@@ -406,6 +407,7 @@ def test_failed_start_leaves_no_socket_file(tmp_path: Path, serving: Serving) ->
     assert not path.exists()
 
 
+@pytest.mark.live
 @pytest.mark.parametrize(
     ("listen", "settings", "text"),
     [
@@ -427,6 +429,7 @@ def test_bad_settings_are_one_clear_line(
     assert "\n" not in str(caught.value)
 
 
+@pytest.mark.live
 def test_port_in_use_is_one_clear_line(serving: Serving) -> None:
     with pytest.raises(ConfigError, match="another process listens there"):
         RpcServer(serving.address).start()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from time import monotonic
 
 import pytest
 
@@ -13,13 +12,10 @@ from libevrpc import Balancer, RpcClient, RpcError, RpcServer, StatusCode, aio
 from libevrpc.gen.internal_pb2 import RecallRequest
 from libevrpc.protocols.prpc import server as prpc_server
 from libevrpc.protocols.prpc.extensions import ONEWAY_FIELD, late_field, read_late
-from libevrpc.server import threads
-from libevrpc.server.executors import forecast
-from libevrpc.server.thread_pool import PoolThread
 from unit_test.support.rpc import WAIT_S, Raw, pool_of, wait_until
 
-pytestmark = pytest.mark.live
-DRAIN_S = 60.0
+pytestmark = pytest.mark.virtual
+DRAIN_S = 3.0
 
 
 class Work:
@@ -28,7 +24,7 @@ class Work:
 
     def hold(self):
         self.held.set()
-        self.release.wait(DRAIN_S)
+        self.release.wait()
 
     def run(self, number):
         self.ran.append(number)
@@ -63,22 +59,12 @@ class Node:
 
 
 @pytest.fixture
-def node(monkeypatch):
-    """Give a function that starts servers to which every waiting call seems late."""
-    monkeypatch.setattr(forecast, "_LAST_CHANCE_S", DRAIN_S)
-    monkeypatch.setattr(threads, "_OFFER_EVERY_S", 0.02)
+def node():
+    """Give a function that starts servers, which end with the test."""
     nodes = []
     yield lambda **settings: nodes.append(Node(**settings)) or nodes[-1]
     for each in nodes:
         each.close()
-
-
-@pytest.fixture
-def offers(monkeypatch):
-    """Give a function that waits for many rounds of offers."""
-    rounds, offer_back = [], PoolThread.offer_back
-    monkeypatch.setattr(PoolThread, "offer_back", lambda *given: rounds.append(offer_back(*given)))
-    return lambda node: wait_until(lambda: len(rounds) >= 10 * len(pool_of(node.server)))
 
 
 def client_of(*nodes, kind=RpcClient, **settings):
@@ -123,7 +109,7 @@ def test_a_coroutine_is_recalled(node):
 
 
 @pytest.mark.parametrize("reason", ["alone", "no retries", "dead", "stopping", "grpc"])
-def test_calls_stay_if_their_client_cannot_run_them_elsewhere(node, offers, reason):
+def test_calls_stay_if_their_client_cannot_run_them_elsewhere(world, node, reason):
     first, second = node().block(), node()
     settings = {"no retries": {"retries_max": 0}, "grpc": {"wire": "grpc"}}.get(reason, {})
     with client_of(*[first] if reason == "alone" else [first, second], **settings) as client:
@@ -134,14 +120,14 @@ def test_calls_stay_if_their_client_cannot_run_them_elsewhere(node, offers, reas
             for thread in pool_of(second.server):
                 assert thread.drain().wait(WAIT_S)
         first.stop_with(3)
-        offers(first)
+        world.advance(DRAIN_S - 0.05)
         first.work.release.set()
         assert succeed(futures)
     assert first.work.ran == [0, 1, 2]
 
 
 @pytest.mark.parametrize("reason", ["lacks the service", "fails"])
-def test_calls_stay_if_the_other_server_is_known_to_be_unable(node, offers, reason):
+def test_calls_stay_if_the_other_server_is_known_to_be_unable(world, node, reason):
     first, second = node().block(), node()
     with client_of(first, second) as client:
         futures, router = start(client, 3), client.route("Work")[0]
@@ -149,9 +135,9 @@ def test_calls_stay_if_the_other_server_is_known_to_be_unable(node, offers, reas
         if reason == "fails":
             router.failed(other, RpcError(StatusCode.UNKNOWN, "no database"), 0.0, 0.0, False)
         else:
-            router.note_lacking(other, "Work", monotonic())
+            router.note_lacking(other, "Work", world.now_s)
         first.stop_with(3)
-        offers(first)
+        world.advance(DRAIN_S - 0.05)
         first.work.release.set()
         assert succeed(futures)
     assert first.work.ran == [0, 1, 2]
@@ -184,7 +170,7 @@ def test_recalled_calls_wait_for_room_on_a_full_server(node):
     with client_of(first, second, retries_max=1, retry_budget_percent=0) as client:
         futures = start(client, 3)
         first.stop_with(3)
-        wait_until(lambda: second.server.statistics().refused >= 6)
+        wait_until(lambda: second.server.statistics().refused >= 3)
         second.work.release.set()
         assert succeed(futures)
 

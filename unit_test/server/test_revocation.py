@@ -12,7 +12,7 @@ from libevrpc.protocols.prpc.extensions import GOAWAY_FIELD, HELLO_FIELD
 from unit_test.support.http2 import EMPTY, Peer
 from unit_test.support.rpc import ECHO, WAIT_S, body, request, token_frame, wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 
 OLD, NEW = "old-made-up-for-this-test", "new-made-up-for-this-test"
 WIRES = pytest.mark.parametrize("wire", ["prpc", "grpc"])
@@ -92,13 +92,14 @@ def test_a_raw_stream_ends_with_its_token(serve, write):
         stream.receive(WAIT_S)
 
 
-def test_a_renamed_token_loses_its_old_identity(serve, write):
+def test_a_renamed_token_loses_its_old_identity(world, serve, write):
     serving = serve(token_file=write("server", "# name: root", OLD))
     serving.server.add_object(Fast())
     client = serving.client(token_file=write("client", OLD))
     assert client.call("Fast.who") == "root"
     write("server", "# name: guest", OLD)
-    wait_until(lambda: client.call("Fast.who") == "guest")
+    world.advance(1.5)
+    assert client.call("Fast.who") == "guest"
 
 
 @WIRES
@@ -129,18 +130,16 @@ def test_a_rotation_without_pauses_loses_no_call(serve, write, wire, verb):
 
 
 @WIRES
-def test_connections_move_as_soon_as_their_token_is_no_longer_first(serve, write, wire):
+def test_connections_move_as_soon_as_their_token_is_no_longer_first(world, serve, write, wire):
     serving = serve(token_file=write("server", OLD, NEW))
     echo = serving.client(wire=wire, token_file=write("client", OLD), retries_max=0).stub(ECHO).Echo
     peer = echo(request("peer"))
     write("server", NEW, OLD)
-    wait_until(lambda: echo(request("peer")) != peer)
+    world.advance(1.5)
+    assert echo(request("peer")) != peer
 
 
-def test_a_grpc_call_with_the_removed_token_of_its_connection_may_be_repeated(
-    serve, write, monkeypatch
-):
-    monkeypatch.setattr("libevrpc.server.connection.revocation.CHECK_EVERY_S", 3600)
+def test_a_grpc_call_with_the_removed_token_of_its_connection_may_be_repeated(serve, write):
     serving = serve(token_file=write("server", OLD))
     echo = serving.echo(wire="grpc", token_file=write("client", OLD), retries_max=0)
     echo(request("hi"))
@@ -150,10 +149,7 @@ def test_a_grpc_call_with_the_removed_token_of_its_connection_may_be_repeated(
         assert (error.code, error.errno) == (StatusCode.UNAUTHENTICATED, errno)
 
 
-def test_a_grpc_call_with_the_removed_token_may_be_repeated_beside_one_with_the_new(
-    serve, write, monkeypatch
-):
-    monkeypatch.setattr("libevrpc.server.connection.revocation.CHECK_EVERY_S", 3600)
+def test_a_grpc_call_with_the_removed_token_may_be_repeated_beside_one_with_the_new(serve, write):
     serving = serve(token_file=write("server", OLD))
     peer = Peer(serving.raw().sock)
     peer.state_machine.process_input = lambda _: []  # h2 would take nothing after a GOAWAY
@@ -173,8 +169,7 @@ def test_a_grpc_call_with_the_removed_token_may_be_repeated_beside_one_with_the_
     assert (error.code, error.errno) == (StatusCode.UNAUTHENTICATED, Errno.STOPPING)
 
 
-def test_a_stream_of_reflection_ends_with_its_token(serve, write, monkeypatch):
-    monkeypatch.setattr("libevrpc.server.connection.revocation.CHECK_EVERY_S", 3600)
+def test_a_stream_of_reflection_ends_with_its_token(serve, write):
     peer = Peer(serve(token_file=write("server", OLD)).raw().sock)
     path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
     peer.call(EMPTY, {":path": path, "authorization": f"Bearer {OLD}"}, end=False)

@@ -14,36 +14,30 @@ from typing import Any
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer, UsageError
-from libevrpc.clock import monotonic_s
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.mprpc.codec import encode_request as encode_mprpc
 from libevrpc.protocols.prpc.extensions import HELLO_FIELD, ONEWAY_FIELD, hello_field
-from libevrpc.server import threads
 from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.connection import lifetime
 from libevrpc.server.connection.lifetime import Lifetime
 from libevrpc.server.connection.session import Session
 from libevrpc.server.thread_pool import PoolThread
 from unit_test.support.net import free_ports
 from unit_test.support.rpc import ECHO, WAIT_S, Serving, body, pool_of, request, wait_until
 
-pytestmark = pytest.mark.live
+pytestmark = pytest.mark.virtual
 NAME = "echo.EchoService.Echo"
 
 
-def test_stop_lets_calls_finish_and_refuses_new_ones(serve: Callable[..., Serving]) -> None:
+def test_stop_lets_calls_finish_and_refuses_new_ones(world, serve: Callable[..., Serving]) -> None:
     serving = serve()
     raw = serving.raw()
     raw.call(NAME, body("hold"), 1)
     assert serving.handler.entered.wait(WAIT_S)
     stopper = threading.Thread(target=serving.server.stop)
     stopper.start()
-
-    def refused() -> bool:
-        raw.call(NAME, body("new"), 2)
-        return raw.reply().error_code == 2003
-
-    wait_until(refused)
+    world.advance(1)
+    raw.call(NAME, body("new"), 2)
+    assert raw.reply().error_code == 2003
     serving.handler.release.set()
     assert raw.reply().correlation_id == 1
     assert serving.server.wait(WAIT_S)
@@ -113,10 +107,9 @@ def test_a_reply_on_its_way_to_the_loop_is_waited_for(
 
 
 def test_a_stop_waits_for_the_first_request_of_a_new_connection(
-    serve: Callable[..., Serving], monkeypatch: pytest.MonkeyPatch
+    serve: Callable[..., Serving],
 ) -> None:
     """mprpc's clients open a connection for each call."""
-    monkeypatch.setattr(lifetime, "_NEXT_BYTES_S", 60.0)
     serving = serve()
     raw = serving.raw()
     wait_until(lambda: serving.server.statistics().connections == 1)
@@ -140,14 +133,13 @@ def test_a_call_that_begins_after_the_last_one_ended_is_waited_for(serve, monkey
         return close_connections(thread)
 
     monkeypatch.setattr(PoolThread, "close_connections", after_a_request)
-    monkeypatch.setattr(threads, "_LEAVE_S", 0.01)
     with closing(http.client.HTTPConnection(serving.server.address, timeout=WAIT_S)) as caller:
         caller.connect()
         wait_until(lambda: serving.server.statistics().connections)
         stopper = threading.Thread(target=serving.server.stop)
         stopper.start()
         assert serving.handler.entered.wait(WAIT_S)
-        stopped_early = serving.server.wait(0.2)
+        stopped_early = serving.server.wait(3)
         serving.handler.release.set()
         stopper.join(WAIT_S)
         with caller.getresponse() as answer:
@@ -183,11 +175,10 @@ def test_a_stop_waits_until_all_threads_are_idle_at_once(serve, monkeypatch, fir
 
     close_connections = PoolThread.close_connections
     monkeypatch.setattr(PoolThread, "close_connections", after_a_call)
-    monkeypatch.setattr(threads, "_LEAVE_S", 0.2)
     stopper = threading.Thread(target=serving.server.stop)
     stopper.start()
     assert entered[first].wait(WAIT_S)
-    assert not serving.server.wait(0.4)
+    assert not serving.server.wait(2)
     begin(second)
     assert not serving.server.wait(0.2)
     released[first].set()
@@ -298,15 +289,15 @@ def test_handler_that_stops_its_server_waits_for_all_calls_but_its_own() -> None
     server.stop()
 
 
-def test_stuck_handlers_hold_up_a_stop_once_not_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "_JOIN_S", 1.0)
+def test_stuck_handlers_hold_up_a_stop_once_not_each(
+    world,
+) -> None:
     serving = Serving(workers=8)
     echo = serving.echo(retries_max=0)
     futures = [echo.future(request("hold")) for _ in range(8)]
     wait_until(lambda: len(serving.handler.calls) == 8)
-    started_s = monotonic_s()
-    serving.server.stop(0.0)
-    assert monotonic_s() - started_s < 6.0  # eight of them
+    with world.takes(5):
+        serving.server.stop(0.0)
     assert all(isinstance(future.exception(WAIT_S), RpcError) for future in futures)
     serving.close()
 
@@ -329,13 +320,14 @@ def test_worker_that_cannot_be_started_is_tried_again(
     assert serving.server.statistics().worker_threads >= 1  # it counts what was started
 
 
-def test_stop_cancels_what_outlasts_the_drain(serve: Callable[..., Serving]) -> None:
+def test_stop_cancels_what_outlasts_the_drain(world, serve: Callable[..., Serving]) -> None:
     serving = serve()
     raw = serving.raw()
     raw.call(NAME, body("until cancelled"), 1)
     assert serving.handler.entered.wait(WAIT_S)
-    serving.server.stop(0.05)
-    assert serving.handler.cancelled.wait(WAIT_S)
+    with world.takes(3):
+        serving.server.stop(3)
+        assert serving.handler.cancelled.wait(WAIT_S)
     assert raw.reply().error_code == 4014  # a broken connection would have brpc call again
 
 
@@ -352,6 +344,7 @@ def test_stop_refuses_what_no_worker_has_begun(serve: Callable[..., Serving]) ->
     assert serving.handler.calls == ["until cancelled"]
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("kind", ["waiting", "futures"])
 def test_rolling_restart_loses_no_call(serve: Callable[..., Serving], kind: str) -> None:
     one, two, three = (f"127.0.0.1:{port}" for port in free_ports(3))  # no other test gets them
@@ -421,6 +414,7 @@ print("stopped", flush=True)
 """
 
 
+@pytest.mark.live
 @pytest.mark.parametrize("signals", [1, 2])
 def test_sigterm_drains_and_a_second_one_hurries(signals: int) -> None:
     with subprocess.Popen(

@@ -17,7 +17,7 @@ from launch.process import wait_until as wait_until
 from libevrpc import RpcClient, RpcServer, ServerController
 from libevrpc.protocols.events import Event, MessageLimits, Reply
 from libevrpc.protocols.prpc.codec import PrpcDecoder, encode_request, encode_signed
-from libevrpc.protocols.prpc.extensions import HELLO_FIELD, INTERNAL_SERVICE, NOTICE_ID, PING_ID
+from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE, NOTICE_ID, PING_ID
 from libevrpc.server.thread_pool import PoolThread
 
 WAIT_S = 10.0
@@ -221,16 +221,3 @@ def serve() -> Iterator[Callable[..., Serving]]:
 def serving(serve: Callable[..., Serving]) -> Serving:
     """Give a server with the default settings."""
     return serve()
-
-
-def outlast_a_silent_peer(serving: Serving) -> None:
-    """Let `client_timeout_s` pass: until a peer that promised heartbeats has been cut off."""
-    raw = serving.raw()
-    raw.call(
-        "Foo.who",
-        b"[]",
-        content_type=1,
-        user_fields={HELLO_FIELD: "version=1;client_timeout_ms=1000"},
-    )
-    raw.ping()
-    assert raw.closed()

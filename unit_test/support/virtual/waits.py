@@ -125,6 +125,15 @@ def _read(read, sock, *args):
     return read(sock, *args)
 
 
+def _receive(receive, sock, size, flags=0):
+    if not flags & socket.MSG_WAITALL:
+        return _read(receive, sock, size, flags)
+    data = b""
+    while len(data) < size and (more := _read(receive, sock, size - len(data))):
+        data += more
+    return data
+
+
 def _send(send, sock, data, flags=0):
     _wait_for_socket(sock, select.POLLOUT)
     return send(sock, data, flags | socket.MSG_DONTWAIT)
@@ -159,8 +168,9 @@ def install(patch, stack):
     patch.setattr(select, "epoll", Epoll)
     replace(patch, selectors.EpollSelector, "select", _select)
     patch.setitem(sys.modules, "uvloop", None)  # it waits in C, so servers take asyncio's own loop
-    for name in ("accept", "recv", "recv_into"):
+    for name in ("accept", "recv_into"):
         replace(patch, socket.socket, name, _read)
+    replace(patch, socket.socket, "recv", _receive)
     replace(patch, socket.socket, "send", _send)
     replace(patch, socket.socket, "sendall", _send_all)
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
+import math
 import random
 from collections import deque
 from collections.abc import Iterator
@@ -110,6 +111,12 @@ def _seed_all_generators(patch: pytest.MonkeyPatch, stack: contextlib.ExitStack,
     waits.replace(patch, random.Random, "seed", seed_one)
 
 
+def is_virtual(item: pytest.Item) -> bool:
+    """Return whether the nearer of the marks `virtual` and `live` is the former."""
+    kinds = [mark.name for mark in item.iter_markers() if mark.name in ("virtual", "live")]
+    return kinds[:1] == ["virtual"]
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     text = "seeds the balancers and back-offs of the tests in virtual time"
     parser.addoption("--virtual-seed", type=int, default=0, help=text)
@@ -118,10 +125,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.fixture
 def world(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
     """Run the test and its fixtures in virtual time."""
-    assert request.node.get_closest_marker("virtual"), "the test needs the mark `virtual`"
+    assert is_virtual(request.node), "the test needs the mark `virtual`"
     with contextlib.ExitStack() as stack:
-        # The real time is the start, because the process has stored times of the real clock.
-        scheduler = Scheduler(monotonic_s())
+        # The real time is the start, because the process has stored times of the real clock. It is
+        # rounded so that the seconds of budgets begin at the same point of each run.
+        scheduler = Scheduler(float(math.ceil(monotonic_s())))
         network = Network(scheduler)
         stack.callback(network.close)
         stack.callback(scheduler.close)
@@ -145,7 +153,7 @@ def executor(world: World, monkeypatch: pytest.MonkeyPatch) -> ManualExecutor:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Set `world` up before the other fixtures of a virtual test, but after the check for leaks."""
-    if item.get_closest_marker("virtual"):
+    if is_virtual(item):
         names = [name for name in item.fixturenames if name != "world"]
         names.insert(names.index("no_leak") + 1, "world")
         item.fixturenames = names
