@@ -45,7 +45,6 @@ from libevrpc.protocols.http.call_mapping import (
     utf8_json,
 )
 from libevrpc.protocols.http.messages import HttpHead, HttpReply, HttpRequest
-from libevrpc.protocols.http.page_maker import PageMaker
 from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
 
 log = get_logger(__name__)
@@ -83,21 +82,23 @@ class _ErrorReply(HttpReply):
 
 Target = HttpReply | Page | MonitorPage | HttpCall | Upgrade
 """What a request asks for; an `HttpReply` is sent as it is, and usually refuses it."""
+StartPage = Callable[[Page, HttpRequest, Callable[[HttpReply], object], int | str], None]
+"""Makes a monitoring page beside the loops; see `PageMaker.start`."""
 
 
 class HttpRoutes:
     """Finds what a request asks for, and adds the built-in pages: one per server. Thread-safe."""
 
-    __slots__ = ("_context", "_maker")
+    __slots__ = ("_context", "_start_page")
 
-    def __init__(self, context: AdapterContext) -> None:
+    def __init__(self, context: AdapterContext, start_page: StartPage) -> None:
         self._context = context
         pages = context.pages
         pages.stopping = context.stopping
         pages.add("/health", self._health, public=True)
         pages.probes["/health/live"] = lambda _: HttpReply.text(200, "ok")
         pages.probes["/health/ready"] = self._health
-        self._maker = PageMaker()
+        self._start_page = start_page
         for path in DEBUG_PATHS:
             pages.add(path, self._services)
 
@@ -200,7 +201,7 @@ class HttpRoutes:
         self, page: MonitorPage, http: HttpRequest, answer: Callable[[HttpReply], object]
     ) -> PageRequest:
         """Return the event that has a page made beside the loops; `answer` is an engine's step."""
-        start = partial(self._maker.start, partial(reply_of_page, page.make), http)
+        start = partial(self._start_page, partial(reply_of_page, page.make), http)
         return PageRequest(start, answer)
 
     def decode(self, entry: Callee, request: Request) -> Any:

@@ -39,9 +39,9 @@ REFUSED_BODY_BYTES_MAX: Final = 64 * 1024
 """The body of a refused request is read up to this length, so that its connection stays usable."""
 
 
-def http_adapter(context: AdapterContext, routes: HttpRoutes | None = None) -> ProtocolAdapter:
-    """Return the adapter of one server; `routes` are given where HTTP/2 shares them."""
-    open_engine = partial(HttpServer, context, routes or HttpRoutes(context))
+def http_adapter(context: AdapterContext, routes: HttpRoutes) -> ProtocolAdapter:
+    """Return the adapter of one server, whose `routes` HTTP/2 shares."""
+    open_engine = partial(HttpServer, context, routes)
     return ProtocolAdapter("http", False, probe_http, open_engine)
 
 

@@ -13,8 +13,9 @@ from hypothesis import strategies as st
 from libevrpc.protocols.engine import Response
 from libevrpc.protocols.events import Broken, Close, Handshake, MessageLimits, Rejected, Request
 from libevrpc.protocols.http.messages import HttpReply
-from libevrpc.protocols.http.server import HttpServer, http_adapter
+from libevrpc.protocols.http.server import HttpServer
 from libevrpc.protocols.prpc.codec import encode_request
+from libevrpc.server.connection.adapters import ADAPTERS
 from unit_test.protocols.http.http_peer import post
 from unit_test.support.contexts import connection_of, context_of
 
@@ -44,7 +45,7 @@ LAST = [
 
 def switch() -> OfflineConnection:
     context = context_of(MessageLimits(body_bytes_max=2000, header_bytes_max=1000))
-    return connection_of(context.limits, http_adapter(context))
+    return connection_of(context.limits, ADAPTERS["http"].make(context))
 
 
 def happened(pieces: list[bytes], patience: int) -> list[Any]:
@@ -114,7 +115,7 @@ def test_the_examples_answer_as_meant() -> None:
 
 
 def test_bytes_behind_the_last_request_are_ignored() -> None:
-    engine = http_adapter(context_of(MessageLimits())).open()
+    engine = ADAPTERS["http"].make(context_of(MessageLimits())).open()
     engine.receive(LAST[1])
     assert len(engine.data_to_send()) == 1
     assert engine.take_events()[-1] == Close()
