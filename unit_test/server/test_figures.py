@@ -10,7 +10,7 @@ from libevrpc import RpcError, StatusCode, testing
 from libevrpc.interceptors import Tracing
 from libevrpc.observe.exporters import flush_providers
 from libevrpc.observe.metrics import Metric, joined_families
-from libevrpc.protocols.http import page_maker
+from libevrpc.server.monitoring import page_maker
 from libevrpc.server.monitoring.figures import Figures, ProcessRow, added
 from libevrpc.server.monitoring.own_pages import ChildPlace
 from libevrpc.server.processes.group import is_frozen

@@ -11,9 +11,9 @@ import pytest
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.interceptors import Metrics
 from libevrpc.observe.metrics import BUCKETS_S, Histogram
-from libevrpc.protocols.http import page_maker
 from libevrpc.protocols.http.messages import HttpReply
 from libevrpc.protocols.http.pages import MonitorPage
+from libevrpc.server.monitoring import page_maker
 from unit_test.support.pages import get, report, samples
 from unit_test.support.rpc import WAIT_S, Raw, wait_until
 

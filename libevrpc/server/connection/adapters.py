@@ -57,9 +57,9 @@ def _grpc(context: AdapterContext, routes: HttpRoutes | None = None) -> Protocol
 
 
 def _http(context: AdapterContext) -> ProtocolAdapter:
-    from libevrpc.protocols.http.page_maker import PageMaker
     from libevrpc.protocols.http.routes import HttpRoutes
     from libevrpc.protocols.http.server import http_adapter
+    from libevrpc.server.monitoring.page_maker import PageMaker
 
     routes = HttpRoutes(context, PageMaker().start)
     return replace(http_adapter(context, routes), routes=routes)
