@@ -124,7 +124,8 @@ class Faults:
     def __init__(
         self, entries: Callable[[], Iterable[MethodEntry]], on_add: Callable[[], None]
     ) -> None:
-        self._entries, self._on_add = entries, on_add
+        self._entries = entries
+        self._on_add = on_add
         self._lock = threading.Lock()
         self._faults: list[_Fault] = []
 
@@ -285,13 +286,19 @@ class _LocalCall:
     """What a controller uses of a `ServerCall` and its `CallOwner`."""
 
     def __init__(self, request: Request, deadline_s: float, identity: str, peer: str) -> None:
-        self.request = self.entry = request
-        self.owner, self.scope = self, CallScope()
+        self.request = request
+        self.entry = request
+        self.owner = self
+        self.scope = CallScope()
         self.stream: ServerStream | None = None
-        self.deadline_s, self.peer, self._identity = deadline_s, peer, identity
-        self.cancelled = self.replied_early = False
+        self.deadline_s = deadline_s
+        self.peer = peer
+        self._identity = identity
+        self.cancelled = False
+        self.replied_early = False
         self.replies: list[Any] = []
-        self.end_hooks, self.stop_notice = EndHooks(), StopNotice()
+        self.end_hooks = EndHooks()
+        self.stop_notice = StopNotice()
         self.auth_properties = PeerCredentials(None).properties
         self._at_end: list[Callable[[], object]] = []
 

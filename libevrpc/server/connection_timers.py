@@ -101,24 +101,30 @@ class ConnectionTimers:
         when no limit applies.
         """
         limits = self._limits
-        due_s, reason = _NEVER_S, ""
+        due_s = _NEVER_S
+        reason = ""
         if not self.message_received:
             if limits.handshake_s:
-                due_s, reason = self._opened_s + limits.handshake_s, "no request in time"
+                due_s = self._opened_s + limits.handshake_s
+                reason = "no request in time"
         elif not in_flight and unsent_since_s is None and limits.idle_s:
-            due_s, reason = self._idle_until_s(), IDLE
+            due_s = self._idle_until_s()
+            reason = IDLE
         if self.partial_since_s is not None and limits.half_request_s:
             at_s = self.partial_since_s + limits.half_request_s
             if at_s < due_s:
-                due_s, reason = at_s, "half a request"
+                due_s = at_s
+                reason = "half a request"
         if self.heartbeats and limits.silence_s:
             at_s = self.last_read_s + limits.silence_s
             if at_s < due_s:
-                due_s, reason = at_s, "heartbeats stopped"
+                due_s = at_s
+                reason = "heartbeats stopped"
         if unsent_since_s is not None and limits.stalled_write_s:
             at_s = unsent_since_s + limits.stalled_write_s
             if at_s < due_s:
-                due_s, reason = at_s, "peer does not read"
+                due_s = at_s
+                reason = "peer does not read"
         return due_s, reason
 
     def _idle_until_s(self) -> float:
@@ -127,7 +133,8 @@ class ConnectionTimers:
         A peer that was asked to close it and sends something instead starts a new idle time. That
         never shortens the notice: a heartbeat may have been sent before the peer read it.
         """
-        asked_s, idle_until_s = self.goaway_sent_s, self.last_read_s + self._limits.idle_s
+        asked_s = self.goaway_sent_s
+        idle_until_s = self.last_read_s + self._limits.idle_s
         if asked_s is None:
             return idle_until_s
         if asked_s >= self.last_read_s:

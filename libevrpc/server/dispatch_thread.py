@@ -57,7 +57,8 @@ class SharedPort:
         self.sockets = sockets
         self.index = 0
         self._counts = memoryview(mmap.mmap(-1, 4 * processes)).cast("i")  # shared after a fork
-        self._second = self._yields = 0
+        self._second = 0
+        self._yields = 0
 
     def publish(self, connections: int) -> None:
         """Show the other processes how many connections this one has. Any thread."""
@@ -71,7 +72,8 @@ class SharedPort:
         """Return False to leave a waiting connection to another process. Dispatch thread."""
         self.publish(connections)
         if int(now_s) != self._second:
-            self._second, self._yields = int(now_s), 0
+            self._second = int(now_s)
+            self._yields = 0
         if connections <= min(self._counts) or self._yields >= _YIELDS_PER_S_MAX:
             return True
         self._yields += 1

@@ -62,7 +62,10 @@ class Hooks:
         self._started: list[HookOwner] = []
         self._running: list[HookOwner] = []  # their start hooks
         self._changed = threading.Condition()
-        self._stopped = self._in_hook = self.interrupted = self.have_run = False
+        self._stopped = False
+        self._in_hook = False
+        self.interrupted = False
+        self.have_run = False
         self.abandoned = InterruptibleEvent()
 
     @staticmethod
@@ -142,7 +145,8 @@ class Hooks:
         It raises only into a hook's own code. Anywhere else, the exception could leave one of our
         locks held or a stop half done.
         """
-        first, self.interrupted = not self.interrupted, True
+        first = not self.interrupted
+        self.interrupted = True
         if (first or again) and self._in_hook:
             raise StartInterrupted
 

@@ -70,7 +70,8 @@ class Ports:
         Raises:
             ConfigError: it has no such address.
         """
-        first, advertise = self.endpoints[0], self.settings.advertise
+        first = self.endpoints[0]
+        advertise = self.settings.advertise
         if advertise and not (first.port or first.path):
             raise ConfigError(
                 f"advertise = {advertise}: with several processes, listen needs a port other than 0"

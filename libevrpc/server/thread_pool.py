@@ -64,11 +64,14 @@ class PoolThread:
         policy: CallPolicy,
         tls: ServerTls | None,
     ) -> None:
-        self._settings, self._tls = settings, tls
+        self._settings = settings
+        self._tls = tls
         self.loop = EventLoop(name)
         self.sessions: dict[Session, None] = {}
         self._sessions_by_table: dict[CallOwner, Session] = {}
-        self.accepted = self.closed = self.timed_out = 0
+        self.accepted = 0
+        self.closed = 0
+        self.timed_out = 0
         self.on_closed: Callable[[], None] = lambda: None
         self._executors = Executors(
             self.loop, workers, start_tasks, self._check_drained, lambda: self.calls.calls
@@ -146,7 +149,8 @@ class PoolThread:
             for session in self.sessions:
                 session.calls.update_shortcut()
                 session.lifetime.send_goaway()
-            self._drained, self._drain_except = drained, except_call
+            self._drained = drained
+            self._drain_except = except_call
             self._drain_from_s = self.loop.now_s
             self.loop.call_after_turns(self._executors.end_turn)
 
@@ -203,7 +207,8 @@ class PoolThread:
 
     def _check_drained(self) -> float | None:
         """Go on with a drain; return when to check again, None if there is no drain."""
-        drained, all_closed = self._drained, self._all_closed
+        drained = self._drained
+        all_closed = self._all_closed
         if drained is None:
             return None
         lifetimes = [session.lifetime for session in self.sessions]

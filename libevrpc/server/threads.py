@@ -60,9 +60,12 @@ class ServerThreads:
     ) -> None:
         self.pool: tuple[PoolThread, ...] = ()
         self.runner: CoroutineRunner | None = None
-        self._settings, self._policy = settings, policy
-        self._authenticator, self.tls = authenticator, tls
-        self._runner_lock, self._ended = threading.Lock(), False
+        self._settings = settings
+        self._policy = policy
+        self._authenticator = authenticator
+        self.tls = tls
+        self._runner_lock = threading.Lock()
+        self._ended = False
         self._workers = WorkerPool(settings.workers, settings.queue_max)
         self._dispatch_thread: DispatchThread | None = None
 
@@ -197,7 +200,8 @@ class ServerThreads:
 
     def abandon(self) -> None:
         """Leave ports, connections and calls to the parent process. In a forked child."""
-        dispatch_thread, self._dispatch_thread = self._dispatch_thread, None
+        dispatch_thread = self._dispatch_thread
+        self._dispatch_thread = None
         if dispatch_thread is not None:
             dispatch_thread.abandon()
         for thread in self.pool:
@@ -213,7 +217,8 @@ class ServerThreads:
 
     def statistics(self, methods: MethodTable) -> ServerStatistics:
         """Return a snapshot of the counters. Thread-safe."""
-        pool, dispatch_thread = self.pool, self._dispatch_thread
+        pool = self.pool
+        dispatch_thread = self._dispatch_thread
         per_loop = tuple(len(thread.sessions) for thread in pool)
         endings = [thread.calls.history.endings for thread in pool]
         return ServerStatistics(

@@ -49,7 +49,8 @@ class _Context:
 
     def set_trailing_metadata(self, trailing_metadata: Pairs | None) -> None:
         """Replace the metadata that is sent with the status."""
-        fields, sent = fields_of(trailing_metadata or ()), self.controller.response_fields
+        fields = fields_of(trailing_metadata or ())
+        sent = self.controller.response_fields
         for key in fields_of(self._trailing or ()):
             sent.pop(key, None)
         sent.update(fields)
@@ -103,7 +104,8 @@ class _Context:
             self.set_trailing_metadata(trailing_metadata)
         code = self._status(code)
         if RpcError(code, "").code is StatusCode.OK:  # an abort never succeeds
-            code, details = grpc.StatusCode.UNKNOWN, ""
+            code = grpc.StatusCode.UNKNOWN
+            details = ""
         with contextlib.suppress(RpcError):
             self.controller.abort(code, _text(details))
 
@@ -210,7 +212,9 @@ class Requests:
 
     def __init__(self, call: ServerCall, load: Convert) -> None:
         assert call.stream is not None
-        self._call, self._stream, self._load = call, call.stream, load
+        self._call = call
+        self._stream = call.stream
+        self._load = load
 
     def __iter__(self) -> Self:
         return self
@@ -233,7 +237,8 @@ class Requests:
 
 def metadata_of(controller: ServerController) -> tuple[Metadatum, ...]:
     """Return the metadata of a request as grpcio has it: with the caller's `user-agent`."""
-    request, pairs = call_of(controller).request, controller.invocation_metadata()
+    request = call_of(controller).request
+    pairs = controller.invocation_metadata()
     agent = request.engine.user_agent(request)
     return (*pairs, Metadatum("user-agent", agent)) if agent else pairs
 

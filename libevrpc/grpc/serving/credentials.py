@@ -40,7 +40,8 @@ class ServerCertificateConfiguration:
                 f"{len(given)} pairs of key and certificate chain: a port takes exactly one; use a"
                 " certificate with all names, or a port for each"
             )
-        [(self._key, self._chain)], self._roots = given, root_certificates
+        [(self._key, self._chain)] = given
+        self._roots = root_certificates
         self._loaded: dict[bool, ServerTls] = {}
 
     def load(self, checks_clients: bool) -> ServerTls:

@@ -93,7 +93,8 @@ class Runner:
     def __init__(
         self, handler: grpc.RpcMethodHandler[Any, Any], options: CallOptions, converts: bool
     ) -> None:
-        self._streams, self._compression = streams_of(handler), options.compression
+        self._streams = streams_of(handler)
+        self._compression = options.compression
         self._function: Function = getattr(handler, _FUNCTION_NAMES[self._streams])
         self.is_async = options.on_loop and is_async(self._function)
         self._plain_context = MigrationContext if options.on_loop else ServicerContext
@@ -108,7 +109,8 @@ class Runner:
 
     def as_handler(self) -> Function:
         """Return the handler of an entry that has this handler's kind and serializers."""
-        function, in_pool = self._function, self._pool is not None and not self.is_async
+        function = self._function
+        in_pool = self._pool is not None and not self.is_async
         if self._streams != UNARY or self._compression or in_pool:
             return self.run_async if self.is_async else self.run
         context = AioServicerContext if self.is_async else self._plain_context
@@ -120,7 +122,8 @@ class Runner:
         """Run a plain function from a worker; see `MethodEntry.handler`."""
         if self._pool is None:
             return self._run(request, controller)
-        done, call = threading.Event(), call_of(controller)
+        done = threading.Event()
+        call = call_of(controller)
         future = _submit(self._pool, partial(self._run, request, controller))
         future.add_done_callback(lambda _: done.set())
         if call.add_end_hook(done.set):  # a pool that is shut down may drop the job
@@ -133,7 +136,8 @@ class Runner:
             del future  # its exception refers to this frame, which makes a cycle
 
     def _run(self, request: Any, controller: ServerController) -> Any:
-        call, context = call_of(controller), self._plain_context(controller)
+        call = call_of(controller)
+        context = self._plain_context(controller)
         if self._compression:
             controller.set_compression(self._compression)
         if call.entry.streams[0]:
@@ -173,7 +177,8 @@ class Runner:
             result = await asyncio.get_running_loop().run_in_executor(self._pool_for_loop, job)
             return None if call.entry.streams[1] else result
         context = AioServicerContext(controller)
-        context.load, context.dump = self._load, self._dump
+        context.load = self._load
+        context.dump = self._dump
         if self._compression:
             controller.set_compression(self._compression)
         if call.entry.streams[0]:

@@ -251,7 +251,8 @@ def _warn_of_skipped_interceptors(services: list[str]) -> None:
 
 def _sorted(interceptors: Iterable[Any], on_loop: bool) -> tuple[list[Any], list[Any]]:
     """Return grpcio's interceptors and ours; raise ValueError for anything else."""
-    theirs, ours = [], []
+    theirs = []
+    ours = []
     kind = "grpc.aio.ServerInterceptor" if on_loop else "grpc.ServerInterceptor"
     for each in interceptors:
         is_theirs = hasattr(each, "intercept_service")

@@ -50,7 +50,9 @@ class Methods:
     """
 
     def __init__(self, options: CallOptions, interceptors: Sequence[Any], json: JsonRules) -> None:
-        self._options, self._interceptors, self._json = options, interceptors, json
+        self._options = options
+        self._interceptors = interceptors
+        self._json = json
         self._generic: list[grpc.GenericRpcHandler] = []
         self._registered: dict[str, Handler] = {}  # by path, as the next two
         self._known: dict[str, Handler] = {}
@@ -132,12 +134,16 @@ class Methods:
     ) -> MethodEntry:
         path = f"/{service}/{method}"
         if handler is None or self._interceptors or path in self._shadowed:
-            is_async, deserializer, serializer = self._options.on_loop, None, None
+            is_async = self._options.on_loop
+            deserializer = None
+            serializer = None
             function = self._look_up_async if is_async else self._look_up
         else:
             runner = Runner(handler, self._options, converts=False)
-            deserializer, serializer = handler.request_deserializer, handler.response_serializer
-            is_async, function = runner.is_async, runner.as_handler()
+            deserializer = handler.request_deserializer
+            serializer = handler.response_serializer
+            is_async = runner.is_async
+            function = runner.as_handler()
         return MethodEntry(
             service,
             method,

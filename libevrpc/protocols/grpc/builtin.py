@@ -64,7 +64,8 @@ class Builtins:
     """
 
     def __init__(self, context: AdapterContext, carrier: Carrier) -> None:
-        self._context, self._carrier = context, carrier
+        self._context = context
+        self._carrier = carrier
         self._watches: dict[int, tuple[bytes | None, bytes, bytes]] = {}  # see `answer`
         self._checks_health = False
         self._queries = 0
@@ -166,7 +167,8 @@ def health_service() -> ServiceDescriptor:
 
 
 def _with_imports(roots: Iterable[FileDescriptor]) -> dict[str, FileDescriptor]:
-    found, left = {}, list(roots)
+    found = {}
+    left = list(roots)
     while left:
         if (file := left.pop()).name not in found:
             found[file.name] = file
@@ -177,7 +179,8 @@ def _with_imports(roots: Iterable[FileDescriptor]) -> dict[str, FileDescriptor]:
 def _reflect(context: AdapterContext, query: Query) -> Answer:
     offers = {HEALTH: health_service(), **context.services()}.values()
     services = [each for each in offers if isinstance(each, ServiceDescriptor)]
-    answer, kind = Answer(host=query.host, query=query), query.WhichOneof("kind")
+    answer = Answer(host=query.host, query=query)
+    kind = query.WhichOneof("kind")
     if kind == "services":
         answer.services.each.extend(Answer.Service(name=each.full_name) for each in services)
         return answer
@@ -200,5 +203,6 @@ def _reflect(context: AdapterContext, query: Query) -> Answer:
             needed = _with_imports([files[name]]).values()
             answer.files.protos.extend(file.serialized_pb for file in needed)
             return answer
-    answer.error.code, answer.error.text = StatusCode.NOT_FOUND, "not in the files of the services"
+    answer.error.code = StatusCode.NOT_FOUND
+    answer.error.text = "not in the files of the services"
     return answer

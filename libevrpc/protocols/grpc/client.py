@@ -85,7 +85,9 @@ class _Request(GrpcCall):
     head: bytes
     body: bytes | None
     metadata = b""
-    sends_many = begun = reports_headers = False
+    sends_many = False
+    begun = False
+    reports_headers = False
     headers: dict[str, str] | None = None
     fields: list[Field] | None = None
 
@@ -100,7 +102,8 @@ class GrpcEncoder:
     """The `RequestEncoder` of gRPC."""
 
     def __init__(self, service: str, method: str, content_type: int) -> None:
-        path, media_type = quote(f"/{service}/{method}"), MEDIA_TYPES[content_type]
+        path = quote(f"/{service}/{method}")
+        media_type = MEDIA_TYPES[content_type]
         head = [(":path", path), ("te", "trailers"), ("content-type", media_type), ACCEPT_ENCODING]
         self._head = encode_fields(head)
 
@@ -115,7 +118,8 @@ class GrpcEncoder:
     ) -> _Request:
         """See `RequestEncoder`. The time-out is written when the stream is opened."""
         request = _Request()
-        request.head, request.body = self._head, payload
+        request.head = self._head
+        request.body = payload
         if fields:
             request.metadata = encode_fields(_checked(fields))
         if extras is None:
@@ -125,7 +129,8 @@ class GrpcEncoder:
         request.head += _further_headers(extras.compress_type, extras.user_agent, extras.oneway)
         request.sends_many, request.receives_many = extras.streams or UNARY
         request.body = None if request.sends_many else marked(payload, extras.compress_type)
-        request.streams, request.sent_encoding = extras.streams is not None, extras.compress_type
+        request.streams = extras.streams is not None
+        request.sent_encoding = extras.compress_type
         request.reports_headers = extras.reports_headers
         return request
 
@@ -174,8 +179,10 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         super().__init__(limits, 0, clock)
         authority = quote(origin[1], ":[]%")
         head = [(":method", "POST"), (":scheme", origin[0]), (":authority", authority)]
-        self._head, self._read_token = encode_fields(head), read_token
-        self._waiting: OrderedDict[_Request, None] = OrderedDict()  # beyond the server's limit
+        self._head = encode_fields(head)
+        self._read_token = read_token
+        # These requests are beyond the server's limit on streams.
+        self._waiting: OrderedDict[_Request, None] = OrderedDict()
         self._probes: list[int] = []
         self._goaway: GoAway | None = None
         self._bytes_out = 0
@@ -184,17 +191,19 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
 
     def request(self, call: Sender, prepared: _Request) -> Frame:
         """See `ClientEngine`. The request is sent when the server has room for it."""
-        if self._goaway is None and self._last_id > NUMBER_MAX // 2:  # the ids will run out
+        if self._goaway is None and self.last_stream_id > NUMBER_MAX // 2:  # the ids will run out
             self._goaway = GoAway(stale=True)
-        if self._goaway is not None:  # the reader has not reported that yet
+        if self._goaway is not None:  # The reader has not reported the GOAWAY yet.
             self.events += [self._goaway, Returned(call.correlation_id)]
             return b""
-        prepared.sender, prepared.key = call, call.correlation_id
+        prepared.sender = call
+        prepared.key = call.correlation_id
         prepared.message_bytes_max = self.limits.body_bytes_max
-        self._by_key[prepared.key] = prepared
+        self.calls_by_key[prepared.key] = prepared
         # Whether the server takes long metadata is known only from its settings.
-        early = not self._has_settings and len(prepared.metadata) > USUAL_BLOCK_BYTES
-        if self._waiting or early or len(self._streams) >= self._peer_streams_max or self._broken:
+        needs_settings = not self.has_settings and len(prepared.metadata) > USUAL_BLOCK_BYTES
+        is_full = len(self.open_streams) >= self.peer_streams_max
+        if self._waiting or needs_settings or is_full or self.is_broken:
             self._waiting[prepared] = None
             self.unsent_bytes += len(prepared)
         else:
@@ -209,14 +218,15 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         return output
 
     def _open_waiting(self) -> None:
-        streams_max = self._peer_streams_max if self._has_settings and not self._broken else 0
-        while self._waiting and len(self._streams) < streams_max:
+        streams_max = self.peer_streams_max if self.has_settings and not self.is_broken else 0
+        while self._waiting and len(self.open_streams) < streams_max:
             request, _ = self._waiting.popitem(last=False)
             self.unsent_bytes -= len(request)
             self._open(request)
 
     def _open(self, request: _Request) -> None:
-        left_s, block = request.sender.deadline_s - self._clock(), self._head + request.head
+        left_s = request.sender.deadline_s - self.clock()
+        block = self._head + request.head
         if left_s <= 0:
             return  # `cancel` follows
         if left_s < NO_DEADLINE_S / 2:
@@ -225,19 +235,22 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
             block += b"%b%c%b" % (_TIMEOUT_NAME, len(timeout), timeout)  # at most 8 digits
         if token := self._read_token():
             block += encode_fields([("authorization", f"Bearer {token.decode('latin-1')}")])
-        if error := self._unsendable(block := block + request.metadata):
+        block += request.metadata
+        if error := self.unsendable_error(block):
             self._end(request, error)
             return
         # The messages of a stream cannot be sent again, so it counts as sent.
         request.sender.offset = -1 if request.streams else self._bytes_out
-        request.id = self._last_id = (self._last_id + 1) | 1
-        self._streams[request.id] = request
-        self._send_headers(request, block)
-        body, request.body = request.body, None
+        request.id = (self.last_stream_id + 1) | 1  # The streams of a client have odd ids.
+        self.last_stream_id = request.id
+        self.open_streams[request.id] = request
+        self.send_header_block(request, block)
+        body = request.body
+        request.body = None
         if body is not None:
-            self._send_message(request, body, b"")
+            self.send_prefixed(request, body, b"")
         elif request.ending is not None:
-            self._end_stream(request, b"")
+            self.send_end(request, b"")
         if request.streams:
             self.events.append(Writable(request.key))
 
@@ -245,33 +258,33 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         """See `ClientEngine`. By empty SETTINGS: gRPC's servers close after a few PINGs."""
         if call is not None:
             self._probes.append(call.correlation_id)
-        if not self._broken:
-            self._parts.append(frame(SETTINGS, 0, 0))
+        if not self.is_broken:
+            self.output_parts.append(frame(SETTINGS, 0, 0))
         return b""
 
     def cancel(self, correlation_id: int, expired: bool) -> None:
         """See `ClientEngine`."""
-        if (request := self._by_key.get(correlation_id)) is not None:
+        if (request := self.calls_by_key.get(correlation_id)) is not None:
             self._drop(request)
             self._open_waiting()
 
     def send_message(self, stream_id: int, data: bytes) -> None:
         """See `Engine`."""
-        request = self._by_key.get(stream_id)
+        request = self.calls_by_key.get(stream_id)
         if request is not None and request.id and request.ending is None:
             request.begun = True
-            self._send_message(request, data)
+            self.send_prefixed(request, data)
 
     def end_stream(self, stream_id: int) -> None:
         """See `ClientEngine`."""
-        request = self._by_key.get(stream_id)
+        request = self.calls_by_key.get(stream_id)
         if request is not None and request.sends_many and request.ending is None:
             request.ending = b""
             if request.id:
-                self._end_stream(request, b"")
+                self.send_end(request, b"")
 
-    def _on_sent_all(self, call: _Request) -> None:
-        pass  # the response ends the call
+    def on_sent_all(self, call: _Request) -> None:
+        """Do nothing, because the response ends the call."""
 
     # -- responses ----------------------------------------------------------------------
 
@@ -281,47 +294,54 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         if self._waiting:
             self._open_waiting()
 
-    def _on_headers(self, call: _Request, fields: list[Field]) -> None:
+    def on_headers(self, call: _Request, fields: list[Field]) -> None:
+        """Take the headers or the trailers of a response."""
         section = Section.RESPONSE if call.headers is None else Section.TRAILERS
-        if text := malformation(section, fields, self._decoder.decoded_bytes):
-            self._fault(call, ErrorCode.PROTOCOL_ERROR, text)
-        elif error := self._headers_error(fields):
-            self._fail(call, error)
+        if text := malformation(section, fields, self.header_decoder.decoded_bytes):
+            self.fail_stream(call, ErrorCode.PROTOCOL_ERROR, text)
+        elif error := self.headers_error(fields):
+            self.fail_call(call, error)
         elif call.headers is None or call.fields is None:
             self._on_response(call, fields)
         elif call.received_all:
             call.headers.update(fields)
             call.fields += fields
         else:
-            self._fault(call, ErrorCode.PROTOCOL_ERROR, "trailers do not end the response")
+            self.fail_stream(call, ErrorCode.PROTOCOL_ERROR, "trailers do not end the response")
 
     def _on_response(self, call: _Request, fields: list[Field]) -> None:
         headers = dict(fields)
         status = headers[":status"]
-        if status.startswith("1") and not call.received_all:  # RFC 9113, 8.1: the real one follows
+        if status.startswith("1") and not call.received_all:  # RFC 9113, 8.1: the response follows
             return
-        call.headers, call.fields = headers, fields
+        call.headers = headers
+        call.fields = fields
         if "grpc-encoding" in headers:
             call.encoding = compression_of(headers["grpc-encoding"]) or 0
         media_type = headers.get("content-type", "application/grpc")
-        is_page = status != "200" or not media_type.startswith("application/grpc")  # of a proxy
-        if is_page and (error := read_status(headers)):
-            self._fail(call, error)
+        is_proxy_page = status != "200" or not media_type.startswith("application/grpc")
+        if is_proxy_page and (error := read_status(headers)):
+            self.fail_call(call, error)
         elif (call.streams or call.reports_headers) and not call.received_all:
             self.events.append(Headers(call.key, read_metadata(fields)))
             call.fields = [] if call.reports_headers else fields
 
-    def _on_data(self, call: _Request, data: bytes, start: int, end: int) -> None:
+    def on_data(self, call: _Request, data: bytes, start: int, end: int) -> None:
+        """See `Http2Engine`."""
         if call.headers is None:
-            self._fault(call, ErrorCode.PROTOCOL_ERROR, "DATA comes before the response's headers")
+            self.fail_stream(
+                call, ErrorCode.PROTOCOL_ERROR, "DATA comes before the response's headers"
+            )
         else:
-            super()._on_data(call, data, start, end)
+            super().on_data(call, data, start, end)
 
-    def _on_message(self, call: _Request, message: bytes) -> None:
+    def on_message(self, call: _Request, message: bytes) -> None:
+        """See `GrpcEngine`."""
         call.begun |= call.receives_many
-        super()._on_message(call, message)
+        super().on_message(call, message)
 
-    def _on_end(self, call: _Request) -> None:
+    def on_end(self, call: _Request) -> None:
+        """End a call with the status in its trailers."""
         headers = call.headers or {}
         if call.reports_headers:
             headers.pop(STATUS_HEADER, None)
@@ -330,33 +350,41 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
             error = RpcError.from_errno(Errno.BAD_RESPONSE, "the response is cut short")
         elif error is None and call.message is None and not call.receives_many:
             # "statuscodes": "cardinality violation"
-            code, text = StatusCode.UNIMPLEMENTED, "the response has no message"
+            code = StatusCode.UNIMPLEMENTED
+            text = "the response has no message"
             error = RpcError(code, text, errno=Errno.BAD_RESPONSE)
         self._end(call, error)
 
-    def _on_reset(self, call: _Request, code: int) -> None:
+    def on_reset(self, call: _Request, code: int) -> None:
+        """End a call with the status that belongs to the reset."""
         status, errno = _STATUS_OF_RESET.get(code, (StatusCode.INTERNAL, None))
         text = f"the server has reset the stream with HTTP/2 error {code}"
-        if self._clock() >= call.sender.deadline_s - _EARLY_S:
-            status, errno, text = StatusCode.DEADLINE_EXCEEDED, None, "deadline reached"
+        if self.clock() >= call.sender.deadline_s - _EARLY_S:
+            status = StatusCode.DEADLINE_EXCEEDED
+            errno = None
+            text = "deadline reached"
         self._end(call, RpcError(status, text, errno=errno))
 
-    def _on_fault(self, call: _Request, code: ErrorCode, text: str) -> None:
-        self._reset(call, code)
+    def on_fault(self, call: _Request, code: ErrorCode, text: str) -> None:
+        """See `Http2Engine`."""
+        self.reset_stream(call, code)
         self._end(call, RpcError.from_errno(Errno.BAD_RESPONSE, f"HTTP/2: {text}"))
 
-    def _on_settings_acknowledged(self) -> None:
+    def on_settings_acknowledged(self) -> None:
+        """See `Http2Engine`."""
         self.events += [Reply(call_id, 0, "", b"") for call_id in self._probes]
         self._probes.clear()
 
-    def _on_goaway(self, last_id: int, code: int, debug_data: bytes) -> None:
-        unserved = [each for each in self._by_key.values() if not 0 < each.id <= last_id]
+    def on_goaway(self, last_id: int, code: int, debug_data: bytes) -> None:
+        """Return the requests that the server will not serve, or end the connection."""
+        unserved = [each for each in self.calls_by_key.values() if not 0 < each.id <= last_id]
         if code:  # RFC 9113, 5.4.1: the connection ends next, and all calls get the reason
             for request in unserved:
-                request.sender.offset = request.sender.offset if request.begun else UNSENT
+                if not request.begun:
+                    request.sender.offset = UNSENT
             reason = one_line(debug_data[:200].decode(errors="replace"))
             text = f"the server ends the connection with HTTP/2 error {code}: {reason}"
-            self._broken = True
+            self.is_broken = True
             self.events.append(Broken(ProtocolError(text), by_peer=True))
             return
         self._goaway = GoAway(stale=debug_data != STOPPING.encode())
@@ -369,7 +397,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
                 self.events.append(Returned(request.key))
                 self._drop(request)
 
-    def _fail(self, call: _Request, error: RpcError) -> None:
+    def fail_call(self, call: _Request, error: RpcError) -> None:
+        """See `GrpcEngine`."""
         self._end(call, error)
 
     def _end(self, call: _Request, error: RpcError | None) -> None:
@@ -378,7 +407,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         if type(call.message) is Compressed:
             reply.compress_type = call.encoding
         if error is not None:
-            reply.error_code, reply.error_text = error.errno, error.text
+            reply.error_code = error.errno
+            reply.error_text = error.text
             reply.payload = NO_SERVICE_MARK if marks_no_service(call.headers or {}) else b""
             fields["grpc-status"] = str(int(error.code))
             if call.begun and error.errno in (Errno.LIMIT, Errno.STOPPING):
@@ -393,6 +423,6 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         """Forget a call, and reset its stream if that is open."""
         if self._waiting and self._waiting.pop(call, self) is None:
             self.unsent_bytes -= len(call)
-        self._by_key.pop(call.key, None)
-        self._discard(call)
-        self._reset(call, ErrorCode.CANCEL)
+        self.calls_by_key.pop(call.key, None)
+        self.discard_messages(call)
+        self.reset_stream(call, ErrorCode.CANCEL)

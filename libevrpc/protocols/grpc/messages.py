@@ -75,9 +75,18 @@ class GrpcCall(Http2Stream):
         arriving_s: when a server's check first found its request or its long message incomplete.
     """
 
-    key = encoding = sent_encoding = unread = message_bytes_max = 0
-    size = missing_bytes = reserved_bytes = 0
-    streams = receives_many = discards = is_compressed = False
+    key = 0
+    encoding = 0
+    sent_encoding = 0
+    unread = 0
+    message_bytes_max = 0
+    size = 0
+    missing_bytes = 0
+    reserved_bytes = 0
+    streams = False
+    receives_many = False
+    discards = False
+    is_compressed = False
     prefix = b""
     arriving_s: float | None = None
     buffer: BytesIO | None = None
@@ -88,23 +97,29 @@ CallT = TypeVar("CallT", bound=GrpcCall)
 
 
 class GrpcEngine(Http2Engine[CallT]):
-    """One connection of gRPC; see `Http2Engine`."""
+    """Reads and writes the messages of one gRPC connection; see `Http2Engine`.
+
+    Attributes:
+        calls_by_key: the calls by their ids in events and steps.
+        long_calls: the calls that are receiving a long message.
+        waiting_for_room: those of them whose window stays closed until there is room, oldest first.
+    """
 
     features = FEATURES
 
     def __init__(self, limits: MessageLimits, streams_max: int, clock: Callable[[], float]) -> None:
         super().__init__(limits, streams_max, clock)
-        self._by_key: dict[int, CallT] = {} if self._is_client else self._streams
+        self.calls_by_key: dict[int, CallT] = {} if self.is_client else self.open_streams
         self._room_bytes = LONG_MESSAGES_MAX * limits.body_bytes_max
-        self._long: dict[CallT, None] = {}  # have a long message
+        self.long_calls: dict[CallT, None] = {}
         self._overdrawing: CallT | None = None
-        self._waiting_for_room: OrderedDict[CallT, None] = OrderedDict()
+        self.waiting_for_room: OrderedDict[CallT, None] = OrderedDict()
 
     # -- receiving ----------------------------------------------------------------------
 
     def consumed(self, stream_id: int, size: int) -> None:
         """See `Engine`."""
-        if (call := self._by_key.get(stream_id)) is not None:
+        if (call := self.calls_by_key.get(stream_id)) is not None:
             call.unread -= 1
             self._grant(call)
 
@@ -114,32 +129,34 @@ class GrpcEngine(Http2Engine[CallT]):
             return message
         return decompress(message.encoding, message, self.limits.inflated_bytes_max)
 
-    def _headers_error(self, fields: list[Field]) -> RpcError | None:
+    def headers_error(self, fields: list[Field]) -> RpcError | None:
         """Return the error of a call whose header block, the last one decoded, is too long."""
-        size = self._decoder.decoded_bytes
+        size = self.header_decoder.decoded_bytes
         if size <= USUAL_BLOCK_BYTES:
             return None
         # Each value of a binary key is read by itself, so it counts as a header.
         size += 32 * sum(value.count(",") for name, value in fields if name.endswith("-bin"))
-        limit = min(self.limits.header_bytes_max, self._decoder.plausible_bytes)
+        limit = min(self.limits.header_bytes_max, self.header_decoder.plausible_bytes)
         return exhausted(f"metadata of {size} bytes, limit {limit}") if size > limit else None
 
     def metadata_error(self, fields: Mapping[str, str]) -> RpcError | None:
         """See `Engine`."""
-        return self._unsendable(encode_fields(write_metadata(fields)))
+        return self.unsendable_error(encode_fields(write_metadata(fields)))
 
-    def _unsendable(self, block: bytes) -> RpcError | None:
+    def unsendable_error(self, block: bytes) -> RpcError | None:
         """Return the error of a call for whose header block the peer might end the connection."""
         if len(block) <= USUAL_BLOCK_BYTES:
             return None
-        size, limit = decoded_size(block), self._peer_header_bytes_max
+        size = decoded_size(block)
+        limit = self.peer_header_bytes_max
         return (
             exhausted(f"metadata of {size} bytes, the peer's limit {limit}")
             if size > limit
             else None
         )
 
-    def _on_data(self, call: CallT, data: bytes, start: int, end: int) -> None:
+    def on_data(self, call: CallT, data: bytes, start: int, end: int) -> None:
+        """Cut the messages out of the next bytes of a stream."""
         try:
             while start < end and not call.discards:
                 if call.buffer is None:
@@ -147,7 +164,7 @@ class GrpcEngine(Http2Engine[CallT]):
                 else:
                     start = self._continue_message(call, call.buffer, data, start, end)
         except RpcError as error:
-            self._fail(call, error.with_traceback(None))
+            self.fail_call(call, error.with_traceback(None))
         if call.owed_bytes >= _GRANT_BYTES:
             self._grant(call)
 
@@ -158,7 +175,8 @@ class GrpcEngine(Http2Engine[CallT]):
             if len(call.prefix) < 5:
                 return end
             flag, size = PREFIX.unpack(call.prefix)
-            call.prefix, start = b"", start + taken
+            call.prefix = b""
+            start = start + taken
         else:
             flag, size = PREFIX.unpack_from(data, start)
             start += 5
@@ -167,12 +185,14 @@ class GrpcEngine(Http2Engine[CallT]):
         if size > call.message_bytes_max:
             raise exhausted(f"message of {size} bytes, limit {call.message_bytes_max}")
         if start + size > end:
-            call.buffer, call.size, call.missing_bytes = BytesIO(), size, size
+            call.buffer = BytesIO()
+            call.size = size
+            call.missing_bytes = size
             call.is_compressed = bool(flag)
             return start
         message = data[start : start + size]
         if flag or call.receives_many or call.message is not None:
-            self._on_message(call, marked(message, flag and call.encoding))
+            self.on_message(call, marked(message, flag and call.encoding))
         else:
             call.message = message
         return start + len(message)
@@ -184,14 +204,16 @@ class GrpcEngine(Http2Engine[CallT]):
         call.missing_bytes -= taken
         if not call.missing_bytes:
             call.buffer = None
-            self._waiting_for_room.pop(call, None)
-            if call.receives_many and call in self._long:  # a single one stays here until the end
-                self._release(call)
+            self.waiting_for_room.pop(call, None)
+            # The only message of a call keeps its room until the stream ends.
+            if call.receives_many and call in self.long_calls:
+                self.release_room(call)
             # CPython hands the buffer's own memory over, so the message is copied once in all.
-            self._on_message(call, marked(buffer.getvalue(), call.is_compressed * call.encoding))
+            self.on_message(call, marked(buffer.getvalue(), call.is_compressed * call.encoding))
         return start + taken
 
-    def _on_message(self, call: CallT, message: bytes) -> None:
+    def on_message(self, call: CallT, message: bytes) -> None:
+        """Take a whole message of a call."""
         if call.receives_many and call.streams:
             call.unread += 1
             self.events.append(Message(call.key, message))
@@ -212,7 +234,7 @@ class GrpcEngine(Http2Engine[CallT]):
             if not self._reserve(call, wanted - call.reserved_bytes):
                 return
             granted += wanted - arrived
-        self._open_window(call.id, granted)
+        self.open_window(call.id, granted)
         call.owed_bytes -= granted
 
     def _reserve(self, call: CallT, size: int) -> bool:
@@ -221,11 +243,13 @@ class GrpcEngine(Http2Engine[CallT]):
         The first message that finds no room may overdraw it until its end. Otherwise all of them
         could wait for each other.
         """
-        waiting, self._long[call] = self._waiting_for_room, None
+        waiting = self.waiting_for_room
+        self.long_calls[call] = None
         is_first = next(iter(waiting), call) is call
         if is_first and size > self._room_bytes and self._overdrawing is None:
             self._overdrawing = call
-        if call is not self._overdrawing and not (is_first and size <= self._room_bytes):
+        fits = is_first and size <= self._room_bytes
+        if not fits and call is not self._overdrawing:
             waiting[call] = None
             return False
         waiting.pop(call, None)
@@ -233,13 +257,14 @@ class GrpcEngine(Http2Engine[CallT]):
         self._room_bytes -= size
         return True
 
-    def _release(self, call: CallT) -> None:
+    def release_room(self, call: CallT) -> None:
         """Give the room of a call's long message to those that wait."""
-        waiting = self._waiting_for_room
+        waiting = self.waiting_for_room
         waiting.pop(call, None)
-        del self._long[call]
+        del self.long_calls[call]
         self._room_bytes += call.reserved_bytes
-        call.reserved_bytes, call.arriving_s = 0, None
+        call.reserved_bytes = 0
+        call.arriving_s = None
         if call is self._overdrawing:
             self._overdrawing = None
         while waiting:
@@ -247,37 +272,50 @@ class GrpcEngine(Http2Engine[CallT]):
             if first in waiting:
                 break
 
-    def _discard(self, call: CallT) -> None:
+    def discard_messages(self, call: CallT) -> None:
         """Take no more messages of a call."""
-        call.discards, call.message, call.buffer = True, None, None
-        if call in self._long:
-            self._release(call)
+        call.discards = True
+        call.message = None
+        call.buffer = None
+        if call in self.long_calls:
+            self.release_room(call)
 
     @abstractmethod
-    def _fail(self, call: CallT, error: RpcError) -> None:
+    def fail_call(self, call: CallT, error: RpcError) -> None:
         """End a call with an error."""
 
     # -- sending ------------------------------------------------------------------------
 
     def has_room(self, stream_id: int) -> bool:
         """See `Engine`."""
-        call = self._by_key.get(stream_id)
+        call = self.calls_by_key.get(stream_id)
         return call is not None and bool(call.id) and call.unsent_bytes < WINDOW_BYTES
+
+    def response_fits(
+        self, stream_id: int, size: int, own_bytes: int, unsent_bytes_max: int
+    ) -> bool:
+        """Return whether a response of this size may wait; see `Binding.has_room_for`."""
+        if stream_id in self.open_streams:
+            own_bytes -= self.open_streams[stream_id].unsent_bytes
+        room_bytes = unsent_bytes_max - self.unsent_bytes
+        return not self.unsent_bytes or size <= max(room_bytes, own_bytes)
 
     def deflated(self, stream_id: int, message: bytes, compress_type: int) -> bytes:
         """See `Engine`."""
-        call = self._by_key.get(stream_id)
-        encoding = 0 if call is None else self._encoding_for(call, compress_type)
+        call = self.calls_by_key.get(stream_id)
+        encoding = 0 if call is None else self.encoding_for(call, compress_type)
         return marked(compress(encoding, message), encoding)
 
-    def _encoding_for(self, call: CallT, compress_type: int) -> int:
+    def encoding_for(self, call: CallT, compress_type: int) -> int:
         """Return how to compress a message for which the program has asked for `compress_type`."""
         return call.sent_encoding
 
-    def _send_message(self, call: CallT, message: bytes, ending: bytes | None = None) -> None:
+    def send_prefixed(self, call: CallT, message: bytes, ending: bytes | None = None) -> None:
+        """Send a message with its prefix, and then `ending`; see `send_data`."""
         prefix = PREFIX.pack(type(message) is Compressed, len(message))
-        self._send_data(call, prefix, message, ending)
+        self.send_data(call, prefix, message, ending)
 
-    def _on_room(self, call: CallT) -> None:
+    def on_room(self, call: CallT) -> None:
+        """Report that a stream can take more messages."""
         if call.streams:
             self.events.append(Writable(call.key))

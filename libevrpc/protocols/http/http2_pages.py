@@ -10,8 +10,16 @@ from typing import Any, Protocol
 from libevrpc.errors import Errno, RpcError
 from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext
-from libevrpc.protocols.engine import Callee, Features, Outcome, ReplyExtras, Response, ServerEngine
-from libevrpc.protocols.events import Event, Handshake, Rejected, Request
+from libevrpc.protocols.engine import (
+    Callee,
+    Engine,
+    Features,
+    Outcome,
+    ReplyExtras,
+    Response,
+    ServerEngine,
+)
+from libevrpc.protocols.events import Handshake, Rejected, Request
 from libevrpc.protocols.http.messages import (
     HttpHead,
     HttpReply,
@@ -38,11 +46,8 @@ _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _TARGET = re.compile(r"\*|/[!-~]*")
 
 
-class Carrier(Protocol):
-    """The engine of the connection; see `GrpcServer`."""
-
-    def report(self, event: Event) -> None:
-        """Add an event."""
+class ReplyWriter(Protocol):
+    """Writes replies to the streams of the connection."""
 
     def has_room_for(self, stream_id: int, size: int, own_bytes: int) -> bool:
         """Return whether a response may wait; up to `own_bytes` a stream always may."""
@@ -73,15 +78,19 @@ class Http2Pages(ServerEngine):
     Its features are those of HTTP/1, so that a call behaves alike over both versions.
     """
 
-    __slots__ = ("_routes", "carrier")
+    __slots__ = ("_replies", "_routes", "carrier")
 
     features = Features(
         metadata=True, compression=True, ordered=True, call_buffer_bytes=WINDOW_BYTES
     )
 
-    def __init__(self, context: AdapterContext, routes: HttpRoutes, carrier: Carrier) -> None:
+    def __init__(
+        self, context: AdapterContext, routes: HttpRoutes, carrier: Engine, replies: ReplyWriter
+    ) -> None:
         super().__init__(context.limits)
-        self._routes, self.carrier = routes, carrier
+        self._routes = routes
+        self.carrier = carrier
+        self._replies = replies
 
     def receive(self, data: bytes) -> None:
         """See `Engine`."""
@@ -98,7 +107,8 @@ class Http2Pages(ServerEngine):
             overlong: the error of a block that is too long.
             length: of the body, if it is announced.
         """
-        head, limit = _head_of(fields), self.limits.body_bytes_max
+        head = _head_of(fields)
+        limit = self.limits.body_bytes_max
         target = self._routes.find(head)
         if overlong is not None:
             target = refusal(Errno.BAD_REQUEST, overlong.text, status=431)
@@ -114,21 +124,22 @@ class Http2Pages(ServerEngine):
         if isinstance(target, HttpCall):  # for its token: the server logs and answers that
             request = request_of(self, HttpRequest(head, b""), target, stream_id)
             error = RpcError.from_errno(Errno.UNAUTHENTICATED, "send Authorization: Bearer")
-            self.carrier.report(Rejected(request, error))
+            self.carrier.events.append(Rejected(request, error))
         else:
             self._refuse(exchange, refused)
         return None
 
     def complete(self, exchange: Exchange, body: bytes) -> bool:
         """Serve a whole request; return True if it has become a call."""
-        target, http = exchange.target, HttpRequest(exchange.head, body)
+        target = exchange.target
+        http = HttpRequest(exchange.head, body)
         # `begin` has answered the first kind, and a CONNECT of HTTP/2 has no path for the second.
         assert not isinstance(target, HttpReply | Upgrade)
         if isinstance(target, HttpCall):
-            self.carrier.report(request_of(self, http, target, exchange.stream_id))
+            self.carrier.events.append(request_of(self, http, target, exchange.stream_id))
         elif isinstance(target, MonitorPage):
             answer = partial(self._answer_page, exchange, page_token_of(exchange.head))
-            self.carrier.report(self._routes.page_request(target, http, answer))
+            self.carrier.events.append(self._routes.page_request(target, http, answer))
         else:
             self._answer_page(exchange, None, reply_of_page(target, http))
         return isinstance(target, HttpCall)
@@ -142,14 +153,14 @@ class Http2Pages(ServerEngine):
 
     def _refuse(self, exchange: Exchange, reply: HttpReply) -> None:
         head = exchange.head
-        self.carrier.report(Handshake())
+        self.carrier.events.append(Handshake())
         if head.method == "POST" and (rejected := self._routes.rejected(self, reply, head.path)):
-            self.carrier.report(rejected)
+            self.carrier.events.append(rejected)
         self._send(exchange.stream_id, head, reply)
 
     def _answer_page(self, exchange: Exchange, token: bytes | None, reply: HttpReply) -> None:
-        self.carrier.report(Handshake(token))
-        if not self.carrier.has_room_for(exchange.stream_id, len(reply.body), SHORT_BYTES):
+        self.carrier.events.append(Handshake(token))
+        if not self._replies.has_room_for(exchange.stream_id, len(reply.body), SHORT_BYTES):
             reply = refusal(Errno.OVERCROWDED, "too many responses wait (unsent_bytes_max)")
         self._send(exchange.stream_id, exchange.head, reply)
 
@@ -158,7 +169,7 @@ class Http2Pages(ServerEngine):
         for raw_name, value in reply.sent_headers():
             if (name := raw_name.decode().lower()) not in CONNECTION_HEADERS and name != "te":
                 fields.append((name, value.decode("latin-1")))
-        self.carrier.send_reply(stream_id, fields, reply.sent_body(head.method))
+        self._replies.send_reply(stream_id, fields, reply.sent_body(head.method))
 
     def decode(self, entry: Callee, request: Request) -> Any:
         """See `ServerEngine`."""
@@ -199,7 +210,8 @@ def _head_of(fields: list[Field]) -> HttpHead:
     if ":authority" in headers:
         headers["host"] = headers.pop(":authority")
     headers.pop(":scheme", None)
-    method, (path, query) = headers.pop(":method"), path_and_query(headers.pop(":path", ""))
+    method = headers.pop(":method")
+    (path, query) = path_and_query(headers.pop(":path", ""))
     waits = headers.get("expect", "").lower() == "100-continue"
     return HttpHead(method, path, query, "2", headers, "content-length" in headers, waits)
 

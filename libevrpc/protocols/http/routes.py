@@ -248,11 +248,14 @@ def request_of(
     engine: ServerEngine, http: HttpRequest, call: HttpCall, correlation_id: int = 0
 ) -> Request:
     """Return the event of a call whose request is whole; its `state` is `(call, http)`."""
-    headers, head = http.head.headers, Head(call.service, call.method, call.content_type)
+    headers = http.head.headers
+    head = Head(call.service, call.method, call.content_type)
     request = Request(engine, head, correlation_id, call.timeout_ms, http.body)
-    request.user_fields, request.state = metadata_of(headers), (call, http)
+    request.user_fields = metadata_of(headers)
+    request.state = (call, http)
     request.token = bearer_of(headers) or None
-    request.compress_type, request.log_id = call.compression, log_id_of(headers)
+    request.compress_type = call.compression
+    request.log_id = log_id_of(headers)
     return request
 
 

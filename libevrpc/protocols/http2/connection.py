@@ -54,26 +54,43 @@ class Http2Engine(Http2Sender[StreamT]):
     Args:
         streams_max: how many streams the peer may have open; 0 makes this end the client.
         clock: returns monotonic seconds.
+
+    Attributes:
+        last_stream_id: the id of the newest stream. Only clients open streams.
+        has_settings: the peer's first SETTINGS frame has arrived.
+        peer_streams_max, peer_header_bytes_max: the peer's limits. Until its settings arrive, only
+            one stream is opened.
+        is_broken: an error has ended the connection.
+        reset_limit: ends a connection whose peer causes too many resets.
     """
 
     def __init__(self, limits: MessageLimits, streams_max: int, clock: Callable[[], float]) -> None:
         super().__init__(limits)
-        self._is_client, self._clock = not streams_max, clock
-        self._last_id = 0  # of the newest stream; a server opens none
-        self._peer_streams_max = 1  # until its settings are known
-        self._peer_header_bytes_max = NUMBER_MAX
-        self._preface = b"" if self._is_client else PREFACE  # what has yet to come of it
-        self._begun = self._has_settings = self._table_emptied = self._broken = False
-        self._rest, self._needed_bytes = bytearray(), 0  # a frame that is not whole
-        self._data_left, self._data_frame = 0, (0, 0)  # the same for DATA: its flags and stream
+        self.is_client = not streams_max
+        self.clock = clock
+        self.last_stream_id = 0
+        self.peer_streams_max = 1
+        self.peer_header_bytes_max = NUMBER_MAX
+        self._preface = b"" if self.is_client else PREFACE  # the part that has yet to arrive
+        self._begun = False
+        self.has_settings = False
+        self._table_emptied = False
+        self.is_broken = False
+        self._rest = bytearray()  # the beginning of a frame that is not whole
+        self._needed_bytes = 0  # the length of that frame
+        self._data_left = 0  # the missing bytes of a DATA frame, which is passed on in parts
+        self._data_frame = (0, 0)  # the flags and the stream of that frame
         self._block = bytearray()  # a header block that CONTINUATION goes on with
-        self._block_id = self._block_flags = self._continuations_left = 0
+        self._block_id = 0
+        self._block_flags = 0
+        self._continuations_left = 0
         self._block_bytes_max = HEADER_OVERRUN * limits.header_bytes_max
-        self._decoder = HeaderDecoder(self._block_bytes_max)
+        self.header_decoder = HeaderDecoder(self._block_bytes_max)
         self._owed_bytes = 0
         # A client may give up all its calls at once. A server resets only those that we open.
-        burst, reset_price = 2048 + 2 * streams_max, 0.5 if self._is_client else 4
-        self._resets = FloodLimit("resets", burst, reset_price, clock)
+        burst = 2048 + 2 * streams_max
+        reset_price = 0.5 if self.is_client else 4
+        self.reset_limit = FloodLimit("resets", burst, reset_price, clock)
         self._updates = FloodLimit("WINDOW_UPDATE frames", burst, 1 / 8, clock)
         self._pings = FloodLimit("PING frames", FRAMES_PER_SECOND_MAX, 0.5, clock)
         self._settings = FloodLimit("SETTINGS frames", FRAMES_PER_SECOND_MAX, 0.5, clock)
@@ -82,24 +99,26 @@ class Http2Engine(Http2Sender[StreamT]):
 
     def _greet(self, streams_max: int) -> None:
         values = {
-            frames.ENABLE_PUSH if self._is_client else frames.MAX_CONCURRENT_STREAMS: streams_max,
+            frames.ENABLE_PUSH if self.is_client else frames.MAX_CONCURRENT_STREAMS: streams_max,
             frames.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
             frames.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
             frames.MAX_HEADER_LIST_SIZE: self.limits.header_bytes_max,
         }
         body = b"".join(SETTING.pack(key, min(value, NUMBER_MAX)) for key, value in values.items())
-        self._parts += PREFACE if self._is_client else b"", frame(frames.SETTINGS, 0, 0, body)
-        self._open_window(0, CONNECTION_WINDOW_BYTES)
+        self.output_parts += PREFACE if self.is_client else b"", frame(frames.SETTINGS, 0, 0, body)
+        self.open_window(0, CONNECTION_WINDOW_BYTES)
 
-    def _open_window(self, stream_id: int, size: int) -> None:
-        self._parts.append(frame(WINDOW_UPDATE, 0, stream_id, size.to_bytes(4)))
+    def open_window(self, stream_id: int, size: int) -> None:
+        """Let the peer send `size` more bytes; stream 0 stands for the connection."""
+        self.output_parts.append(frame(WINDOW_UPDATE, 0, stream_id, size.to_bytes(4)))
 
-    def _send_goaway(self, last_id: int, code: ErrorCode, text: str) -> None:
+    def send_goaway(self, last_id: int, code: ErrorCode, text: str) -> None:
+        """Send GOAWAY with the last stream that is served."""
         body = last_id.to_bytes(4) + code.to_bytes(4) + text.encode()
-        self._parts.append(frame(frames.GOAWAY, 0, 0, body))
+        self.output_parts.append(frame(frames.GOAWAY, 0, 0, body))
 
     @property
-    def _last_accepted_id(self) -> int:
+    def last_accepted_id(self) -> int:
         """The newest of the peer's streams that may be served."""
         return 0
 
@@ -116,39 +135,45 @@ class Http2Engine(Http2Sender[StreamT]):
 
     def receive(self, data: bytes) -> None:
         """See `Engine`."""
-        if self._broken:
+        if self.is_broken:
             return
         try:
             if self._rest:
                 self._rest += data
                 if len(self._rest) < self._needed_bytes:
                     return
-                data, self._rest = bytes(self._rest), bytearray()
+                data = bytes(self._rest)
+                self._rest = bytearray()
             if self._data_left:
                 self._cut(data, self._take_data(*self._data_frame, self._data_left, data, 0))
             else:
                 self._cut(data, 0 if self._begun else self._take_preface(data))
         except Http2Error as error:
-            self._broken = True
-            self._send_goaway(self._last_accepted_id, error.code, str(error))
-            for stream in list(self._streams.values()):
-                self._close(stream)
+            self.is_broken = True
+            self.send_goaway(self.last_accepted_id, error.code, str(error))
+            for stream in list(self.open_streams.values()):
+                self.forget_stream(stream)
             self.events.append(Broken(ProtocolError(f"HTTP/2: {error}"), notified=True))
 
     def _take_preface(self, data: bytes) -> int:
         """Check how the connection begins (3.4); return where its first frame is."""
         start = min(len(self._preface), len(data))
-        kind, flags = data[start + 3 : start + 4], data[start + 4 : start + 5]
+        kind = data[start + 3 : start + 4]
+        flags = data[start + 4 : start + 5]
         if data[:start] != self._preface[:start] or kind not in (b"", b"\4") or flags == b"\1":
             raise Http2Error("the peer does not begin with the preface of HTTP/2")
-        self._preface, self._begun = self._preface[start:], bool(flags)
+        self._preface = self._preface[start:]
+        self._begun = bool(flags)
         return start
 
     def _cut(self, data: bytes, position: int) -> None:
-        size, needed = len(data), HEADER_BYTES
+        size = len(data)
+        needed = HEADER_BYTES
         while size - position >= HEADER_BYTES:
             first, flags, stream_id = HEADER.unpack_from(data, position)
-            kind, length, start = first & 0xFF, first >> 8, position + HEADER_BYTES
+            kind = first & 0xFF
+            length = first >> 8
+            start = position + HEADER_BYTES
             stream_id &= NUMBER_MAX  # 4.1: the first bit is ignored
             if length > FRAME_BYTES_MAX:
                 raise Http2Error(f"a frame of {length} bytes", ErrorCode.FRAME_SIZE_ERROR)
@@ -169,17 +194,18 @@ class Http2Engine(Http2Sender[StreamT]):
                 position = start + length
                 self._take_other(kind, flags, stream_id, data[start:position])
         if position < size:
-            self._rest, self._needed_bytes = bytearray(data[position:]), needed
+            self._rest = bytearray(data[position:])
+            self._needed_bytes = needed
 
     def _check_closed(self, stream_id: int) -> None:
         """Require that a stream which is not open has been; its frames are then discarded."""
-        if stream_id > self._last_id or not stream_id & 1:
+        if stream_id > self.last_stream_id or not stream_id & 1:
             raise Http2Error(f"a frame for the stream {stream_id}, which was never opened")
 
-    def _fault(self, stream: StreamT, code: ErrorCode, text: str) -> None:
+    def fail_stream(self, stream: StreamT, code: ErrorCode, text: str) -> None:
         """End a stream for an error of the peer (5.4.2). Peers can provoke it, so it counts."""
-        self._resets.count(self._frames_sent)
-        self._on_fault(stream, code, text)
+        self.reset_limit.count(self.frames_sent)
+        self.on_fault(stream, code, text)
 
     # -- DATA ---------------------------------------------------------------------------
 
@@ -188,29 +214,33 @@ class Http2Engine(Http2Sender[StreamT]):
     ) -> int:
         """Pass on what `data` has of the `left` bytes of a DATA frame; return where that ends."""
         if (size := len(data) - start) < left:
-            self._data_left, self._data_frame, ends = left - size, (flags, stream_id), False
+            self._data_left = left - size
+            self._data_frame = (flags, stream_id)
+            ends = False
         else:
-            self._data_left, size, ends = 0, left, flags & END_STREAM != 0
-        stream = self._streams.get(stream_id)
+            self._data_left = 0
+            size = left
+            ends = flags & END_STREAM != 0
+        stream = self.open_streams.get(stream_id)
         if not left and not (ends and stream is not None):
-            self._empty.count(self._frames_sent)
+            self._empty.count(self.frames_sent)
         self._owed_bytes += size + padding
         if self._owed_bytes >= CONNECTION_WINDOW_BYTES // 4:
-            self._open_window(0, self._owed_bytes)
+            self.open_window(0, self._owed_bytes)
             self._owed_bytes = 0
         if stream is None:
             self._check_closed(stream_id)
             return start + size
         stream.owed_bytes += size + padding
         if stream.received_all:
-            self._fault(stream, ErrorCode.STREAM_CLOSED, "DATA follows the end of the stream")
+            self.fail_stream(stream, ErrorCode.STREAM_CLOSED, "DATA follows the end of the stream")
         elif stream.owed_bytes > WINDOW_BYTES:
-            self._fault(stream, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the window")
+            self.fail_stream(stream, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the window")
         elif stream.body_bytes_left is None or self._fits_length(stream, size, ends):
             stream.received_all = ends
-            self._on_data(stream, data, start, start + size)
+            self.on_data(stream, data, start, start + size)
             if ends and stream.id:
-                self._on_end(stream)
+                self.on_end(stream)
         return start + size
 
     def _fits_length(self, stream: StreamT, size: int, ends: bool) -> bool:
@@ -218,7 +248,7 @@ class Http2Engine(Http2Sender[StreamT]):
         if stream.body_bytes_left is not None:
             stream.body_bytes_left -= size
             if stream.body_bytes_left < 0 or (ends and stream.body_bytes_left):
-                self._fault(
+                self.fail_stream(
                     stream, ErrorCode.PROTOCOL_ERROR, "the body differs from content-length"
                 )
                 return False
@@ -234,7 +264,8 @@ class Http2Engine(Http2Sender[StreamT]):
         if flags & END_HEADERS and len(block) <= self._block_bytes_max:
             self._take_block(flags, stream_id, block)
             return
-        self._block_id, self._block_flags = stream_id, flags
+        self._block_id = stream_id
+        self._block_flags = flags
         self._continuations_left = CONTINUATIONS_MAX + (self._block_bytes_max >> 14)
         self._take_continuation(flags, block)
 
@@ -245,28 +276,35 @@ class Http2Engine(Http2Sender[StreamT]):
             raise Http2Error(text, ErrorCode.ENHANCE_YOUR_CALM)
         self._continuations_left -= 1
         if flags & END_HEADERS:
-            block, stream_id = bytes(self._block), self._block_id
-            self._block, self._block_id = bytearray(), 0
+            block = bytes(self._block)
+            stream_id = self._block_id
+            self._block = bytearray()
+            self._block_id = 0
             self._take_block(self._block_flags, stream_id, block)
 
     def _take_block(self, flags: int, stream_id: int, block: bytes) -> None:
-        fields = self._decoder.decode(block)  # in any case: the table is that of all streams
+        # Even the block of a closed stream is decoded, because all streams share the HPACK table.
+        fields = self.header_decoder.decode(block)
         ends = flags & END_STREAM != 0
-        if stream_id > self._last_id and not self._is_client:
-            self._last_id = stream_id
-            stream = self._on_new_stream(stream_id, fields, ends)
-        elif (stream := self._streams.get(stream_id)) is None:
+        if stream_id > self.last_stream_id and not self.is_client:
+            self.last_stream_id = stream_id
+            stream = self.on_new_stream(stream_id, fields, ends)
+        elif (stream := self.open_streams.get(stream_id)) is None:
             self._check_closed(stream_id)
-            if not self._is_client and ":method" in dict(fields):  # 5.1.1
-                raise Http2Error(f"a request has the stream {stream_id}, after {self._last_id}")
-            self._resets.count(self._frames_sent)  # the peer had not yet read our reset
+            if not self.is_client and ":method" in dict(fields):  # 5.1.1
+                raise Http2Error(
+                    f"a request has the stream {stream_id}, after {self.last_stream_id}"
+                )
+            self.reset_limit.count(self.frames_sent)  # the peer had not yet read our reset
         elif stream.received_all:
-            self._fault(stream, ErrorCode.STREAM_CLOSED, "HEADERS follow the end of the stream")
+            self.fail_stream(
+                stream, ErrorCode.STREAM_CLOSED, "HEADERS follow the end of the stream"
+            )
         else:
             stream.received_all = ends
-            self._on_headers(stream, fields)
+            self.on_headers(stream, fields)
         if ends and stream is not None and stream.id and self._fits_length(stream, 0, True):
-            self._on_end(stream)
+            self.on_end(stream)
 
     # -- other frames -------------------------------------------------------------------
 
@@ -277,18 +315,18 @@ class Http2Engine(Http2Sender[StreamT]):
             raise Http2Error(f"a frame of type {kind} names a stream")
         match kind:
             case frames.PING:
-                self._pings.count(self._frames_sent)
+                self._pings.count(self.frames_sent)
                 if flags & ACK:
-                    self._on_pong(payload)
+                    self.on_pong(payload)
                 else:
-                    self._parts.append(frame(frames.PING, ACK, 0, payload))
+                    self.output_parts.append(frame(frames.PING, ACK, 0, payload))
             case frames.RST_STREAM:
-                self._resets.count(self._frames_sent)
-                if (stream := self._streams.get(stream_id)) is None:
+                self.reset_limit.count(self.frames_sent)
+                if (stream := self.open_streams.get(stream_id)) is None:
                     self._check_closed(stream_id)
                 else:
-                    self._close(stream)
-                    self._on_reset(stream, int.from_bytes(payload))
+                    self.forget_stream(stream)
+                    self.on_reset(stream, int.from_bytes(payload))
             case frames.SETTINGS:
                 self._take_settings(flags, payload)
             case frames.DATA:
@@ -303,107 +341,110 @@ class Http2Engine(Http2Sender[StreamT]):
 
     def _take_notice(self, kind: int, stream_id: int, payload: bytes) -> None:
         """Take GOAWAY, PRIORITY (which is only checked, 5.3.2) or an unknown frame (5.5)."""
-        self._empty.count(self._frames_sent)
+        self._empty.count(self.frames_sent)
         if kind == frames.GOAWAY:
             if len(payload) < 8:
                 raise _wrong_size(kind, payload)
-            last_id, code = int.from_bytes(payload[:4]), int.from_bytes(payload[4:8])
-            self._on_goaway(last_id & NUMBER_MAX, code, payload[8:])
+            last_id = int.from_bytes(payload[:4])
+            code = int.from_bytes(payload[4:8])
+            self.on_goaway(last_id & NUMBER_MAX, code, payload[8:])
         elif kind == frames.PRIORITY and not stream_id:
             raise Http2Error("PRIORITY names no stream")
         elif kind == frames.PRIORITY and len(payload) != 5:
-            if (stream := self._streams.get(stream_id)) is None:  # 6.4: it cannot be reset
+            if (stream := self.open_streams.get(stream_id)) is None:  # 6.4: it cannot be reset
                 raise _wrong_size(kind, payload)
-            self._fault(stream, ErrorCode.FRAME_SIZE_ERROR, "PRIORITY has a wrong length")
+            self.fail_stream(stream, ErrorCode.FRAME_SIZE_ERROR, "PRIORITY has a wrong length")
 
     def _take_window_update(self, stream_id: int, size: int) -> None:
-        self._updates.count(self._frames_sent)
+        self._updates.count(self.frames_sent)
         size &= NUMBER_MAX
         if not stream_id:
-            self._window += size
-            if not size or self._window > NUMBER_MAX:
+            self.connection_window += size
+            if not size or self.connection_window > NUMBER_MAX:
                 raise Http2Error(f"the connection's window cannot grow by {size}", _code_of(size))
-        elif (stream := self._streams.get(stream_id)) is None:
+        elif (stream := self.open_streams.get(stream_id)) is None:
             self._check_closed(stream_id)
         else:
             stream.credit += size
-            if not size or self._initial_window + stream.credit > NUMBER_MAX:
-                self._fault(stream, _code_of(size), f"the window cannot grow by {size}")
-            elif self._blocked:
-                self._unblock(stream)
+            if not size or self.initial_window + stream.credit > NUMBER_MAX:
+                self.fail_stream(stream, _code_of(size), f"the window cannot grow by {size}")
+            elif self.blocked_streams:
+                self.unblock(stream)
 
     def _take_settings(self, flags: int, payload: bytes) -> None:
-        self._settings.count(self._frames_sent)
+        self._settings.count(self.frames_sent)
         if len(payload) % SETTING.size or (payload and flags & ACK):
             raise _wrong_size(frames.SETTINGS, payload)
         if len(payload) > SETTINGS_MAX * SETTING.size:
             raise Http2Error(f"over {SETTINGS_MAX} settings at once", ErrorCode.ENHANCE_YOUR_CALM)
         if flags & ACK:
-            self._on_settings_acknowledged()
+            self.on_settings_acknowledged()
             return
-        before = self._initial_window
-        if not self._has_settings:
-            self._has_settings, self._peer_streams_max = True, NUMBER_MAX
+        before = self.initial_window
+        if not self.has_settings:
+            self.has_settings = True
+            self.peer_streams_max = NUMBER_MAX
         for key, value in SETTING.iter_unpack(payload):
             self._apply_setting(key, value)
-        self._parts.append(frame(frames.SETTINGS, ACK, 0))
-        if self._initial_window > before:  # 6.9.2
-            for stream in self._streams.values():
-                if self._initial_window + stream.credit > NUMBER_MAX:
+        self.output_parts.append(frame(frames.SETTINGS, ACK, 0))
+        if self.initial_window > before:  # 6.9.2
+            for stream in self.open_streams.values():
+                if self.initial_window + stream.credit > NUMBER_MAX:
                     raise Http2Error("a window grows too large", ErrorCode.FLOW_CONTROL_ERROR)
-                self._unblock(stream)
+                self.unblock(stream)
 
     def _apply_setting(self, key: int, value: int) -> None:
         if key == frames.INITIAL_WINDOW_SIZE:
             if value > NUMBER_MAX:
                 raise Http2Error(f"an initial window of {value}", ErrorCode.FLOW_CONTROL_ERROR)
-            self._initial_window = value
+            self.initial_window = value
         elif key == frames.MAX_FRAME_SIZE:
             if not frames.FIRST_FRAME_BYTES_MAX <= value < 2**24:
                 raise Http2Error(f"SETTINGS_MAX_FRAME_SIZE is {value}")
-            self._frame_bytes_max = value
+            self.frame_bytes_max = value
         elif key == frames.MAX_CONCURRENT_STREAMS:
-            self._peer_streams_max = value
+            self.peer_streams_max = value
         elif key == frames.MAX_HEADER_LIST_SIZE:
-            self._peer_header_bytes_max = value
-        elif key == frames.ENABLE_PUSH and value > (not self._is_client):
+            self.peer_header_bytes_max = value
+        elif key == frames.ENABLE_PUSH and value > (not self.is_client):
             raise Http2Error(f"SETTINGS_ENABLE_PUSH is {value}")
         elif key == frames.HEADER_TABLE_SIZE and value < TABLE_BYTES and not self._table_emptied:
             # RFC 7541, 4.2: the encoder must confirm a smaller table, even one that it never uses.
-            self._table_emptied, self._block_start = True, EMPTY_TABLE
+            self._table_emptied = True
+            self.block_start = EMPTY_TABLE
 
     # -- for the two ends ---------------------------------------------------------------
 
-    def _on_new_stream(self, stream_id: int, fields: list[Field], ends: bool) -> StreamT | None:
+    def on_new_stream(self, stream_id: int, fields: list[Field], ends: bool) -> StreamT | None:
         """Take the first header block of a client's stream; return the stream if it is opened."""
 
     @abstractmethod
-    def _on_headers(self, stream: StreamT, fields: list[Field]) -> None:
+    def on_headers(self, stream: StreamT, fields: list[Field]) -> None:
         """Take any other header block; `received_all` shows whether it ends the stream."""
 
     @abstractmethod
-    def _on_data(self, stream: StreamT, data: bytes, start: int, end: int) -> None:
+    def on_data(self, stream: StreamT, data: bytes, start: int, end: int) -> None:
         """Take the next bytes of a stream's body, which may be none."""
 
     @abstractmethod
-    def _on_end(self, stream: StreamT) -> None:
+    def on_end(self, stream: StreamT) -> None:
         """Note that the peer has ended an open stream in its direction."""
 
     @abstractmethod
-    def _on_reset(self, stream: StreamT, code: int) -> None:
+    def on_reset(self, stream: StreamT, code: int) -> None:
         """Note that the peer has reset a stream, which is closed now."""
 
     @abstractmethod
-    def _on_fault(self, stream: StreamT, code: ErrorCode, text: str) -> None:
+    def on_fault(self, stream: StreamT, code: ErrorCode, text: str) -> None:
         """Reset a stream with this code, and fail its call."""
 
-    def _on_goaway(self, last_id: int, code: int, debug_data: bytes) -> None:
+    def on_goaway(self, last_id: int, code: int, debug_data: bytes) -> None:
         """Note that the peer serves no stream of ours above `last_id`."""
 
-    def _on_pong(self, payload: bytes) -> None:
+    def on_pong(self, payload: bytes) -> None:
         """Note that the peer has answered a PING."""
 
-    def _on_settings_acknowledged(self) -> None:
+    def on_settings_acknowledged(self) -> None:
         """Note that the peer has answered SETTINGS."""
 
 

@@ -49,8 +49,12 @@ class Http2Stream:
         body_bytes_left: by the peer's content-length; None without one.
     """
 
-    id = credit = owed_bytes = unsent_bytes = 0
-    sent_all = received_all = False
+    id = 0
+    credit = 0
+    owed_bytes = 0
+    unsent_bytes = 0
+    sent_all = False
+    received_all = False
     outbox: deque[bytes | memoryview] | None = None
     ending: bytes | None = None
     body_bytes_left: int | None = None
@@ -60,55 +64,76 @@ StreamT = TypeVar("StreamT", bound=Http2Stream)
 
 
 class Http2Sender(Engine, Generic[StreamT]):
-    """Writes the frames of one connection; see `Engine`."""
+    """Writes the frames of one connection; see `Engine`.
+
+    Attributes:
+        open_streams: the streams that are open, by their ids.
+        output_parts: the pieces of the next output.
+        connection_window: how many bytes of DATA all streams together may still send.
+        initial_window, frame_bytes_max: the peer's settings for each stream and each frame.
+        block_start: the bytes with which the next header block must begin.
+        frames_sent: counts HEADERS and DATA frames; a long frame counts for each 16 KiB.
+        turns_taken: counts the turns in which a stream has sent.
+        sendable_streams: the streams that have data, in the order of their turns.
+        blocked_streams: the streams that wait for their own window.
+    """
 
     def __init__(self, limits: MessageLimits) -> None:
         super().__init__(limits)
-        self._streams: dict[int, StreamT] = {}  # the open ones
-        self._parts: list[Any] = []  # of the next output
-        self._window = self._initial_window = FIRST_WINDOW_BYTES
-        self._frame_bytes_max = FIRST_FRAME_BYTES_MAX
-        self._block_start = b""  # of the next header block
-        self._frames_sent = 0  # HEADERS and DATA; a long one counts for each 16 KiB
-        self._turns = 0  # in which a stream has sent
-        self._sendable: OrderedDict[StreamT, None] = OrderedDict()  # in the order of their turns
-        self._blocked: dict[StreamT, None] = {}  # wait for a window of their own
+        self.open_streams: dict[int, StreamT] = {}
+        self.output_parts: list[Any] = []
+        self.connection_window = FIRST_WINDOW_BYTES
+        self.initial_window = FIRST_WINDOW_BYTES
+        self.frame_bytes_max = FIRST_FRAME_BYTES_MAX
+        self.block_start = b""
+        self.frames_sent = 0
+        self.turns_taken = 0
+        self.sendable_streams: OrderedDict[StreamT, None] = OrderedDict()
+        self.blocked_streams: dict[StreamT, None] = {}
 
     def data_to_send(self, crowded: bool = False) -> list[Frame]:
         """See `Engine`. The streams send in turn, about `ROUND_BYTES` together."""
-        taken_bytes = self._take_turns() if self._sendable and not crowded else 0
-        if not (parts := self._parts):
+        taken_bytes = self._take_turns() if self.sendable_streams and not crowded else 0
+        if not (parts := self.output_parts):
             return []
-        self._parts = []
+        self.output_parts = []
         if taken_bytes >= LONG_BYTES and len(parts) <= _PARTS_MAX:
             return [Pieces(*parts)]
         return [b"".join(parts)]
 
-    def _send_headers(self, stream: StreamT, block: bytes, flags: int = 0) -> None:
-        if self._block_start:
-            block, self._block_start = self._block_start + block, b""
-        self._frames_sent += 1
-        kind, step = HEADERS, self._frame_bytes_max
+    def send_header_block(self, stream: StreamT, block: bytes, flags: int = 0) -> None:
+        """Send a header block, in several frames if it is long."""
+        if self.block_start:
+            block = self.block_start + block
+            self.block_start = b""
+        self.frames_sent += 1
+        kind = HEADERS
+        step = self.frame_bytes_max
         while len(block) > step:
-            self._parts.append(frame(kind, flags, stream.id, block[:step]))
-            kind, flags, block = CONTINUATION, 0, block[step:]
-        self._parts += HEADER.pack(len(block) << 8 | kind, flags | END_HEADERS, stream.id), block
+            self.output_parts.append(frame(kind, flags, stream.id, block[:step]))
+            kind = CONTINUATION
+            flags = 0
+            block = block[step:]
+        self.output_parts += (
+            HEADER.pack(len(block) << 8 | kind, flags | END_HEADERS, stream.id),
+            block,
+        )
 
-    def _send_data(
+    def send_data(
         self, stream: StreamT, prefix: bytes, body: bytes, ending: bytes | None = None
     ) -> None:
         """Send `prefix` and `body` on an open stream when the windows allow it, then `ending`."""
         size = len(prefix) + len(body)
         if (
             size <= SHORT_BYTES
-            and size <= self._window
-            and size <= self._initial_window + stream.credit
+            and size <= self.connection_window
+            and size <= self.initial_window + stream.credit
             and not stream.unsent_bytes
         ):
-            self._window -= size
+            self.connection_window -= size
             stream.credit -= size
-            self._frames_sent += 1
-            self._parts += HEADER.pack(size << 8, ending == b"", stream.id), prefix, body
+            self.frames_sent += 1
+            self.output_parts += HEADER.pack(size << 8, ending == b"", stream.id), prefix, body
             if ending is not None:
                 stream.ending = ending
                 self._send_ending(stream)
@@ -119,53 +144,54 @@ class Http2Sender(Engine, Generic[StreamT]):
         stream.unsent_bytes += size
         self.unsent_bytes += size
         stream.ending = ending
-        if stream not in self._blocked:
-            self._sendable[stream] = None
+        if stream not in self.blocked_streams:
+            self.sendable_streams[stream] = None
 
-    def _end_stream(self, stream: StreamT, ending: bytes) -> None:
+    def send_end(self, stream: StreamT, ending: bytes) -> None:
         """End an open stream behind its data, with a header block unless that is empty."""
         stream.ending = ending
         if not stream.unsent_bytes:
             if not ending:
                 # Smaller settings can make a window negative. Then not even an empty DATA frame
                 # may be sent (6.9.2); h2 would end the connection.
-                if self._initial_window + stream.credit < 0:
-                    self._blocked[stream] = None
+                if self.initial_window + stream.credit < 0:
+                    self.blocked_streams[stream] = None
                     return
-                self._parts.append(frame(DATA, END_STREAM, stream.id))
+                self.output_parts.append(frame(DATA, END_STREAM, stream.id))
             self._send_ending(stream)
 
     def _send_ending(self, stream: StreamT) -> None:
         if stream.ending:  # otherwise the last DATA frame has had the flag
-            self._send_headers(stream, stream.ending, END_STREAM)
+            self.send_header_block(stream, stream.ending, END_STREAM)
         stream.sent_all = True
-        self._on_sent_all(stream)
+        self.on_sent_all(stream)
 
-    def _unblock(self, stream: StreamT) -> None:
+    def unblock(self, stream: StreamT) -> None:
         """Give a stream a turn if it has waited for its window."""
-        if stream in self._blocked:
-            del self._blocked[stream]
+        if stream in self.blocked_streams:
+            del self.blocked_streams[stream]
             if stream.unsent_bytes:
-                self._sendable[stream] = None
+                self.sendable_streams[stream] = None
             else:
-                self._end_stream(stream, b"")
+                self.send_end(stream, b"")
 
     def _take_turns(self) -> int:
-        sendable, taken_bytes = self._sendable, 0
-        while sendable and self._window > 0 and taken_bytes < ROUND_BYTES:
+        sendable = self.sendable_streams
+        taken_bytes = 0
+        while sendable and self.connection_window > 0 and taken_bytes < ROUND_BYTES:
             stream, _ = sendable.popitem(last=False)
             turn_bytes = min(WINDOW_BYTES, ROUND_BYTES - taken_bytes) if sendable else ROUND_BYTES
-            own_window = self._initial_window + stream.credit
+            own_window = self.initial_window + stream.credit
             if own_window <= 0:
-                self._blocked[stream] = None
+                self.blocked_streams[stream] = None
                 continue
-            size = min(stream.unsent_bytes, own_window, self._window, turn_bytes)
+            size = min(stream.unsent_bytes, own_window, self.connection_window, turn_bytes)
             was_full = stream.unsent_bytes >= WINDOW_BYTES
             self._write_data(stream, size)
             taken_bytes += size
-            self._turns += 1
+            self.turns_taken += 1
             if was_full and stream.unsent_bytes < WINDOW_BYTES:
-                self._on_room(stream)
+                self.on_room(stream)
             if stream.unsent_bytes:
                 sendable[stream] = None
             elif stream.ending is not None:
@@ -174,16 +200,17 @@ class Http2Sender(Engine, Generic[StreamT]):
 
     def _write_data(self, stream: StreamT, size: int) -> None:
         """Move so many bytes from the outbox of a stream into DATA frames, without a copy."""
-        outbox, parts = stream.outbox, self._parts
+        outbox = stream.outbox
+        parts = self.output_parts
         assert outbox is not None
-        self._window -= size
+        self.connection_window -= size
         stream.credit -= size
         self.unsent_bytes -= size
         stream.unsent_bytes -= size
-        self._frames_sent += 1 + size // FIRST_FRAME_BYTES_MAX
+        self.frames_sent += 1 + size // FIRST_FRAME_BYTES_MAX
         ends = stream.ending == b"" and not stream.unsent_bytes
         while size:
-            size -= (left := min(size, self._frame_bytes_max))
+            size -= (left := min(size, self.frame_bytes_max))
             parts.append(HEADER.pack(left << 8, ends and not size, stream.id))
             while left:
                 piece = outbox.popleft()
@@ -194,26 +221,27 @@ class Http2Sender(Engine, Generic[StreamT]):
                 parts.append(piece)
                 left -= len(piece)
 
-    def _reset(self, stream: StreamT, code: ErrorCode) -> None:
+    def reset_stream(self, stream: StreamT, code: ErrorCode) -> None:
         """Close a stream, and send RST_STREAM unless it is closed already (5.1)."""
         if stream.id and not (stream.sent_all and stream.received_all):
-            self._parts.append(frame(RST_STREAM, 0, stream.id, code.to_bytes(4)))
-        self._close(stream)
+            self.output_parts.append(frame(RST_STREAM, 0, stream.id, code.to_bytes(4)))
+        self.forget_stream(stream)
 
-    def _close(self, stream: StreamT) -> None:
+    def forget_stream(self, stream: StreamT) -> None:
         """Forget a stream; what still arrives for it is discarded (5.1, "closed")."""
-        self._streams.pop(stream.id, None)
+        self.open_streams.pop(stream.id, None)
         stream.id = 0
-        self._blocked.pop(stream, None)
+        self.blocked_streams.pop(stream, None)
         if stream.unsent_bytes:
-            self._sendable.pop(stream, None)
+            self.sendable_streams.pop(stream, None)
             self.unsent_bytes -= stream.unsent_bytes
-            stream.unsent_bytes, stream.outbox = 0, None
+            stream.unsent_bytes = 0
+            stream.outbox = None
 
     @abstractmethod
-    def _on_room(self, stream: StreamT) -> None:
+    def on_room(self, stream: StreamT) -> None:
         """Note that less than `WINDOW_BYTES` of a stream wait now."""
 
     @abstractmethod
-    def _on_sent_all(self, stream: StreamT) -> None:
+    def on_sent_all(self, stream: StreamT) -> None:
         """Note that the end of a stream is written."""

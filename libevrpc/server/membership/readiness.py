@@ -45,7 +45,9 @@ class Readiness:
         if check is not None and not callable(check):
             raise UsageError(f"ready_check = {check!r}: pass a function without parameters")
         self.wanted = True
-        self._check, self._on_change, self._name = check, on_change, name
+        self._check = check
+        self._on_change = on_change
+        self._name = name
         self._passed: bool | None = None if check else True  # None: it has not run yet
         self._stopped = threading.Event()
 
@@ -106,7 +108,8 @@ class Readiness:
             self._stopped.wait(every_s)
 
     def _note(self, failure: str) -> None:
-        passed, self._passed = self._passed, not failure
+        passed = self._passed
+        self._passed = not failure
         if passed == self._passed or self._stopped.is_set():
             return
         if failure:

@@ -120,10 +120,8 @@ class Registration:
                 text = "tags: %r is one tag, and clients cannot prefer a tag with blanks; write %s"
                 log.warning(text, tag, spelled_tags(tag))
         self._tags = settings.tags
-        weight, tags = (
-            settings.weight,
-            settings.tags + (FIXED_WEIGHT,) * (not settings.adapt_weight),
-        )
+        weight = settings.weight
+        tags = settings.tags + (FIXED_WEIGHT,) * (not settings.adapt_weight)
         if settings.share_percent:
             # For earlier clients: the weight that gives this share beside one server like this one.
             # The leader of the centers knows the other servers, and corrects it.

@@ -113,7 +113,8 @@ class Steering:
                 log.warning("%s by %s: %s", request.command, one_line(who), wanted)
                 if request.command == "drain" and not request.force:
                     self._await_listed_as_drained(targets)
-        settings, counts = self.overrides.over(settings), self._server.statistics()
+        settings = self.overrides.over(settings)
+        counts = self._server.statistics()
         return SteerResponse(
             drained=self.overrides.drained,
             weight=settings.weight,
@@ -151,7 +152,8 @@ class Steering:
 
     def _await_listed_as_drained(self, targets: Collection[Target]) -> None:
         """Wait for the registries, for a few seconds: the next server's drain asks them."""
-        settings, own = client_settings_of(self._server.settings()), self._server.addresses()
+        settings = client_settings_of(self._server.settings())
+        own = self._server.addresses()
         until_s = monotonic_s() + _LOOK_UP_S
         with suppress(RpcError):
             for target, service in product(targets, self._server.services()):
@@ -164,13 +166,15 @@ class Steering:
     def _file(self) -> StateFile | None:
         """Return None if no later start would find the file."""
         settings = self._server.settings()
-        folder, address = state_folder(settings.state_dir), fixed_address(settings)
+        folder = state_folder(settings.state_dir)
+        address = fixed_address(settings)
         return StateFile(folder, KIND, address, durable=True) if folder and address else None
 
     def _write(self, overrides: Overrides) -> bool:
         import msgpack  # a server that was never steered does not need it
 
-        file, record = self._file(), msgpack.packb([FORMAT, *asdict(overrides).values()])
+        file = self._file()
+        record = msgpack.packb([FORMAT, *asdict(overrides).values()])
         return file is not None and file.write(record)
 
     def _read(self) -> Overrides:
@@ -210,11 +214,15 @@ def wait_until_idle(
         within_s: longest wait.
         quiet_s: enough for clients to learn of a change from a registry that notifies them.
     """
-    until_s, seen, seen_s = monotonic_s() + within_s, -1, 0.0
+    until_s = monotonic_s() + within_s
+    seen = -1
+    seen_s = 0.0
     while True:
-        (in_flight, calls), now_s = read(), monotonic_s()
+        (in_flight, calls) = read()
+        now_s = monotonic_s()
         if calls != seen:
-            seen, seen_s = calls, now_s
+            seen = calls
+            seen_s = now_s
         if not in_flight and now_s - seen_s >= min(quiet_s, within_s / 2):
             return True
         if now_s >= until_s:

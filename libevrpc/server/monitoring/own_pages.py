@@ -46,7 +46,9 @@ class OwnPages:
         read: Callable[[], tuple[str, Sequence[PoolThread], ServerStatistics, Standing]],
         offers: Callable[[], Mapping[str, Offer]],
     ) -> None:
-        self._read, self._offers, self._needs_token = read, offers, bool(settings.token_file)
+        self._read = read
+        self._offers = offers
+        self._needs_token = bool(settings.token_file)
         self.child: ChildPlace | None = None
         # The text of an error may hold what `allow` keeps from other callers.
         self.shows_error_texts = not settings.allow
@@ -67,14 +69,16 @@ class OwnPages:
         """Return the common address, and a monitor of this process."""
         from libevrpc.server.monitoring.monitor import Monitor
 
-        (address, pool, counts, standing), child = self._read(), self.child
+        (address, pool, counts, standing) = self._read()
+        child = self.child
         name = address if child is None else f"{child.address} (process {child.number})"
         return address, Monitor(name, pool, counts, standing, self.shows_error_texts)
 
     def _page(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.monitor import Whole
 
-        (address, monitor), child = self._monitor(), self.child
+        (address, monitor) = self._monitor()
+        child = self.child
         if child is None or request.port in child.ports:
             return monitor.page(request, self.pages)
         return monitor.page(request, self.pages, Whole(address, child.gather))

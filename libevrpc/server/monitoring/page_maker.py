@@ -35,7 +35,8 @@ class PageMaker:
         def make() -> None:
             until_s, reply = self._kept.get(key, (0.0, None))
             if reply is None or until_s <= monotonic_s():
-                began_s, reply = thread_time(), page(request)
+                began_s = thread_time()
+                reply = page(request)
                 until_s = max(until_s, monotonic_s() - SPAN_S) + (thread_time() - began_s) / SHARE
                 if len(self._kept) >= KEPT_MAX:
                     self._kept.clear()

@@ -150,7 +150,10 @@ class _Child:
     """See the module."""
 
     def __init__(self, server: ChildServer, number: int, sock: socket.socket) -> None:
-        self._server, self._number, self._sock, self._parent = server, number, sock, Parent(sock)
+        self._server = server
+        self._number = number
+        self._sock = sock
+        self._parent = Parent(sock)
         self._stops: list[float | None] = []  # requests to stop, each with its `drain_s`
         self._started = False
         self._stopping = False
@@ -230,7 +233,8 @@ class _Child:
         self._server.interrupt_hooks()
 
     def _start(self) -> bool:
-        self._started, send = True, self._parent.send
+        self._started = True
+        send = self._parent.send
         try:
             send("hooks", True)
             self._server.start_hooks()

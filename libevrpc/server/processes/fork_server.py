@@ -183,7 +183,8 @@ def _serve(
                 release()
             sock.send(b"%d" % answer)
     release()
-    until_s, pause = monotonic_s() + grace_s, threading.Event()
+    until_s = monotonic_s() + grace_s
+    pause = threading.Event()
     while children := {pid for pid in children if not os.waitpid(pid, os.WNOHANG)[0]}:
         for pid in children:  # a child in its start hooks does not see that its parent has ended
             os.kill(pid, signal.SIGTERM if monotonic_s() < until_s else signal.SIGKILL)

@@ -76,7 +76,8 @@ class _Child:
         self.pid = pid
         self.transport = transport
         self.started_s = monotonic_s()
-        self.address = self.error = ""
+        self.address = ""
+        self.error = ""
         self.figures = Figures()
         self.families: Sequence[Family] = ()  # the last ones that it has sent
         self.in_hooks = False
@@ -96,7 +97,8 @@ class _Child:
 
     def row(self, report: int) -> ProcessRow:
         """Return it for the table of processes, after it was asked for this `report`."""
-        counts, missing = self.figures.counts, self.address and self.reported < report
+        counts = self.figures.counts
+        missing = self.address and self.reported < report
         state = "UNREACHABLE" if missing else self.figures.state
         return ProcessRow(
             self.number,
@@ -145,7 +147,8 @@ class ProcessGroup:
         self.failure = ""
         self._forks = ForkServer(partial(run_child, server), server.release, grace_s)
         server.release()
-        self._size, self._timeout_s = size, timeout_s
+        self._size = size
+        self._timeout_s = timeout_s
         self._server = server
         self._loop = EventLoop("libevrpc-processes")
         self._commands = SerialThread("libevrpc-commands")
@@ -157,7 +160,8 @@ class ProcessGroup:
         self._delays_s: dict[int, float] = {}
         self._totals = added([])  # of children that have ended
         self._reports = 0
-        self._started = self._stopping = False
+        self._started = False
+        self._stopping = False
 
     def start(self, interrupted: Callable[[], bool]) -> None:
         """Start the children; return once all listen, or `interrupted` returns True.
@@ -195,7 +199,8 @@ class ProcessGroup:
             with_families: ask for the metrics that the program has added, too.
         """
         with self._changed:
-            self._reports = number = self._reports + 1
+            self._reports += 1
+            number = self._reports
             self._send("report", number, with_families)
             listening = (self._children[each] for each in sorted(self._children))
             asked = [each for each in listening if each.address and each.silent_s < _SILENT_S]
@@ -274,7 +279,8 @@ class ProcessGroup:
                 unsent_bytes_max=_UNSENT_BYTES_MAX,
                 unsent_pause_bytes=_UNSENT_BYTES_MAX,
             )
-            child = self._children[number] = _Child(self, number, pid, transport)
+            child = _Child(self, number, pid, transport)
+            self._children[number] = child
             child.reported = self._reports
             transport.start(child)
             child.send("state", self._state)
@@ -282,7 +288,8 @@ class ProcessGroup:
     def on_message(self, child: _Child, message: tuple[Any, ...]) -> None:
         """Take a message of a child."""
         with self._changed:
-            child.silent_s, child.times_when_silent = 0.0, {}
+            child.silent_s = 0.0
+            child.times_when_silent = {}
             match message:
                 case "ready", address:
                     child.address = address
@@ -338,7 +345,8 @@ class ProcessGroup:
                 if child.silent_s < _SILENT_S:
                     continue
                 times = self._forks.thread_times(child.pid)
-                before = child.times_when_silent = child.times_when_silent or times
+                before = child.times_when_silent or times
+                child.times_when_silent = before
                 busiest_s = max((times[key] - before.get(key, 0.0) for key in times), default=0.0)
                 if is_frozen(
                     child.silent_s, busiest_s, self._timeout_s if child.address else _START_S
