@@ -113,13 +113,13 @@ def test_a_server_whose_loop_was_closed_refuses():
     assert "loop is closed" in error.text
 
 
-def test_a_stop_cancels_the_one_way_call_of_a_client_that_has_left(rpc_serve, monkeypatch, caplog):
+@pytest.mark.virtual
+def test_a_stop_cancels_the_one_way_call_of_a_client_that_has_left(rpc_serve, caplog):
     served = rpc_serve(handler := AsyncKinds())
     served.client.stub(KINDS).One.oneway(message(b"wait"), timeout_s=WAIT_S)
     assert handler.entered.wait(WAIT_S)
     served.client.close()
     wait_until(lambda: not served.server.statistics().connections)
-    monkeypatch.setattr("libevrpc.server.threads._JOIN_S", 0.3)
     served.server.stop()
     assert handler.ended.get(timeout=WAIT_S) is True
     assert "handler failed" not in caplog.text

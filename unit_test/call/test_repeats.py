@@ -117,6 +117,7 @@ def test_nested_interceptors_share_the_limit(call_through, vault):
     assert len(vault.tokens) == 17
 
 
+@pytest.mark.virtual
 def test_repetitions_share_the_deadline(call_through, vault):
     def late(call):
         call.metadata["token"] = "slow"

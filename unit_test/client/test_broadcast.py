@@ -263,6 +263,7 @@ def test_an_empty_list_of_servers_is_an_empty_success(tmp_path: Path) -> None:
         assert client.broadcast("Foo.Sum", [1], timeout_s=WAIT_S) == {}
 
 
+@pytest.mark.virtual
 def test_a_registry_that_does_not_answer_is_a_failure(tmp_path: Path) -> None:
     with (
         RpcClient(f"center://{dead_address()}", state_dir=str(tmp_path)) as client,
@@ -272,6 +273,7 @@ def test_a_registry_that_does_not_answer_is_a_failure(tmp_path: Path) -> None:
     assert caught.value.code is StatusCode.UNAVAILABLE
 
 
+@pytest.mark.virtual
 def test_a_broadcast_past_its_deadline_leaves_no_callback(tmp_path: Path) -> None:
     with RpcClient(f"center://{dead_address()}", state_dir=str(tmp_path)) as client:
         with pytest.raises(RpcError):

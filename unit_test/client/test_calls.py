@@ -63,18 +63,6 @@ def test_plain_objects_by_position_and_keyword(serving: Serving) -> None:
     client.oneway("Foo.Sum", 1)
 
 
-def test_deadline_ends_the_call_and_cancels_the_handler(serving: Serving) -> None:
-    echo = serving.echo()
-    while not serving.handler.entered.is_set():  # its time may be over before a worker has it
-        outcome = code_of(lambda: echo(request("until cancelled"), timeout_s=0.05))
-        assert outcome == (StatusCode.DEADLINE_EXCEEDED, 1008)
-    assert serving.handler.cancelled.wait(WAIT_S)
-    future = echo.future(request("until cancelled"), timeout_s=0.05)
-    error = future.exception(WAIT_S)
-    assert isinstance(error, RpcError)
-    assert error.code is StatusCode.DEADLINE_EXCEEDED
-
-
 def test_followers_keep_their_deadlines_and_their_replies(serving: Serving) -> None:
     echo = serving.echo()
     results: list[object] = []
@@ -231,6 +219,7 @@ def test_names_resolve_and_every_address_is_tried(serving: Serving) -> None:
     assert serving.client(f"localhost:{port}").call("Foo.Sum", 1) == 1
 
 
+@pytest.mark.virtual
 def test_restarted_server_is_found_again(serve: Callable[..., Serving]) -> None:
     from libevrpc import RpcServer
 

@@ -88,6 +88,7 @@ def test_threads_that_begin_to_wait_while_calls_end_miss_none(start: Start) -> N
     assert not failures
 
 
+@pytest.mark.virtual
 def test_waiting_has_a_limit_by_either_name(start: Start) -> None:
     held = start("hold")
     for given in ({"timeout_s": 0.01}, {"timeout": 0.01}):

@@ -70,6 +70,7 @@ def test_a_socket_connected_to_itself_is_refused(
         client.stub(ECHO).Echo(request("x"), timeout_s=WAIT_S)
 
 
+@pytest.mark.virtual
 def test_slow_resolver_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     release = threading.Event()
     real = socket.getaddrinfo

@@ -137,6 +137,7 @@ def test_a_call_that_is_not_sent_is_one_line(serve: Serve, lines: Lines) -> None
     assert said.startswith("WARNING reply peer=- method=Foo.add DEADLINE_EXCEEDED")
 
 
+@pytest.mark.virtual
 def test_a_deadline_is_logged(serve: Serve, lines: Lines) -> None:
     raw = serve(log_calls=True).raw()
     raw.call("echo.EchoService.Echo", body("hold"), timeout_ms=50)

@@ -102,6 +102,7 @@ def test_every_caller_is_answered_and_threads_go_on(
     assert server.statistics().failed == 1
 
 
+@pytest.mark.virtual
 @pytest.mark.parametrize("end", ["deadline", "disconnect"])
 def test_hooks_that_raise_stop_neither_deadlines_nor_the_end(
     clumsy: tuple[RpcServer, Clumsy], end: str, caplog: pytest.LogCaptureFixture
@@ -109,7 +110,7 @@ def test_hooks_that_raise_stop_neither_deadlines_nor_the_end(
     server, handler = clumsy
     raw = Raw(server.address)
     if end == "deadline":
-        while handler.hooked_calls < 2:  # the time of one may be over before a worker has it
+        for _ in range(2):
             raw.call("Clumsy.hooked", NOTHING, 1, content_type=1001, timeout_ms=50)
             assert raw.reply().error_code == 1008
     else:

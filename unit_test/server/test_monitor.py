@@ -71,6 +71,7 @@ def test_each_call_counts_once(rpc_serve, kind, inline, wire):
     assert max(each["handler_ms"] for each in past["slow_calls"]) >= 20
 
 
+@pytest.mark.virtual
 def test_a_call_that_expires_in_the_queue(rpc_serve):
     served = rpc_serve(gate := threading.Event(), workers=1, concurrency_max="5")
     first = served.client.future("Event.wait", WAIT_S)

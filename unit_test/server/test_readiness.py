@@ -10,7 +10,6 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from libevrpc import RpcServer, UsageError
 from libevrpc.cli.main import main
-from libevrpc.server.membership import readiness
 from unit_test.support.pages import get
 from unit_test.support.rpc import WAIT_S, Foo, wait_until
 
@@ -38,6 +37,7 @@ def test_every_probe_follows_set_ready(rpc_serve, capsys):
         watch.cancel()
 
 
+@pytest.mark.virtual
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize(
     ("failure", "text"),
@@ -60,11 +60,11 @@ def test_a_check_takes_the_server_out_and_back_in(rpc_serve, caplog, is_async, f
     assert not is_ready(served)
 
 
-def test_a_check_that_hangs_has_failed(rpc_serve, monkeypatch, caplog):
-    monkeypatch.setattr(readiness, "CHECK_MIN_S", 0.1)
+@pytest.mark.virtual
+def test_a_check_that_hangs_has_failed(rpc_serve, caplog):
     free = threading.Event()
     free.set()
-    served = rpc_serve(Foo(), ready_check=lambda: free.wait(WAIT_S), ready_check_s=0.05)
+    served = rpc_serve(Foo(), ready_check=lambda: free.wait(WAIT_S))
     wait_until(lambda: is_ready(served))
     free.clear()
     wait_until(lambda: "it has run for" in caplog.text and not is_ready(served))

@@ -148,6 +148,7 @@ def test_streams_share_the_window_of_the_connection(rpc_serve):
         assert served == {1, 3}
 
 
+@pytest.mark.virtual
 def test_a_queued_call_is_not_sent_after_its_deadline():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         with RpcClient(f"127.0.0.1:{listener.getsockname()[1]}", wire="grpc") as client:
@@ -162,6 +163,7 @@ def test_a_queued_call_is_not_sent_after_its_deadline():
             assert peer.highest_inbound_stream_id <= 1
 
 
+@pytest.mark.virtual
 def test_a_response_that_waits_for_its_window_is_not_idle(rpc_serve):
     class Long(Kinds):
         def one(self, request):

@@ -320,6 +320,7 @@ def test_what_is_not_read_to_its_end_ends_the_connection(
     assert peer(serving).echo("others go on") == "others go on"
 
 
+@pytest.mark.virtual
 @pytest.mark.parametrize("sent", [b"POST /echo.Echo", post(ECHO_PATH, "{}")[:-1]])
 def test_a_slow_request_gets_408(serve: Serve, peer: Peer, sent: bytes) -> None:
     http = peer(serve(half_request_timeout_s=0.1, handshake_timeout_s=5.0))
@@ -330,6 +331,7 @@ def test_a_slow_request_gets_408(serve: Serve, peer: Peer, sent: bytes) -> None:
     assert http.to_end() == b""
 
 
+@pytest.mark.virtual
 def test_an_idle_connection_ends_without_a_reply(serve: Serve, peer: Peer) -> None:
     http = peer(serve(idle_timeout_s=0.1))
     assert http.echo("first") == "first"
@@ -359,6 +361,7 @@ def test_too_many_calls_are_429(serve: Serve, peer: Peer) -> None:
     assert [each.answer().status for each in peers[:2]] == [200, 200]
 
 
+@pytest.mark.virtual
 def test_a_server_that_stops_answers_what_comes_and_closes_between_calls(
     serve: Serve, peer: Peer
 ) -> None:

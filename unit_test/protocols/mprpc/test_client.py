@@ -106,15 +106,14 @@ def test_a_failing_handler_causes_a_reset(wire: str, address: str) -> None:
     assert caught.value.code is StatusCode.UNAVAILABLE
 
 
+@pytest.mark.virtual
 def test_a_deadline_is_kept_and_cancels_the_call_on_the_server(
-    address: str, wire: str, handler: EchoHandler
+    world, address: str, wire: str, handler: EchoHandler
 ) -> None:
-    with RpcClient(address, wire=wire) as client:
-        while not handler.entered.is_set():  # its time may be over before a worker has it
-            with pytest.raises(RpcError) as caught:
-                client.stub(ECHO).Echo(request("until cancelled"), timeout_s=0.1)
-            assert caught.value.code is StatusCode.DEADLINE_EXCEEDED
-        assert handler.cancelled.wait(WAIT_S)
+    with RpcClient(address, wire=wire) as client, world.takes(2):
+        with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
+            client.stub(ECHO).Echo(request("until cancelled"), timeout_s=2)
+        assert handler.cancelled.wait()
 
 
 def test_a_cancelled_call_is_cancelled_on_the_server(

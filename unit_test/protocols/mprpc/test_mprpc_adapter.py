@@ -191,8 +191,7 @@ def test_a_stopping_server_still_answers_clients_without_goaway(
     assert serving.handler.entered.wait(WAIT_S)
     stop = threading.Thread(target=serving.server.stop, args=(WAIT_S,))
     stop.start()
-    while (raw.call("Foo.who", b"[]", 2, content_type=1), raw.reply())[1].error_code != 2003:
-        pass  # it has not begun to stop
+    wait_until(lambda: all(thread.calls.stopping for thread in serving.pool))
     late.send("late")
     assert late.text() == "late"
     serving.handler.release.set()

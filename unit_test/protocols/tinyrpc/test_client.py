@@ -168,6 +168,7 @@ def test_oneway_calls_arrive(address: str, foo: Foo) -> None:
         wait_until(lambda: foo.calls == 7)
 
 
+@pytest.mark.virtual
 def test_a_deadline_is_the_callers_and_its_late_reply_is_skipped(address: str, foo: Foo) -> None:
     with RpcClient(address, wire="tinyrpc") as client:
         with pytest.raises(RpcError, match="rpc client: call failed: deadline reached") as caught:
@@ -182,6 +183,7 @@ def test_a_deadline_is_the_callers_and_its_late_reply_is_skipped(address: str, f
         ]  # fmt: skip
 
 
+@pytest.mark.virtual
 def test_the_option_carries_the_handle_timeout(address: str) -> None:
     with RpcClient(address, wire="tinyrpc", handle_timeout_s=0.1) as client:
         text = "rpc server: request handle timeout: expect within 100ms"
@@ -260,6 +262,7 @@ def test_a_dead_connection_fails_its_calls_by_name() -> None:
             assert caught.value.code is StatusCode.UNAVAILABLE
 
 
+@pytest.mark.virtual
 @pytest.mark.parametrize("http", [False, True])
 def test_a_server_that_stops_gives_notice_as_a_failure_of_call_0(http: bool) -> None:
     """Go's clients skip it, since no call of theirs has that number."""

@@ -120,6 +120,7 @@ def test_a_server_on_a_unix_socket(tmp_path: Path) -> None:
         server.Close()
 
 
+@pytest.mark.virtual
 def test_the_three_time_outs(foos: dict[str, Foo]) -> None:
     with (
         Peers(read_to_end) as peers,

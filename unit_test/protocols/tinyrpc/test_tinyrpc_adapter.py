@@ -18,7 +18,6 @@ from libevrpc.encoding.gob.stream import Walk
 from libevrpc.errors import UsageError
 from libevrpc.protocols.tinyrpc.bodies import CODECS, GOB, JSON
 from libevrpc.protocols.tinyrpc.codec import STOPPING, Dialect, Option
-from libevrpc.server.connection import lifetime
 from unit_test.support.rpc import WAIT_S, Serving, pool_of, wait_until
 from unit_test.support.tiny import Args, Caller, Everything, Foo, Point
 
@@ -446,11 +445,10 @@ def test_methods_without_useful_signatures_are_served() -> None:
     server.stop(0.0)
 
 
+@pytest.mark.virtual
 def test_after_a_handshake_during_a_stop_come_the_notice_and_calls(
-    port: tuple[RpcServer, Foo], monkeypatch: pytest.MonkeyPatch
+    port: tuple[RpcServer, Foo],
 ) -> None:
-    monkeypatch.setattr(lifetime, "_NEXT_BYTES_S", 60.0)
-    monkeypatch.setattr(lifetime, "STOP_NOTICE_S", 60.0)
     server, _ = port
     foo = Caller(str(server.address))
     wait_until(lambda: server.statistics().connections == 1)
