@@ -17,6 +17,7 @@ from libevrpc.config.credentials import read_tokens
 from libevrpc.config.inifile import nearest
 from libevrpc.config.patterns import ANY, SIMILARITY_MIN, patterns_of_service, read_rules
 from libevrpc.config.settings import CenterSettings, tls_mode
+from libevrpc.config.spelling import closest
 from libevrpc.errors import ConfigError
 from libevrpc.observe.failures import Throttle, get_logger
 
@@ -152,14 +153,12 @@ class Access:
         """Return a rule that seems to be meant for a service without one of its own, or ""."""
         if self._rule_for(service) not in ("", ANY) or service in STANDARD_SERVICES:
             return ""
-        from difflib import get_close_matches  # rules for all services do not need it
-
         full, short, _ = patterns_of_service(service)
         for rule in self._rules:
             if rule.rpartition(".")[0] in (full, short):  # it names a method
                 return rule
         spelled = {rule.rpartition(".")[2].lower(): rule for rule in self._rules}
-        close = get_close_matches(short.lower(), spelled, n=1, cutoff=SIMILARITY_MIN)
+        close = closest(short.lower(), spelled, similarity_min=SIMILARITY_MIN)
         return spelled[close[0]] if close else ""
 
     def _refusal(

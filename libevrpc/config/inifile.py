@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from libevrpc.config.spelling import closest
 from libevrpc.config.textfile import read_text
 from libevrpc.errors import ConfigError
 
@@ -66,11 +67,9 @@ def nearest(word: str, known: Iterable[str]) -> str:
     """Return "; did you mean ...?" for the known word most like `word`, or the list of all."""
     words = sorted(known)
     spelled = {each.lower(): each for each in words}
-    import difflib  # needed for mistakes only
-
     if word in _OTHER_WORDS_FOR_LISTEN and "listen" in words:
         word = "listen"
-    close = difflib.get_close_matches(word.lower(), spelled, n=1, cutoff=0.5)
+    close = closest(word.lower(), spelled, similarity_min=0.5)
     if close:
         return f"; did you mean {spelled[close[0]]!r}?"
     return f"; known: {', '.join(words)}"

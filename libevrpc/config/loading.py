@@ -22,6 +22,7 @@ from libevrpc.config.inifile import nearest, plain_value, read_ini, unquoted
 from libevrpc.config.patterns import ACCESS_SETTINGS
 from libevrpc.config.rules import KIB, MIB, MisfitError, require
 from libevrpc.config.settings import KINDS, Settings, rules_of
+from libevrpc.config.spelling import similarity
 from libevrpc.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -362,19 +363,17 @@ def warn_of_unknown_variables(
 
 def _suggestion(words: str, known: Mapping[str, Collection[str]]) -> str:
     """Return the end of the warning: the variables most similar to ``PREFIX`` + `words`."""
-    import difflib  # needed for mistakes only
-
     own, _, rest = words.partition("_")
     if own.lower() not in known:
         own, rest = "", words
-    similarity = {}
+    scores = {}
     for section, names in known.items():
         for name in names:
-            matcher = difflib.SequenceMatcher(None, rest[:_COMPARED_CHARS_MAX], name.upper())
+            score = similarity(rest[:_COMPARED_CHARS_MAX], name.upper())
             bonus = 0.2 if own.lower() == section else 0.0
-            similarity[f"{PREFIX}{section}_{name}".upper()] = matcher.ratio() + bonus
-    best = max(similarity.values(), default=0.0)
+            scores[f"{PREFIX}{section}_{name}".upper()] = score + bonus
+    best = max(scores.values(), default=0.0)
     if best < _SIMILAR:
         return "; config/*.ini list all settings"
-    meant = sorted(variable for variable, value in similarity.items() if value == best)
+    meant = sorted(variable for variable, value in scores.items() if value == best)
     return f"; did you mean {' or '.join(meant)}?"

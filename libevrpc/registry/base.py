@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Protocol, runtime_checkable
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.cluster.usage import RecentCalls, Usage
 from libevrpc.config.settings import ClientSettings, ServerSettings, registry_tls_mode
+from libevrpc.config.spelling import closest
 from libevrpc.errors import ConfigError, Errno, RpcError
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.inbox import Inbox
@@ -311,10 +312,8 @@ def _adapter(target: Target, settings: ServerSettings | ClientSettings) -> Modul
 
 def list_services(services: Collection[str], wanted: str) -> str:
     """Return service names for an error text: those similar to `wanted` first, then the others."""
-    import difflib  # only errors need it
-
     names = sorted(services)
-    similar = difflib.get_close_matches(wanted, names[:_SERVICES_COMPARED_MAX], n=3)
+    similar = closest(wanted, names[:_SERVICES_COMPARED_MAX], count=3)
     shown = [*similar, *(each for each in names if each not in similar)][:_SERVICES_NAMED_MAX]
     more = len(names) - len(shown)
     return ", ".join(shown) + (f" and {more} more" if more else "")

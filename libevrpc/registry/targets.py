@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
+from libevrpc.config.spelling import closest
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import UNIX_PREFIX, Endpoint, parse_endpoint
 
@@ -146,11 +147,9 @@ def _is_address(text: str) -> bool:
 
 
 def _unknown_scheme(text: str, scheme: str, known: Mapping[str, TargetParser]) -> str:
-    import difflib  # only errors need it
-
     names = sorted({*known, "unix"})
     alias = _ALIASES.get(scheme.lower(), "")
-    near = [alias] if alias in known else difflib.get_close_matches(scheme.lower(), names, n=1)
+    near = [alias] if alias in known else closest(scheme.lower(), names)
     rest = text.partition("://")[2]
     plain = scheme.lower() in _TRANSPORTS and _is_address(rest)
     meant = f"{near[0]}://" if near else rest if plain else ""
@@ -286,9 +285,7 @@ _OPTIONS: Mapping[str, Mapping[str, _OptionCheck]] = MappingProxyType(
 
 
 def _no_option(key: str, options: Mapping[str, _OptionCheck]) -> str:
-    import difflib  # only errors need it
-
-    near = difflib.get_close_matches(key, options, n=1)
+    near = closest(key, options)
     hint = f" (did you mean {near[0]}?)" if near else ""
     return f"{key!r} is not an option{hint}; options: {', '.join(options)}"
 

@@ -14,6 +14,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.config.inifile import nearest
 from libevrpc.config.patterns import ANY, SIMILARITY_MIN, patterns_of, read_rules
 from libevrpc.config.settings import ServerSettings
+from libevrpc.config.spelling import similarity
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, UsageError
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.engine import ANY_METHOD
@@ -253,7 +254,6 @@ def _known_patterns(entries: Iterable[MethodEntry]) -> set[str]:
 
 def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:
     """Return True if `pattern` seems to be meant for a method that the rule `wider` decides."""
-    from difflib import SequenceMatcher  # needed for mistakes only
 
     def words(name: str) -> list[str]:
         return [
@@ -262,7 +262,7 @@ def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:
         ]
 
     def similar(one: str, other: str) -> bool:
-        return SequenceMatcher(None, one, other).ratio() >= SIMILARITY_MIN
+        return similarity(one, other) >= SIMILARITY_MIN
 
     given = words(pattern)
     (*package, service, method) = words(entry.label)

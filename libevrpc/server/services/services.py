@@ -17,6 +17,7 @@ from libevrpc.call.interception import is_async, is_generator
 from libevrpc.call.scope import confined_to_thread
 from libevrpc.call.service import services_in
 from libevrpc.config.inifile import nearest
+from libevrpc.config.spelling import closest
 from libevrpc.encoding.hints import UnreadableHintError, hint_of, hint_or, is_record, signature_of
 from libevrpc.encoding.protobufs import (
     JsonRules,
@@ -310,10 +311,8 @@ def _object_handler(function: Callable[..., Any], label: str) -> tuple[Callable[
 
 def _option_hint(unknown: Iterable[str]) -> str:
     """Return a hint if an unknown argument looks like a mistyped option of the client's `call`."""
-    import difflib  # needed for mistakes only
-
     for name in unknown:
-        close = difflib.get_close_matches(name[:64], _CALL_OPTIONS, n=1, cutoff=0.75)
+        close = closest(name[:64], _CALL_OPTIONS, similarity_min=0.75)
         if close:
             return f"; a caller's own argument is {close[0]}"
     return ""

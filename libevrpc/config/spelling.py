@@ -1,0 +1,21 @@
+"""Find what a misspelt name may have meant, for the "did you mean" of error texts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+
+def closest(
+    word: str, known: Iterable[str], *, count: int = 1, similarity_min: float = 0.6
+) -> list[str]:
+    """Return up to `count` known words that are similar to `word`, the most similar first."""
+    import difflib  # Only mistakes need it, so correct programs start without it.
+
+    return difflib.get_close_matches(word, known, count, similarity_min)
+
+
+def similarity(one: str, other: str) -> float:
+    """Return the measure by which `closest` ranks: 1 for equal words, 0 if no letter is shared."""
+    import difflib
+
+    return difflib.SequenceMatcher(None, one, other).ratio()
