@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from center.core.election import majority
-from center.core.events import Action, AskForList, Log, LogLevel, LogLimiter
+from center.core.events import Action, AskForList, Log, LogLevel
 from center.core.messages import State
 from center.core.role import Role
 from libevrpc.observe.oneline import visible
+from libevrpc.observe.throttle import KeyedThrottle
 
 __all__ = ["Diagnosis"]
 
@@ -34,7 +35,7 @@ class Diagnosis:
         self._silent_logged: dict[int, float] = {}
         self._asked: dict[int, float] = {}
         self._reachable: set[int] = set()
-        self._unlisted = LogLimiter(UNLISTED_LOG_S, UNLISTED_MAX)
+        self._unlisted = KeyedThrottle(UNLISTED_LOG_S, UNLISTED_MAX)
         self._other_list = ""
         self._other_list_of = 0
 
@@ -97,7 +98,7 @@ class Diagnosis:
 
     def unlisted(self, center: int, host: str, now_s: float) -> list[Action]:
         """Return the log line for a message of a center that is not in the list."""
-        if not self._unlisted.count(center, now_s):
+        if not self._unlisted.due(center, now_s):
             return []
         where = f" at {host}" if host else ""
         text = f"message of center {center}{where}, which is not in the list"

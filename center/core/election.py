@@ -61,10 +61,11 @@ class VotingRight:
     def __init__(
         self, others: tuple[int, ...], record: Record | None, *, damaged: bool, new_cluster: bool
     ) -> None:
-        """Judge by what the store holds.
+        """Decide from the record on disk whether the center may vote from its start.
 
-        A record without state was written to test a disk: it counts as none, unless it shows that
-        an earlier record was lost.
+        A center that has neither a promise nor a map writes an empty record to test a disk that
+        has failed. Such a record counts as an empty disk. If it is marked with `lost_state`, it has
+        replaced a lost record, so the center still counts as damaged.
         """
         has_state = record is not None and record.has_state
         lost_state = record is not None and record.lost_state

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection, Hashable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, fields
 from enum import Enum
 from typing import Protocol
@@ -28,7 +27,6 @@ __all__ = [
     "ListAnswer",
     "Log",
     "LogLevel",
-    "LogLimiter",
     "MapCommitted",
     "Message",
     "NewerMapSeen",
@@ -428,38 +426,6 @@ class Log:
 
 
 Action = Send | Persist | Plan | Dial | AskForList | MapCommitted | RoleChanged | Log
-
-
-class LogLimiter:
-    """Limit how often equal lines are logged: once, then after a pause with their number.
-
-    Args:
-        again_s: the pause.
-        keys_max: different lines within a pause; further ones are not logged.
-    """
-
-    def __init__(self, again_s: float, keys_max: int = 32) -> None:
-        self._again_s = again_s
-        self._keys_max = keys_max
-        self._logged: dict[Hashable, tuple[float, int]] = {}
-
-    def count(self, key: Hashable, now_s: float) -> int:
-        """Count one occurrence of `key`; return how many a line represents now, 0: log none."""
-        since_s, count = self._logged.get(key, (-math.inf, 0))
-        count += 1
-        if now_s - since_s < self._again_s:
-            self._logged[key] = since_s, count
-            return 0
-        if key not in self._logged and len(self._logged) >= self._keys_max:
-            self._logged = {
-                each: noted
-                for each, noted in self._logged.items()
-                if now_s - noted[0] < self._again_s
-            }
-            if len(self._logged) >= self._keys_max:
-                return 0
-        self._logged[key] = now_s, 0
-        return count
 
 
 # Status -------------------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ from center.core.events import (
     Action,
     Log,
     LogLevel,
-    LogLimiter,
     Plan,
     PlannedMap,
     Planner,
@@ -33,6 +32,7 @@ from center.core.publication import Publication
 from center.core.record import NO_STAMP, MapRecord, Stamp
 from center.core.schedule import PlanSchedule
 from libevrpc.cluster.clustermap import ClusterMap
+from libevrpc.observe.throttle import Throttle
 
 __all__ = ["LeaderState"]
 
@@ -95,7 +95,7 @@ class LeaderState:
         self._planning: tuple[int, int] | None = None
         self._plan_error = ""
         self._sweep_s = -math.inf
-        self._dropped = LogLimiter(DROPPED_LOG_S)
+        self._dropped = Throttle(DROPPED_LOG_S)
         self.epoch = candidacy.epoch
         self.publication = Publication(
             me,
@@ -122,7 +122,7 @@ class LeaderState:
         if not error:
             self._note_change(self.members.report(report, now_s), now_s)
             return []
-        count = self._dropped.count("", now_s)
+        count = self._dropped.due(now_s)
         text = f"report dropped (count {count}): {error}"
         return [Log(LogLevel.WARNING, text)] if count else []
 

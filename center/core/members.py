@@ -10,7 +10,7 @@ from itertools import islice
 from zlib import crc32
 
 from center.core.codec import TEXT_CHARS_MAX
-from center.core.events import Action, Dial, Log, LogLevel, LogLimiter, Timing
+from center.core.events import Action, Dial, Log, LogLevel, Timing
 from center.core.map_state import MapState
 from center.core.messages import Departure, Report, SilentServer
 from libevrpc.cluster.clustermap import (
@@ -21,6 +21,7 @@ from libevrpc.cluster.clustermap import (
 )
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import is_canonical_ipv4, parse_endpoint
+from libevrpc.observe.throttle import Throttle
 
 __all__ = [
     "LOAD_BAND",
@@ -183,7 +184,7 @@ class Members:
         self._irregular = 0
         self._ended: dict[str, tuple[str, float]] = {}
         self._last_departure: Departure | None = None  # of the only server: the map keeps it
-        self._full = LogLimiter(timing.round_s)
+        self._full = Throttle(timing.round_s)
         self.log: list[Action] = []
 
     def __len__(self) -> int:
@@ -271,7 +272,7 @@ class Members:
 
     def _register(self, report: Report, now_s: float) -> bool:
         if len(self._members) >= SERVERS_MAX:
-            if self._full.count("", now_s):
+            if self._full.due(now_s):
                 text = f"server refused address={report.address} limit={SERVERS_MAX}"
                 self.log.append(Log(LogLevel.WARNING, text))
             return False

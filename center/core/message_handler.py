@@ -6,7 +6,7 @@ from dataclasses import fields
 from typing import Any, assert_never, get_args
 
 from center.core.election import ReplyTo
-from center.core.events import Action, Log, LogLevel, LogLimiter, Send
+from center.core.events import Action, Log, LogLevel, Send
 from center.core.messages import (
     Acceptance,
     Alive,
@@ -36,6 +36,7 @@ from center.core.record import LEAP_MAX
 from center.core.role import REASON_CHARS_MAX, Role
 from libevrpc.errors import ProtocolError
 from libevrpc.observe.oneline import visible
+from libevrpc.observe.throttle import KeyedThrottle
 
 __all__ = ["MessageHandler"]
 
@@ -48,7 +49,7 @@ class MessageHandler:
 
     def __init__(self, role: Role) -> None:
         self._role = role
-        self._logged = LogLimiter(PROBLEM_LOG_S)
+        self._logged = KeyedThrottle(PROBLEM_LOG_S)
 
     def handle(
         self, sender: int, incarnation: int, body: Body, now_s: float, host: str = ""
@@ -148,7 +149,7 @@ class MessageHandler:
 
     def _log(self, sender: int, problem: str, now_s: float) -> list[Action]:
         """Log a problem with a center, at most every PROBLEM_LOG_S for each center."""
-        if not self._logged.count(sender, now_s):
+        if not self._logged.due(sender, now_s):
             return []
         host = self._role.peers.host(sender)
         where = f" at {host}" if host else ""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import math
 
-from center.core.events import Action, Log, LogLevel, LogLimiter, Timing
+from center.core.events import Action, Log, LogLevel, Timing
 from libevrpc.cluster.centers import CENTER_BACKOFF
+from libevrpc.observe.throttle import Throttle
 
 __all__ = ["PATIENCE_MAX_S", "Grace", "Patience"]
 
@@ -37,7 +38,7 @@ class Patience:
         self._raised_to_s = 0.0
         self._raised_at_s = -math.inf
         self._expected: dict[int, tuple[int, float, bool]] = {}
-        self._logged = LogLimiter(RAISE_LOG_S)
+        self._logged = Throttle(RAISE_LOG_S)
 
     def span_s(self, now_s: float) -> float:
         """Return the present patience, at least `patience_s`."""
@@ -68,7 +69,7 @@ class Patience:
             return []
         self._raised_to_s, self._raised_at_s = wanted_s, now_s
         text = f"patience raised to {wanted_s:.1f} s after {pause_s:.1f} s without center {peer}"
-        return [Log(LogLevel.INFO, text)] if self._logged.count("", now_s) else []
+        return [Log(LogLevel.INFO, text)] if self._logged.due(now_s) else []
 
 
 class Grace:

@@ -9,7 +9,6 @@ from center.core.events import (
     Action,
     Log,
     LogLevel,
-    LogLimiter,
     Planner,
     RandomSource,
     RoleChanged,
@@ -41,6 +40,7 @@ from center.core.persistent_state import PersistentState
 from center.core.record import MapRecord, Stamp, Voters, dotted, exceeds
 from center.core.served_map import NewerMaps, ServedMap
 from libevrpc.errors import ProtocolError
+from libevrpc.observe.throttle import KeyedThrottle
 
 __all__ = ["REASON_CHARS_MAX", "Role"]
 
@@ -118,7 +118,7 @@ class Role:
         self._fetches = 0
         self._version_min = 0
         self._raises = 0
-        self._logged = LogLimiter(SAME_CHANGE_LOG_S)
+        self._logged = KeyedThrottle(SAME_CHANGE_LOG_S)
         self._voting_for = (me, now_s)
 
     # Messages -------------------------------------------------------------------------------
@@ -218,9 +218,9 @@ class Role:
         """Log the new role. Without a leader the same changes repeat, and are logged rarely."""
         text = f"{self.state.name.lower()} leader={self.leader} epoch={self.epoch}: {reason}"
         if self.state in (State.FOLLOWING, State.LEADING):
-            self._logged = LogLimiter(SAME_CHANGE_LOG_S)
+            self._logged = KeyedThrottle(SAME_CHANGE_LOG_S)
             return [Log(LogLevel.INFO, text)]
-        count = self._logged.count((self.state, self.leader, reason), now_s)
+        count = self._logged.due((self.state, self.leader, reason), now_s)
         more = f" (count {count})" if count > 1 else ""
         return [Log(LogLevel.INFO, text + more)] if count else []
 

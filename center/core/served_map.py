@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from center.core.events import Action, Log, LogLevel, LogLimiter, MapCommitted
+from center.core.events import Action, Log, LogLevel, MapCommitted
 from center.core.map_state import MapState
 from center.core.record import LEAP_MAX, NO_STAMP, MapRecord, Stamp, dotted
 from libevrpc.cluster.clustermap import ServerEntry
 from libevrpc.errors import ProtocolError
+from libevrpc.observe.throttle import Throttle
 
 __all__ = ["NewerMaps", "ServedMap"]
 
@@ -88,13 +89,13 @@ class NewerMaps:
         self._held = NO_STAMP
         self._raised_s = -math.inf
         self._again_s = AGAIN_S
-        self._ignored = LogLimiter(IGNORED_LOG_S)
+        self._ignored = Throttle(IGNORED_LOG_S)
         self.due_s = math.inf
 
     def add(self, held: Stamp, largest: int, now_s: float) -> list[Action]:
         """Collect a stamp; ignore it if it is too far beyond `largest`, the largest own number."""
         if max(held) > min(largest + HELD_LEAP_MAX, HELD_MAX):
-            if not self._ignored.count("", now_s):
+            if not self._ignored.due(now_s):
                 return []
             text = f"a client reports map {dotted(held)}, which is too far ahead: it is ignored"
             return [Log(LogLevel.WARNING, text)]

@@ -39,7 +39,7 @@ from zmq.utils import z85
 
 from center.centers_list import is_loopback
 from center.core import codec
-from center.core.events import LinkDown, LinkUp, LogLimiter, Message, Timing
+from center.core.events import LinkDown, LinkUp, Message, Timing
 from center.core.messages import Body
 from center.core.patience import PATIENCE_MAX_S
 from center.lookup import Lookup, is_numeric, own_addresses
@@ -48,6 +48,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, ProtocolError
 from libevrpc.net.addresses import format_address, parse_endpoint
 from libevrpc.observe.failures import get_logger
+from libevrpc.observe.throttle import KeyedThrottle
 
 __all__ = ["BatchReader", "Bus", "BusCounts", "DialSchedule", "host_of", "public_key"]
 
@@ -379,7 +380,7 @@ class Bus:
         self._me = me
         self._wakeup_fd, self._wake = wakeup_fd, wake
         self._key_ring = key_ring
-        self._refusals = LogLimiter(REFUSAL_LOG_S, REFUSALS_LOGGED_MAX)
+        self._refusals = KeyedThrottle(REFUSAL_LOG_S, REFUSALS_LOGGED_MAX)
         self._links: dict[int, _Link] = {}
         self._monitors = itertools.count()
         self._batches: dict[int, list[tuple[bool, bytes]]] = {}
@@ -790,7 +791,7 @@ class Bus:
             self._log_refusal("", f"refused: {reason}")
 
     def _log_refusal(self, host: str, text: str) -> None:
-        count = self._refusals.count((host, text), monotonic_s())
+        count = self._refusals.due((host, text), monotonic_s())
         if count:
             place = f" from {host}" if host else ""
             log.warning("port for centers: connection%s: %s (count %d)", place, text, count)

@@ -19,7 +19,8 @@ from libevrpc.config.patterns import ANY, SIMILARITY_MIN, patterns_of_service, r
 from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.config.spelling import closest
 from libevrpc.errors import ConfigError
-from libevrpc.observe.failures import Throttle, get_logger
+from libevrpc.observe.failures import get_logger
+from libevrpc.observe.throttle import Throttle
 
 __all__ = ["Access", "asks_for_certificates", "check_rules", "services_of"]
 

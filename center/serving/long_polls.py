@@ -16,7 +16,8 @@ from libevrpc import Deferred
 from libevrpc.clock import monotonic_s
 from libevrpc.gen import center_pb2
 from libevrpc.net.inbox import Inbox
-from libevrpc.observe.failures import Throttle, get_logger
+from libevrpc.observe.failures import get_logger
+from libevrpc.observe.throttle import Throttle
 
 log = get_logger(__name__)
 

@@ -9,7 +9,8 @@ from contextvars import Context
 
 from center.lookup import Lookup
 from libevrpc.clock import monotonic_s
-from libevrpc.observe.failures import Throttle, get_logger
+from libevrpc.observe.failures import get_logger
+from libevrpc.observe.throttle import Throttle
 
 log = get_logger(__name__)
 

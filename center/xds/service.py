@@ -24,7 +24,8 @@ from center.xds.subscription import NoRoomError, Subscription
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.gen import xds_pb2
-from libevrpc.observe.failures import Throttle, get_logger
+from libevrpc.observe.failures import get_logger
+from libevrpc.observe.throttle import Throttle
 from libevrpc.server.subscriptions import Subscriber, SubscriptionServer, corked
 
 log = get_logger(__name__)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from math import inf
 from traceback import TracebackException
 from typing import Any
 from unicodedata import category
 
 from libevrpc.observe.oneline import visible
+from libevrpc.observe.throttle import Throttle
+
+__all__ = ["Throttle", "escape_traceback", "get_logger", "log_failure"]
 
 
 def log_failure(
@@ -21,24 +23,6 @@ def log_failure(
     """
     with contextlib.suppress(BaseException):
         log.error(text, *values, exc_info=True if error is None else error, stacklevel=2)
-
-
-class Throttle:
-    """Limits how often one kind of fault is logged. Any thread; a count may be lost."""
-
-    __slots__ = ("_every_s", "_next_s", "count")
-
-    def __init__(self, every_s: float = 10.0) -> None:
-        self._every_s, self._next_s = every_s, -inf
-        self.count = 0
-
-    def due(self, now_s: float) -> int:
-        """Count a fault; return how many there were since the last line, or 0 if none is due."""
-        self.count += 1
-        if now_s < self._next_s:
-            return 0
-        count, self.count, self._next_s = self.count, 0, now_s + self._every_s
-        return count
 
 
 def get_logger(name: str) -> logging.Logger:

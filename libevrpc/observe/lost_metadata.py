@@ -4,7 +4,8 @@ import contextlib
 from collections.abc import Sequence
 
 from libevrpc.clock import monotonic_s
-from libevrpc.observe.failures import Throttle, get_logger
+from libevrpc.observe.failures import get_logger
+from libevrpc.observe.throttle import Throttle
 
 log = get_logger(__name__)
 
