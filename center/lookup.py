@@ -1,9 +1,4 @@
-"""Resolve host names on threads of their own.
-
-The system's resolver cannot be interrupted and may take half a minute: getaddrinfo(3) waits for
-`timeout` times `attempts` of resolv.conf(5), for each name server and each search domain. So no
-thread with other work calls it, and a thread that needs the answer waits for a limited time.
-"""
+"""Resolve the names that a center listens on, and those of the servers that it dials."""
 
 from __future__ import annotations
 
@@ -14,12 +9,11 @@ import threading
 from collections.abc import Callable, Sequence
 
 from libevrpc.clock import monotonic_s
+from libevrpc.net.resolver import INVALID_NAME, Lookup
 from libevrpc.observe.failures import get_logger
 
 __all__ = [
-    "ADDRESSES_MAX",
     "OWN_NAME_S",
-    "Lookup",
     "Names",
     "Pause",
     "await_own_name",
@@ -29,8 +23,6 @@ __all__ = [
 
 log = get_logger(__name__)
 
-ADDRESSES_MAX = 16
-"""Most addresses used of one name."""
 OWN_NAME_S = 10.0
 """How long a center waits for the addresses of names when it starts, above all for its own."""
 APPEAR_S = 60.0
@@ -38,7 +30,6 @@ APPEAR_S = 60.0
 have the address of the pod before it, for as long as a resolver caches its answers."""
 ASK_AGAIN_S = 0.5
 POLL_S = 0.05
-_INVALID_NAME = "not a valid host name"
 
 Pause = Callable[[float], object]
 """Waits for so many seconds; it raises an exception to end the start of the center."""
@@ -86,7 +77,7 @@ def await_own_name(hosts: Sequence[str], pause: Pause | None = None) -> None:
     until_s = monotonic_s() + APPEAR_S
     logged = False
     while monotonic_s() < until_s:
-        lookups = [each for each in _look_up(names, pause) if each.error != _INVALID_NAME]
+        lookups = [each for each in _look_up(names, pause) if each.error != INVALID_NAME]
         if not lookups or any(_can_bind(address) for each in lookups for address in each.addresses):
             return
         pause(ASK_AGAIN_S)
@@ -123,60 +114,6 @@ def _why_not_own(lookup: Lookup) -> str:
     if lookup.addresses:
         return f"{lookup.host} is {' and '.join(lookup.addresses)}, not this machine"
     return f"cannot resolve {lookup.host}: {lookup.error or 'no answer'}"
-
-
-class Lookup:
-    """Resolve one name. Thread-safe; the results are valid once `done` is set.
-
-    Args:
-        host: the name.
-        on_done: called on the thread of the look-up after `done` was set.
-
-    Attributes:
-        addresses: numeric, each once, in the resolver's order; empty if there are none.
-        error: why there are none, else "".
-    """
-
-    def __init__(self, host: str, on_done: Callable[[], object] = lambda: None) -> None:
-        self.host = host
-        self.began_s = monotonic_s()
-        self.done = threading.Event()
-        self.addresses: tuple[str, ...] = ()
-        self.error = ""
-        self._on_done = on_done
-        self._thread = threading.Thread(target=self._run, name=f"center-lookup-{host}", daemon=True)
-
-    def start(self) -> None:
-        """Start the thread that calls the resolver. Once."""
-        try:
-            self._thread.start()
-        except RuntimeError as exc:  # the system allows no more threads
-            self.error = str(exc)
-            self.done.set()
-            self._on_done()
-
-    @property
-    def running(self) -> bool:
-        """Whether the thread may still call `on_done`."""
-        return self._thread.is_alive()
-
-    def wait(self, within_s: float) -> tuple[str, ...]:
-        """Return the addresses; wait until `within_s` after the start of the look-up at most."""
-        if not self.done.wait(max(0.0, self.began_s + within_s - monotonic_s())):
-            return ()
-        return self.addresses
-
-    def _run(self) -> None:
-        try:
-            found = socket.getaddrinfo(self.host, None, type=socket.SOCK_STREAM)
-        except OSError as exc:
-            self.error = exc.strerror or str(exc)
-        except UnicodeError:  # by the IDNA codec, if a part of the name is empty or too long
-            self.error = _INVALID_NAME
-        else:
-            self.addresses = tuple(dict.fromkeys(str(each[4][0]) for each in found))[:ADDRESSES_MAX]
-        self.done.set()
-        self._on_done()
 
 
 class Names:

@@ -3,7 +3,7 @@
 The thread `center-main` owns the node and every ZeroMQ socket. Slow work is done elsewhere, so that
 no heartbeat is late: `center-disk` decodes whole maps and writes the record, `center-plan` makes
 maps, `center-encode` encodes whole ones for other centers, `center-ask` asks silent centers for
-their list, `center-dial-N` connects to servers, `center-lookup-HOST` resolves a name,
+their list, `center-dial-N` connects to servers, `libevrpc-resolve-HOST` resolves a name,
 `center-polls` answers waiting clients, `center-overview` collects figures from the other centers,
 `libevrpc-asyncio` serves xDS clients. The loops of an `RpcServer` answer all other requests from a
 snapshot. These threads reach the node by its `Mailbox`.

@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from center.centers_list import CentersList, default_path, is_loopback, read_centers_list
-from center.lookup import OWN_NAME_S, Lookup, Pause, await_own_name, is_numeric
+from center.lookup import OWN_NAME_S, Pause, await_own_name, is_numeric
 from center.runner import Runner
 from center.serving.access import asks_for_certificates, check_rules
 from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import CenterSettings, tls_mode
 from libevrpc.errors import ConfigError
+from libevrpc.net.resolver import Lookup
 
 __all__ = ["CenterConfig", "load_center"]
 

@@ -14,7 +14,7 @@ are off: if a connection is reset while its queue is full, libzmq 4.3.5 aborts t
 the next heartbeat.
 
 ZeroMQ gets numeric addresses only. It would resolve a name at each attempt to connect, on the
-thread that serves all its connections. So names are resolved by `center.lookup`, and `DialSchedule`
+thread that serves all its connections. So names are resolved by a `Lookup`, and `DialSchedule`
 chooses which address to connect to, and when.
 
 With a `KeyRing`, every connection is encrypted and both ends prove their identity (CURVE). A center
@@ -42,11 +42,12 @@ from center.core import codec
 from center.core.events import LinkDown, LinkUp, Message, Timing
 from center.core.messages import Body
 from center.core.patience import PATIENCE_MAX_S
-from center.lookup import Lookup, is_numeric, own_addresses
+from center.lookup import is_numeric, own_addresses
 from center.peers.keys import ZAP_DOMAIN, KeyRing, ZapHandler
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError, ProtocolError
 from libevrpc.net.addresses import format_address, parse_endpoint
+from libevrpc.net.resolver import Lookup
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.throttle import KeyedThrottle
 

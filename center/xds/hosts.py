@@ -7,8 +7,8 @@ import concurrent.futures
 from collections.abc import Callable, Collection
 from contextvars import Context
 
-from center.lookup import Lookup
 from libevrpc.clock import monotonic_s
+from libevrpc.net.resolver import Lookup
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.throttle import Throttle
 

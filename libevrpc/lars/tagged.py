@@ -13,7 +13,7 @@ from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import ConfigError
 from libevrpc.lars.service import Counters
 from libevrpc.net.addresses import Endpoint, parse_endpoint
-from libevrpc.net.dialer import resolve
+from libevrpc.net.resolver import resolve
 from libevrpc.protocols.lars import codec
 from libevrpc.protocols.lars.codec import Module, Route
 from libevrpc.registry.backends.center.adapter import CenterResolver

@@ -1,8 +1,7 @@
 """Connect to an endpoint: look its name up, try its addresses, keep the time limits.
 
-The system's resolver has no time limit, so names are looked up on short-lived threads and never on
-a loop. `dial` blocks; `dial_in_background` gives it a thread; `LoopDialer` opens many sockets to
-one endpoint and needs a thread only to look its name up.
+`dial` blocks; `dial_in_background` gives it a thread; `LoopDialer` opens many sockets to one
+endpoint and needs a thread only to look its name up.
 
 Each failure is an `OSError` whose `strerror` says what failed, without the endpoint's address.
 """
@@ -16,7 +15,7 @@ import os
 import socket
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,31 +24,15 @@ from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.poller import WRITE
+from libevrpc.net.resolver import Address, numeric_address, resolve
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import tune_socket
 
-_ADDRESSES_MAX = 16
-"""Addresses tried for one name."""
-_RESOLVERS_MAX = 32
-"""Names being looked up at once; one more fails at once, so that threads do not pile up."""
 _NAME_KEPT_S = 5.0
 """How long a `LoopDialer` uses the address of a name without another look-up."""
 _UNIX_RETRY_S = 0.005
 """How soon a connect is repeated after the listener's queue was full; only unix sockets need it."""
 
-_resolving = threading.BoundedSemaphore(_RESOLVERS_MAX)
-
-
-def _in_child() -> None:
-    """Replace the semaphore: the parent's look-ups do not run here, and one may hold its lock."""
-    global _resolving
-    _resolving = threading.BoundedSemaphore(_RESOLVERS_MAX)
-
-
-os.register_at_fork(after_in_child=_in_child)
-
-Address = tuple[socket.AddressFamily, Any]
-"""What a socket connects to: its family, and the address as that family writes it."""
 Secure = Callable[[socket.socket, Endpoint, float], socket.socket]
 Outcome = socket.socket | OSError
 """A connected, tuned socket, or why there is none."""
@@ -119,66 +102,6 @@ def dial_in_background(
         on_done(OSError(errno.EAGAIN, f"cannot dial: {exc}"))
 
 
-def resolve(endpoint: Endpoint, timeout_s: float) -> Sequence[Address]:
-    """Return the addresses of an endpoint, the best first. Blocks for at most `timeout_s`.
-
-    Raises:
-        OSError: there is none, or no answer in time.
-    """
-    numeric = _numeric_address(endpoint)
-    return [numeric] if numeric else _look_up_within(endpoint, timeout_s)
-
-
-def _numeric_address(endpoint: Endpoint) -> Address | None:
-    """Return the address of an endpoint that needs no look-up; None if it has a name."""
-    if endpoint.path:
-        return socket.AF_UNIX, endpoint.path
-    found = _look_up(endpoint, socket.AI_NUMERICHOST)
-    return found[0] if found else None
-
-
-def _look_up(endpoint: Endpoint, flags: int) -> list[Address]:
-    try:
-        found = socket.getaddrinfo(
-            endpoint.host, endpoint.port, type=socket.SOCK_STREAM, flags=flags
-        )
-    except socket.gaierror:
-        if flags & socket.AI_NUMERICHOST:
-            return []
-        raise
-    return [(family, address) for family, _, _, _, address in found[:_ADDRESSES_MAX]]
-
-
-def _look_up_within(endpoint: Endpoint, timeout_s: float) -> Sequence[Address]:
-    """Look a name up on a new thread. After `timeout_s` that thread is left to end by itself."""
-    resolving = _resolving
-    if not resolving.acquire(blocking=False):
-        raise OSError(errno.EAGAIN, f"{_RESOLVERS_MAX} names are being resolved already")
-    found: list[list[Address] | OSError] = []
-    ready = threading.Event()
-
-    def work() -> None:
-        try:
-            found.append(_look_up(endpoint, 0))
-        except OSError as exc:
-            found.append(exc)
-        finally:
-            resolving.release()
-            ready.set()
-
-    thread = threading.Thread(target=work, name=f"libevrpc-resolve-{endpoint.host}", daemon=True)
-    try:
-        thread.start()
-    except RuntimeError as exc:
-        resolving.release()
-        raise OSError(errno.EAGAIN, str(exc)) from None
-    if not ready.wait(timeout_s):
-        raise OSError(errno.ETIMEDOUT, f"no answer within {timeout_s:g} s")
-    if isinstance(found[0], OSError):
-        raise found[0]
-    return found[0]
-
-
 def _connect(family: socket.AddressFamily, address: Any, timeout_s: float) -> socket.socket:
     sock = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -229,7 +152,7 @@ class LoopDialer:
         self.times = times
         self.last_errno = 0
         self._endpoint = endpoint
-        self._numeric = _numeric_address(endpoint)
+        self._numeric = numeric_address(endpoint)
         self._kept: Address | None = None
         self._kept_until_s = 0.0
         self._waiting: deque[Callable[[Outcome], object]] = deque()

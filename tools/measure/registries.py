@@ -24,6 +24,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
 
+from socket import AF_INET
+
 from launch import etcd as etcd_kind
 from launch import zookeeper as zookeeper_kind
 from launch.centers import CenterCluster
@@ -34,7 +36,7 @@ from launch.zookeeper import ZooKeeperCluster
 from libevrpc import RpcServer
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.config.settings import ClientSettings
-from libevrpc.registry.backends import dns
+from libevrpc.net import resolver as host_names
 from libevrpc.registry.base import open_resolver
 from libevrpc.registry.targets import parse_target
 
@@ -202,7 +204,7 @@ def measure(scheme: str, trials: int, folder: Path) -> dict[str, list[float]]:
         return measure_listed(f"file://{path}", write, folder, 1.0)
     if scheme == "dns":
         zone: list[str] = []
-        dns.addresses_of = lambda host, family=0: list(zone)
+        host_names.ask_system = lambda host, port, family: [(AF_INET, (ip, port)) for ip in zone]
 
         def enter(listed: Sequence[str]) -> None:
             zone[:] = [address.partition(":")[0] for address in listed]

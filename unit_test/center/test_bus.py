@@ -60,7 +60,7 @@ def wakeup() -> Iterator[Wakeup]:
     made = Wakeup()
     yield made
     for thread in threading.enumerate():  # a look-up writes to the pipe when it ends
-        if thread.name.startswith("center-lookup-"):
+        if thread.name.startswith("libevrpc-resolve-"):
             thread.join(WAIT_S)
     made.close()
 
@@ -542,7 +542,7 @@ def test_a_bus_that_closes_waits_for_no_look_up(
 def test_numeric_addresses_need_no_resolver(
     pair: tuple[Bus, Bus], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert not [each for each in threading.enumerate() if each.name.startswith("center-lookup")]
+    assert not [each for each in threading.enumerate() if each.name.startswith("libevrpc-resolve")]
 
 
 def test_a_center_listens_on_each_address_of_its_name_that_it_has(

@@ -373,18 +373,13 @@ def test_a_retired_line_ends_with_its_last_call(line: Line) -> None:
 
 
 def test_names_are_looked_up_once_for_a_burst(line: Line, monkeypatch: pytest.MonkeyPatch) -> None:
-    from libevrpc.net import dialer
-
     looked: list[int] = []
-    lookup = dialer._look_up  # noqa: SLF001 - the system's resolver is behind it
 
-    def counted(endpoint: object, flags: int) -> object:
-        if not flags:
-            looked.append(1)
-            return [(socket.AF_INET, ("127.0.0.1", peers.port))]
-        return lookup(endpoint, flags)  # type: ignore[arg-type]
+    def counted(host: str, port: int, family: int) -> object:
+        looked.append(1)
+        return [(socket.AF_INET, ("127.0.0.1", port))]
 
-    monkeypatch.setattr(dialer, "_look_up", counted)
+    monkeypatch.setattr("libevrpc.net.resolver.ask_system", counted)
     with Peers(answer(b"ok")) as peers:
         connection = line.to(f"callee.example.com:{peers.port}", calls_max=20)
         calls = [started(connection) for _ in range(20)]

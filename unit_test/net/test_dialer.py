@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from libevrpc import RpcClient, RpcError
-from libevrpc.net import dialer
+from libevrpc.net import resolver
 from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.dialer import DialOptions, dial, dial_in_background
 from unit_test.support.net import dead_address, free_port
@@ -24,8 +24,8 @@ def test_dial_raises_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
         dial(parse_endpoint(dead_address()), TIMES)
     with pytest.raises(FileNotFoundError, match="No such file"):
         dial(parse_endpoint("unix:///no/such.sock"), TIMES)
-    monkeypatch.setattr(dialer, "_resolving", threading.BoundedSemaphore(1))
-    dialer._resolving.acquire()  # noqa: SLF001 - as if names were being resolved
+    monkeypatch.setattr(resolver, "_resolving", threading.BoundedSemaphore(1))
+    resolver._resolving.acquire()  # noqa: SLF001 - as if names were being resolved
     with pytest.raises(OSError, match="are being resolved already"):
         dial(parse_endpoint("some-name.invalid:1"), TIMES)
 
@@ -40,7 +40,7 @@ def test_system_without_threads_fails_the_dial(monkeypatch: pytest.MonkeyPatch) 
     dial_in_background(parse_endpoint(dead_address()), TIMES, outcomes.append)
     assert isinstance(outcomes[0], OSError)
     assert "can't start new thread" in outcomes[0].strerror
-    for _ in range(dialer._RESOLVERS_MAX + 1):  # noqa: SLF001 - none is kept
+    for _ in range(resolver.LOOKUPS_MAX + 1):  # none is kept
         with pytest.raises(OSError, match="can't start new thread"):
             dial(parse_endpoint("some-name.invalid:1"), TIMES)
 
@@ -76,7 +76,7 @@ def test_slow_resolver_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     real = socket.getaddrinfo
 
     def slow(*arguments: object, **more: object) -> object:
-        if more.get("flags") == 0:
+        if not more.get("flags"):
             release.wait(WAIT_S)
             raise socket.gaierror("the machine's own may take its time, too")
         return real(*arguments, **more)  # type: ignore[arg-type]

@@ -12,8 +12,8 @@ from center.runner import ask_for_list
 from libevrpc import ConfigError, RpcClient, RpcError, RpcServer
 from libevrpc.cli.main import main
 from libevrpc.protocols.http2.hpack import HeaderDecoder
-from libevrpc.registry.backends import dns
 from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.zone import resolve_with
 
 pytestmark = pytest.mark.live
 ROOT = trustme.CA()
@@ -30,7 +30,7 @@ def pem(tmp_path, monkeypatch):
     """Give a function that writes a certificate, or without a name that of the issuer."""
     monkeypatch.setenv("LIBEVRPC_CLIENT_CONNECT_TIMEOUT_S", str(WAIT_S))
     monkeypatch.setenv("LIBEVRPC_CLIENT_STATE_DIR", str(tmp_path / "state"))
-    monkeypatch.setattr(dns, "addresses_of", lambda *_: ["127.0.0.1"])
+    resolve_with(monkeypatch, lambda *_: ["127.0.0.1"])
 
     def write(name="", issuer=ROOT):
         blob = issuer.issue_cert(name).private_key_and_cert_chain_pem if name else issuer.cert_pem
@@ -91,7 +91,7 @@ def test_cached_endpoints_have_the_name(rpc_serve, pem, monkeypatch, tmp_path):
     with RpcClient(target, tls_ca_file=pem()) as client:
         client.call("Who.name")
         wait_until(lambda: any(each.is_file() for each in (tmp_path / "state").rglob("*")))
-    monkeypatch.setattr(dns, "addresses_of", lambda *_: [])
+    resolve_with(monkeypatch, lambda *_: [])
     ask(target, tls_ca_file=pem())
 
 

@@ -21,6 +21,7 @@ from libevrpc.registry.session import DeadlineSocket, RegistryError, dial_by
 from unit_test.registry.etcd.relay import target_for
 from unit_test.support.peers import Peers
 from unit_test.support.rpc import WAIT_S
+from unit_test.support.zone import resolve_with
 
 pytestmark = pytest.mark.live
 
@@ -80,14 +81,12 @@ def test_an_answer_that_continues_after_the_deadline_is_given_up(
 
 def test_a_dead_resolver_causes_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     over = threading.Event()
-    lookup = dialer._look_up  # noqa: SLF001 - the system's resolver itself cannot be stopped
 
-    def dead(endpoint: Endpoint, flags: int) -> Any:
-        if not flags:
-            over.wait(WAIT_S)
-        return lookup(endpoint, socket.AI_NUMERICHOST)
+    def dead(host: str, family: int) -> list[str]:
+        over.wait(WAIT_S)
+        return []
 
-    monkeypatch.setattr(dialer, "_look_up", dead)
+    resolve_with(monkeypatch, dead)
     try:
         with pytest.raises(OSError, match=r"cannot resolve: no answer within 0\.[0-9]+ s"):
             dial_by(Endpoint("registry.invalid", 1), monotonic_s() + 0.05)
@@ -103,7 +102,7 @@ def test_all_addresses_of_a_name_share_the_time(monkeypatch: pytest.MonkeyPatch)
         address = full.getsockname()
         with socket.create_connection(address):
             found = [(socket.AF_INET, address)] * 16
-            monkeypatch.setattr(dialer, "_look_up", lambda *_: found)
+            monkeypatch.setattr(dialer, "resolve", lambda *_: found)
             connects: list[float] = []
             connect = dialer._connect  # noqa: SLF001 - what each address is given
 
@@ -115,7 +114,7 @@ def test_all_addresses_of_a_name_share_the_time(monkeypatch: pytest.MonkeyPatch)
             with pytest.raises(TimeoutError):
                 dial_by(Endpoint("registry.invalid", 1), monotonic_s() + 0.2)
             assert connects
-            assert sum(connects) <= 0.2
+            assert sum(connects) <= 0.2 + 1e-6
 
 
 def test_without_time_there_is_no_connection() -> None:

@@ -13,12 +13,14 @@ import pytest
 from libevrpc import RpcClient, RpcServer
 from libevrpc.config.settings import ClientSettings
 from libevrpc.net.addresses import Endpoint
+from libevrpc.net.resolver import ADDRESSES_MAX, resolve
 from libevrpc.registry.backends import dns
-from libevrpc.registry.backends.dns import DnsWatchSession, addresses_of
+from libevrpc.registry.backends.dns import DnsWatchSession
 from libevrpc.registry.base import open_resolver
 from libevrpc.registry.session import RegistryError
 from libevrpc.registry.targets import parse_target
 from unit_test.support.net import free_port
+from unit_test.support.zone import resolve_with
 
 pytestmark = pytest.mark.live
 
@@ -39,7 +41,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[list[str] | OSErro
             raise found
         return found
 
-    monkeypatch.setattr(dns, "addresses_of", answer)
+    resolve_with(monkeypatch, answer)
     return given
 
 
@@ -67,7 +69,6 @@ def test_the_system_is_asked_for_the_family_that_the_target_names(
         ]
 
     monkeypatch.setattr(socket, "getaddrinfo", answer)
-    assert addresses_of("x.test", asked) == ["2001:DB8::0:1", "192.0.2.1"]
     assert DnsWatchSession("x.test", 7, option).fetch() == (
         Endpoint("2001:db8::1", 7),
         Endpoint("192.0.2.1", 7),
@@ -137,7 +138,7 @@ def test_a_late_answer_is_used_by_the_next_fetch(monkeypatch: pytest.MonkeyPatch
         may_answer.wait()
         return ["192.0.2.1"]
 
-    monkeypatch.setattr(dns, "addresses_of", answer)
+    resolve_with(monkeypatch, answer)
     monkeypatch.setattr(dns, "ANSWER_S", 0.01)
     session = DnsWatchSession("x.test", 7)
     for _ in range(3):
@@ -149,13 +150,23 @@ def test_a_late_answer_is_used_by_the_next_fetch(monkeypatch: pytest.MonkeyPatch
     assert asked == ["x.test"]  # one question was under way, no more
 
 
-def test_without_threads_it_is_a_registry_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lookup_that_got_no_thread_is_repeated(answers: list[list[str] | OSError]) -> None:
     def refuse(thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    monkeypatch.setattr(threading.Thread, "start", refuse)
-    with pytest.raises(RegistryError, match="can't start new thread"):
-        DnsWatchSession("x.test", 7).fetch()
+    answers.append(["127.0.0.1"])
+    session = DnsWatchSession("x.test", 7)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        with pytest.raises(RegistryError, match="can't start new thread"):
+            session.fetch()
+    assert session.fetch() == (Endpoint("127.0.0.1", 7),)
+
+
+def test_all_addresses_are_servers_but_a_dial_tries_few(answers: list[list[str] | OSError]) -> None:
+    answers.append([f"127.0.0.{number}" for number in range(1, 101)])
+    assert len(DnsWatchSession("x.test", 7).fetch()) == 100
+    assert len(resolve(Endpoint("x.test", 7), 20.0)) == ADDRESSES_MAX
 
 
 def test_closing_a_client_ends_a_lookup_without_a_warning(
@@ -168,7 +179,7 @@ def test_closing_a_client_ends_a_lookup_without_a_warning(
         may_answer.wait()
         return []
 
-    monkeypatch.setattr(dns, "addresses_of", answer)
+    resolve_with(monkeypatch, answer)
     monkeypatch.setattr(dns, "ANSWER_S", 1e6)
     target = parse_target("dns://x.test:7")
     resolver = open_resolver(target, "x.Y", ClientSettings(state_dir=str(tmp_path)))

@@ -10,9 +10,9 @@ import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer
 from libevrpc.clock import monotonic_s
-from libevrpc.registry.backends import dns
 from unit_test.registry.http.fake_tinyrpc import FakeRegistry
 from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.zone import resolve_with
 
 pytestmark = pytest.mark.live
 
@@ -42,7 +42,7 @@ def in_dns(folder: Path, port: str) -> Iterator[tuple[str, Names]]:
         zone[:] = [each.address.partition(":")[0] for each in servers]
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(dns, "addresses_of", lambda host, family: list(zone))
+        resolve_with(patch, lambda host, family: list(zone))
         yield f"dns://shop.test:{port}?every=3600", name
 
 

@@ -4,12 +4,26 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
+from libevrpc.net import resolver
+
 ANSWER_S = 20.0
+
+
+def resolve_with(patch: pytest.MonkeyPatch, answer: Callable[[str, int], list[str]]) -> None:
+    """Give each look-up of the library the IP addresses that `answer(host, family)` returns."""
+
+    def ask_system(host: str, port: int, family: int) -> list[resolver.Address]:
+        return [
+            (socket.AF_INET6 if ":" in each else socket.AF_INET, (each, port))
+            for each in answer(host, family)
+        ]
+
+    patch.setattr(resolver, "ask_system", ask_system)
 
 
 class Zone:
@@ -46,5 +60,5 @@ def zone(monkeypatch: pytest.MonkeyPatch) -> Iterator[Zone]:
     yield made
     made.released.set()
     for thread in threading.enumerate():
-        if thread.name.startswith("center-lookup"):
+        if thread.name.startswith("libevrpc-resolve"):
             thread.join(ANSWER_S)

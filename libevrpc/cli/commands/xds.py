@@ -18,7 +18,7 @@ from libevrpc.cli.output import ExitStatus, print_line, status_of_error
 from libevrpc.config.settings import ClientSettings, registry_tls_mode
 from libevrpc.errors import ConfigError, Errno, RpcError, UsageError
 from libevrpc.net.addresses import Endpoint, format_address, parse_endpoint
-from libevrpc.net.dialer import resolve
+from libevrpc.net.resolver import resolve
 from libevrpc.registry.targets import Target, parse_target
 
 _RESOLVE_S = 5.0

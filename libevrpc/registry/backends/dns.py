@@ -12,7 +12,6 @@ from __future__ import annotations
 import ipaddress
 import random
 import socket
-import threading
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
@@ -20,6 +19,7 @@ from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.config.settings import ClientSettings
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, dial
+from libevrpc.net.resolver import Lookup
 from libevrpc.registry.session import ConnectionlessSession, RegistryError, RetryDelay
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
@@ -73,47 +73,6 @@ class _NamingResolver(SessionResolver):
         super().start(pass_on)
 
 
-def addresses_of(host: str, family: int = socket.AF_UNSPEC) -> list[str]:
-    """Return the addresses of a name, the system's preferred one first. Blocks without a limit.
-
-    Raises:
-        OSError: it has none, or the system's resolver got no answer.
-    """
-    found = socket.getaddrinfo(host, None, family=family, type=socket.SOCK_STREAM)
-    return [str(address[0]) for _, _, _, _, address in found]
-
-
-class _Lookup:
-    """One look-up on a thread of its own: the system's resolver cannot be interrupted."""
-
-    def __init__(self, host: str, family: int) -> None:
-        self._host = host
-        self._family = family
-        self.done = RetryDelay()
-        self.answer: list[str] | OSError | None = None
-        self._thread = threading.Thread(
-            target=self._run, name=f"libevrpc-resolve-{host}", daemon=True
-        )
-
-    def start(self) -> None:
-        """Start the look-up.
-
-        Raises:
-            RegistryError: the system has no more threads.
-        """
-        try:
-            self._thread.start()
-        except RuntimeError as exc:
-            raise RegistryError(f"cannot resolve {self._host}: {exc}") from None
-
-    def _run(self) -> None:
-        try:
-            self.answer = addresses_of(self._host, self._family)
-        except (OSError, UnicodeError) as exc:
-            self.answer = exc if isinstance(exc, OSError) else OSError(str(exc))
-        self.done.wake()
-
-
 class DnsWatchSession(ConnectionlessSession):
     """Looks up the addresses of one name. See `WatchSession`.
 
@@ -129,32 +88,36 @@ class DnsWatchSession(ConnectionlessSession):
         self._host = host
         self._port = port
         self._family = family
-        self._lookup: _Lookup | None = None
+        self._lookup: Lookup | None = None
+        self._answer_wait = RetryDelay()
+        """Ended by the answer of the present look-up, or by `wake`."""
 
     def fetch(self) -> tuple[Endpoint, ...]:
         """See `WatchSession.fetch`. If a look-up takes too long, the next fetch uses its answer."""
+        if self._lookup is None:
+            self._lookup = self._start_lookup()
         lookup = self._lookup
-        if lookup is None:
-            family = _FAMILIES.get(self._family, socket.AF_UNSPEC)
-            lookup = self._lookup = _Lookup(self._host, family)
-            lookup.start()
-        if lookup.answer is None:
-            lookup.done.wait(ANSWER_S)
-        if lookup.answer is None:
+        if not lookup.done.is_set():
+            self._answer_wait.wait(ANSWER_S)
+        if not lookup.done.is_set():
             raise RegistryError(f"cannot resolve {self._host}: no answer within {ANSWER_S:g} s")
         self._lookup = None
-        if isinstance(lookup.answer, OSError):
-            reason = lookup.answer.strerror or str(lookup.answer)
-            raise RegistryError(f"cannot resolve {self._host}: {reason}")
-        return self._endpoints(lookup.answer)
+        if lookup.error:
+            raise RegistryError(f"cannot resolve {self._host}: {lookup.error}")
+        return self._endpoints(lookup.addresses)
 
-    def _endpoints(self, answer: list[str]) -> tuple[Endpoint, ...]:
+    def _start_lookup(self) -> Lookup:
+        self._answer_wait = RetryDelay()  # The last look-up may have left a wake in the old one.
+        family = _FAMILIES.get(self._family, socket.AF_UNSPEC)
+        lookup = Lookup(self._host, self._answer_wait.wake, family=family, addresses_max=None)
+        lookup.start()
+        return lookup
+
+    def _endpoints(self, answer: Collection[str]) -> tuple[Endpoint, ...]:
         # `compressed` spells an address as endpoints do and keeps the zone of a link-local one
         found: Collection[str] = dict.fromkeys(
             ipaddress.ip_address(each).compressed for each in answer
         )
-        if not found:
-            raise RegistryError(f"cannot resolve {self._host}: it has no address")
         if not self._family:
             found = self._one_family(found)
         return tuple(Endpoint(each, self._port) for each in found)
@@ -188,5 +151,4 @@ class DnsWatchSession(ConnectionlessSession):
     def wake(self) -> None:
         """See `WatchSession.wake`. A look-up that still runs then ends by itself."""
         super().wake()
-        if (lookup := self._lookup) is not None:
-            lookup.done.wake()
+        self._answer_wait.wake()

@@ -12,7 +12,7 @@ from libevrpc.balancing.tags import FIXED_WEIGHT, share_tag
 from libevrpc.config.settings import ServerSettings, spelled_tags
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import Endpoint, parse_endpoint
-from libevrpc.net.dialer import resolve
+from libevrpc.net.resolver import resolve
 from libevrpc.registry.base import Announcement, LoadSample, Registrar, open_registrar
 from libevrpc.registry.targets import Target, parse_targets
 from libevrpc.server.monitoring.statistics import LoadSampler, ServerStatistics

@@ -260,7 +260,7 @@ def test_names_are_resolved_off_the_loops_and_followed(center, resolver, caplog)
     center.publish(a=["one:80", "two:80", "unix:///run/a.sock", "[::2]:80"])
     stream = center.open()
     assert set(weights_in(stream.subscribe("a"))["a"]) == {ONE, TWO, THREE, "::2:80"}
-    assert resolver.threads == {"center-lookup-one", "center-lookup-two"}
+    assert resolver.threads == {"libevrpc-resolve-one", "libevrpc-resolve-two"}
     del resolver["one"]
     wait_until(lambda: "cannot resolve one" in caplog.text)
     resolver["two"] = ["10.0.0.2"]

@@ -13,11 +13,11 @@ import pytest
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError
-from libevrpc.registry.backends import dns
 from libevrpc.registry.base import Announcement, LoadSample, Resolver, open_registrar, open_resolver
 from libevrpc.registry.targets import parse_target
 from unit_test.registry.contract.harness import Harness
 from unit_test.registry.contract.suite import ListContract
+from unit_test.support.zone import resolve_with
 
 PORT = 7
 _hosts = itertools.count(1)
@@ -112,7 +112,7 @@ class ZoneFile:
 def harness() -> Iterator[Harness]:
     made = DnsHarness()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(dns, "addresses_of", made.addresses_of)
+        resolve_with(patch, made.addresses_of)
         yield made
     made.close()
 
