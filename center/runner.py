@@ -76,6 +76,7 @@ from libevrpc.errors import ConfigError, Errno, EvrpcError, ProtocolError
 from libevrpc.gen import center_pb2
 from libevrpc.net.addresses import format_address
 from libevrpc.net.inbox import Inbox
+from libevrpc.net.serial_thread import SerialThread
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.http.messages import HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import MonitorPage
@@ -84,7 +85,7 @@ if TYPE_CHECKING:
     from center.monitoring.monitor import ClusterView
     from center.xds.service import Discovery
 
-__all__ = ["JobThread", "Runner", "timing_of"]
+__all__ = ["Runner", "timing_of"]
 
 log = get_logger(__name__)
 
@@ -150,48 +151,6 @@ def timing_of(settings: CenterSettings) -> Timing:
 
 
 # Work for other threads ---------------------------------------------------------------------------
-
-
-class JobThread:
-    """Run jobs in order and pass on their results. The node limits how many wait.
-
-    Args:
-        name: of the thread.
-        on_done: called with the result of each job, on that thread.
-        at_end: called on that thread after its last job.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        on_done: Callable[[Item], object],
-        at_end: Callable[[], object] | None = None,
-    ) -> None:
-        self._on_done = on_done
-        self._at_end = at_end
-        self._jobs: Inbox[Callable[[], Item] | None] = Inbox()
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
-
-    def start(self) -> None:
-        """Start the thread. Once."""
-        self._thread.start()
-
-    def put(self, job: Callable[[], Item]) -> None:
-        """Run `job`, which must not raise. Thread-safe; never blocks."""
-        self._jobs.put(job)
-
-    def stop(self) -> bool:
-        """Finish the waiting jobs and end; return False if that takes longer than JOB_JOIN_S."""
-        self._jobs.put(None)
-        self._thread.join(JOB_JOIN_S)
-        return not self._thread.is_alive()
-
-    def _run(self) -> None:
-        while (job := self._jobs.get()) is not None:
-            self._on_done(job())
-            del job  # it may hold two maps, and the next job may be hours away
-        if self._at_end is not None:
-            self._at_end()
 
 
 def write_record(
@@ -327,11 +286,10 @@ class Runner:
             self._store.close()
             raise
         self._mailbox = Mailbox()
-        # The writing thread unlocks the folder: a write may take longer than `stop` waits.
-        self._disk = JobThread("center-disk", self._mailbox.put, self._store.close)
-        self._plans = JobThread("center-plan", self._mailbox.put)
-        self._encodings = JobThread("center-encode", self._mailbox.put)
-        self._asks = JobThread("center-ask", self._mailbox.put)
+        self._disk = SerialThread("center-disk", linger_s=None)
+        self._plans = SerialThread("center-plan", linger_s=None)
+        self._encodings = SerialThread("center-encode", linger_s=None)
+        self._asks = SerialThread("center-ask", linger_s=None)
         self._resolving = False
         self._write_s = math.inf  # when to begin the requested write at the latest
         self._encoding_for: set[int] = set()  # the centers whose message waits for its map
@@ -530,10 +488,9 @@ class Runner:
             self.stop()
             raise
         self._polls.start()
-        self._disk.start()
-        self._plans.start()
-        self._encodings.start()
-        self._asks.start()
+        for thread in (self._disk, self._plans, self._encodings, self._asks):
+            # A job starts the thread. If the system refused it later, the node would run the jobs.
+            thread.run(lambda: None)
         self._overview.start()
         self._started.set()
 
@@ -554,10 +511,12 @@ class Runner:
         self._server.stop(0.0)
         ended = not self._main.is_alive() and not self._resolving
         if started:
-            ended &= self._plans.stop()
-            ended &= self._encodings.stop()
-            ended &= self._asks.stop()
-            if not self._disk.stop():
+            ended &= self._plans.join(JOB_JOIN_S)
+            ended &= self._encodings.join(JOB_JOIN_S)
+            ended &= self._asks.join(JOB_JOIN_S)
+            # The writing thread unlocks the folder: a write may take longer than `stop` waits.
+            self._disk.run(self._store.close)
+            if not self._disk.join(JOB_JOIN_S):
                 log.warning("a write hangs; the data folder is in use until it ends")
                 ended = False
         else:
@@ -645,10 +604,16 @@ class Runner:
                     self._status = self._sent_status = None  # megabytes for ten thousand servers
         self._begin_write()
 
+    def _run_job(self, thread: SerialThread, job: Callable[[], Item]) -> None:
+        """Pass the result of `job`, which must not raise, to the node. The node limits the jobs."""
+        thread.run(lambda: self._mailbox.put(job()))
+
     def _begin_write(self) -> None:
         if self._write_s < math.inf:
             persist = self._node.extend_write()
-            self._disk.put(partial(write_record, self._store, persist, self._snapshot.map))
+            self._run_job(
+                self._disk, partial(write_record, self._store, persist, self._snapshot.map)
+            )
         self._write_s = math.inf
 
     def _handle(self, bus: Bus, items: deque[Item]) -> None:
@@ -687,12 +652,14 @@ class Runner:
                 case Persist():
                     self._write_s = boottime_s() + MARK_DELAY_S
                 case Plan():
-                    self._plans.put(partial(plan_map, action))
+                    self._run_job(self._plans, partial(plan_map, action))
                 case Dial(address, session):
                     self._dials.dial(address, session)
                 case AskForList(peer):
                     own = credentials_of(self._settings)
-                    self._asks.put(partial(ask_for_list, peer, self._addresses[peer], **own))
+                    self._run_job(
+                        self._asks, partial(ask_for_list, peer, self._addresses[peer], **own)
+                    )
                 case MapCommitted(record):
                     committed.append(record)
                 case RoleChanged(state, leader, _):
@@ -717,7 +684,7 @@ class Runner:
             bus.send(send.to, self._node.incarnation, send.message)
         elif send.to not in self._encoding_for:
             self._encoding_for.add(send.to)
-            self._encodings.put(partial(encode_map, send, record))
+            self._run_job(self._encodings, partial(encode_map, send, record))
 
     def _publish(self, record: MapRecord) -> None:
         """Serve a committed map."""

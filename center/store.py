@@ -9,6 +9,7 @@ so that no two processes use it.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 from dataclasses import dataclass
@@ -239,6 +240,8 @@ class Store:
         Raises:
             OSError: the write failed; the disk may have the old record or this one.
         """
+        if self._lock_fd < 0:  # Another center may use the folder by now.
+            raise OSError(errno.EBADF, "the data folder is closed")
         try:
             self._journal.write(record)
         except OSError as exc:

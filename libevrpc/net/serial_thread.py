@@ -15,14 +15,17 @@ class SerialThread:
     """Runs jobs one after the other, on a thread that ends with the last of them. Any thread.
 
     Args:
-        linger_s: how long the thread waits for a further job before it ends.
+        linger_s: how long the thread waits for a further job before it ends; None: until `finish`.
     """
 
-    def __init__(self, name: str, linger_s: float = 0.0) -> None:
-        self._name, self._linger_s = name, linger_s
+    def __init__(self, name: str, linger_s: float | None = 0.0) -> None:
+        self._name = name
+        self._linger_s = linger_s
         self._lock = threading.Condition(threading.Lock())
         self._jobs: deque[Callable[[], object]] = deque()
-        self._running = self._excused = False
+        self._running = False
+        self._excused = False
+        self._last_started: threading.Thread | None = None
         self._worker: threading.Thread | None = None  # runs the jobs now
 
     @property
@@ -38,10 +41,13 @@ class SerialThread:
                 self._lock.notify_all()
                 return
             self._running = True
+        thread = threading.Thread(target=self._work, name=self._name, daemon=True)
         try:
-            threading.Thread(target=self._work, name=self._name, daemon=True).start()
+            thread.start()
         except RuntimeError:  # the system has no more threads: run the jobs here
             self._work(lingers=False)
+        else:
+            self._last_started = thread
 
     def excuse_caller(self) -> None:
         """Let `finish` return while the calling job runs, if any: the job may wait for that."""
@@ -58,15 +64,26 @@ class SerialThread:
             self._lock.notify_all()
             self._lock.wait_for(lambda: self._excused or not self._running, timeout_s)
 
+    def join(self, timeout_s: float) -> bool:
+        """Wait for the last job and the end of the thread; return whether all jobs are done.
+
+        Unlike `finish`, this must not be called by a job.
+        """
+        self.finish(0.0)
+        if self._last_started is not None:
+            self._last_started.join(timeout_s)
+        return not self._running
+
     def _work(self, lingers: bool = True) -> None:
         self._worker = threading.current_thread()
         while True:
             with self._lock:
                 self._excused = False
-                if lingers and self._linger_s and not self._jobs:
+                if lingers and self._linger_s != 0.0 and not self._jobs:
                     self._lock.wait(self._linger_s)
                 if not self._jobs:
-                    self._running, self._worker = False, None
+                    self._running = False
+                    self._worker = None
                     self._lock.notify_all()
                     return
                 job = self._jobs.popleft()

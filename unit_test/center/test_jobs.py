@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 import weakref
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,24 +13,33 @@ from center.core.events import Event, Persist, Persisted, PersistFailed, Send, T
 from center.core.map_state import MapState
 from center.core.messages import Relay
 from center.core.record import MapRecord, Record
-from center.runner import JobThread, encode_map, write_record
+from center.runner import encode_map, write_record
 from center.store import Store
 from libevrpc.cluster.clustermap import ClusterMap
+from libevrpc.net.serial_thread import SerialThread
 from unit_test.interop.clusters import wait_until
 
 
 def test_jobs_run_in_their_order_and_what_waits_is_done_before_the_end() -> None:
-    done: list[Event] = []
-    ended: list[int] = []
-    thread = JobThread("test-jobs", done.append, lambda: ended.append(len(done)))
-    events = [Persisted(number) for number in range(5)]
-    for event in events:
-        thread.put(lambda event=event: event)  # type: ignore[misc]
-    thread.start()
-    assert thread.stop()
-    assert (done, ended) == (events, [5])
-    thread.put(Tick)
-    assert done == events, "after the end nothing runs"
+    done: list[int] = []
+    released = threading.Event()
+    thread = SerialThread("test-jobs", linger_s=None)
+    thread.run(lambda: released.wait(30.0))
+    for number in range(5):
+        thread.run(partial(done.append, number))
+    assert not thread.join(0.0)
+    released.set()
+    assert thread.join(10.0)
+    assert done == list(range(5))
+    assert "test-jobs" not in {each.name for each in threading.enumerate()}
+
+
+def test_a_write_after_the_stop_does_not_touch_the_unlocked_folder(tmp_path: Path) -> None:
+    store = Store(tmp_path, 1)
+    store.close()
+    before = set(tmp_path.iterdir())
+    assert isinstance(write_record(store, Persist(3, Record())), PersistFailed)
+    assert set(tmp_path.iterdir()) == before
 
 
 def test_a_job_is_forgotten_when_it_is_done() -> None:
@@ -40,12 +51,11 @@ def test_a_job_is_forgotten_when_it_is_done() -> None:
 
     job = Job()
     held = weakref.ref(job)
-    thread = JobThread("test-jobs", lambda done: None)
-    thread.start()
-    thread.put(job)
+    thread = SerialThread("test-jobs", linger_s=None)
+    thread.run(job)
     del job
     wait_until(lambda: held() is None, 10.0, "the end of the job, while the thread waits")
-    assert thread.stop()
+    assert thread.join(10.0)
 
 
 def test_a_failed_write_has_a_reason(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
