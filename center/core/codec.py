@@ -2,20 +2,25 @@
 
 A message is one msgpack array:
 ``[wire version, kind, sender, incarnation, fields in the order of the class...]``
+
+The library msgpack unpacks it, because that can limit the memory of a whole message. Then msgspec
+checks the values against the annotations in `messages.py`, with the limits of `_LIMITED`.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable
-from dataclasses import fields
-from typing import Any
+import operator
+import sys
+from functools import reduce
+from types import GenericAlias, UnionType
+from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 import msgpack
+import msgspec
 
 from center.core import messages
-from center.core.messages import Ballot, Body, State
-from center.core.record import MapRecord, Patch
+from center.core.messages import Ballot, Body
+from center.core.record import MapRecord, Patch, Stamp
 from libevrpc.errors import ProtocolError
 
 __all__ = [
@@ -46,106 +51,25 @@ LISTS_MAX = 3 * ITEMS_MAX
 TEXT_CHARS_MAX = 4096
 """Longest text inside one message."""
 
-Reader = Callable[[Any], Any]
-
-
-def _int(value: Any) -> int:
-    if type(value) is not int or not 0 <= value <= NUMBER_MAX:
-        raise ProtocolError("a number is not in 0..2**63-1")
-    return value
-
-
-def _bool(value: Any) -> bool:
-    if type(value) is not bool:
-        raise ProtocolError("a flag is not a boolean")
-    return value
-
-
-def _str(value: Any) -> str:
-    if type(value) is not str or len(value) > TEXT_CHARS_MAX:
-        raise ProtocolError(f"a field is not a text of at most {TEXT_CHARS_MAX} characters")
-    return value
-
-
-def _bytes(value: Any) -> bytes:
-    if type(value) is not bytes:
-        raise ProtocolError("a field is not bytes")
-    return value
-
-
-def _float(value: Any) -> float:
-    if type(value) not in (int, float) or not math.isfinite(value) or value < 0:
-        raise ProtocolError("a field is not a finite number >= 0")
-    return float(value)
-
-
-def _state(value: Any) -> State:
-    if _int(value) > State.LEADING:
-        raise ProtocolError(f"{value} is not a state of a center")
-    return State(value)
-
-
-def _maybe(reader: Reader) -> Reader:
-    return lambda value: None if value is None else reader(value)
-
-
-def _items(reader: Reader) -> Reader:
-    def read(value: Any) -> tuple[Any, ...]:
-        if type(value) is not list or len(value) > ITEMS_MAX:
-            raise ProtocolError(f"a field is not a list of at most {ITEMS_MAX} items")
-        return tuple(reader(item) for item in value)
-
-    return read
-
-
-def _stamp(value: Any) -> tuple[int, int]:
-    if type(value) is not list or len(value) != 2:
-        raise ProtocolError("a stamp is not a pair")
-    return (_int(value[0]), _int(value[1]))
-
-
-def _fields_of(kind: type[Any]) -> dict[str, str]:
-    """Return the names of the encoded fields, with those of their types."""
-    if kind is MapRecord:
-        return {"epoch": "int", "version": "int", "parent": "Stamp", "payload": "bytes"}
-    return {each.name: str(each.type) for each in fields(kind)}
-
-
-def _value(kind: type[Any]) -> Reader:
-    """Return the reader of a dataclass that is encoded as the list of its fields."""
-    readers = [_READERS[name] for name in _fields_of(kind).values()]
-
-    def read(value: Any) -> Any:
-        if type(value) is not list or len(value) != len(readers):
-            raise ProtocolError(f"{kind.__name__} does not have {len(readers)} fields")
-        return kind(*(reader(item) for reader, item in zip(readers, value, strict=True)))
-
-    return read
-
-
-_READERS: dict[str, Reader] = {
-    "int": _int,
-    "int | None": _maybe(_int),
-    "bool": _bool,
-    "str": _str,
-    "bytes": _bytes,
-    "float": _float,
-    "Stamp": _stamp,
-    "State": _state,
-    "tuple[str, ...]": _items(_str),
+_Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
+_LIMITED: dict[type, object] = {
+    int: _Number,
+    float: Annotated[float, msgspec.Meta(ge=0, le=sys.float_info.max)],
+    str: Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)],
 }
-"""The reader for each type that a field of a message may have."""
-for _name, _kind in (
-    ("Ballot", Ballot),
-    ("MapRecord", MapRecord),
-    ("Patch", Patch),
-    ("SilentServer", messages.SilentServer),
-    ("Report", messages.Report),
-    ("Departure", messages.Departure),
-):
-    _READERS[_name] = _value(_kind)
-    _READERS[f"{_name} | None"] = _maybe(_READERS[_name])
-    _READERS[f"tuple[{_name}, ...]"] = _items(_READERS[_name])
+"""What a field of each type may hold."""
+
+
+class _Head(msgspec.Struct, array_like=True):
+    """The first items of every message."""
+
+    version: _Number
+    kind: _Number
+    sender: _Number
+    incarnation: _Number
+
+
+_HEAD_ITEMS = len(_Head.__struct_fields__)
 
 _KINDS: tuple[type[Any], ...] = (
     messages.Inquiry,
@@ -174,12 +98,36 @@ _KINDS: tuple[type[Any], ...] = (
 RECENT_KINDS = _KINDS[15:17]
 """Centers of version 6495a93 cannot read these, and drop the messages after them in a batch.
 The later kinds go only to centers that read them."""
-_BODIES = tuple(_value(kind) for kind in _KINDS)
 _NUMBER_OF = {kind: number for number, kind in enumerate(_KINDS)}
 _BULK_NUMBERS = {_NUMBER_OF[messages.Forward], _NUMBER_OF[messages.Alive]}
 """These kinds keep their order among each other; all others may overtake them."""
 _NESTED = (Ballot, MapRecord, Patch, messages.SilentServer, messages.Report, messages.Departure)
-_FIELDS_OF = {kind: tuple(_fields_of(kind)) for kind in (*_KINDS, *_NESTED)}
+
+
+def _fields_of(kind: type) -> dict[str, object]:
+    """Return the names and types of the encoded fields, in their order."""
+    if kind is MapRecord:
+        return {"epoch": int, "version": int, "parent": Stamp, "payload": bytes}
+    return get_type_hints(kind)
+
+
+_FIELDS_OF = {kind: _fields_of(kind) for kind in (*_KINDS, *_NESTED)}
+
+
+def _wire_type(kind: Any) -> Any:
+    """Return a type as it is sent: with limits, and with each class as an array of all fields."""
+    if kind in _FIELDS_OF:
+        fields = [(name, _wire_type(each)) for name, each in _FIELDS_OF[kind].items()]
+        return msgspec.defstruct(kind.__name__, fields, array_like=True, forbid_unknown_fields=True)
+    parts = tuple(_wire_type(each) for each in get_args(kind))
+    if get_origin(kind) is tuple:
+        return GenericAlias(tuple, parts)
+    if get_origin(kind) is UnionType:
+        return reduce(operator.or_, parts)
+    return _LIMITED.get(kind, kind)
+
+
+_WIRE_TYPES = {kind: _wire_type(kind) for kind in _KINDS}
 
 
 def _plain(value: Any) -> Any:
@@ -250,14 +198,29 @@ def decode(encoded: bytes) -> tuple[int, int, Body]:
         value = _unpacked(encoded)
     except (ValueError, TypeError, msgpack.UnpackException) as exc:
         raise ProtocolError(f"invalid or oversized msgpack: {exc or type(exc).__name__}") from exc
-    if type(value) is not list or len(value) < 4:
-        raise ProtocolError("not a message of a center")
-    version, number, sender, incarnation = (_int(item) for item in value[:4])
-    if version not in (WIRE_VERSION, WIRE_VERSION - 1):
+    try:
+        head = msgspec.convert(value, _Head)
+    except msgspec.ValidationError as exc:
+        raise ProtocolError(f"not a message of a center: {exc}") from None
+    if head.version not in (WIRE_VERSION, WIRE_VERSION - 1):
         raise ProtocolError(
-            f"message of wire version {version}, expected {WIRE_VERSION - 1} or {WIRE_VERSION}"
+            f"message of wire version {head.version}, expected {WIRE_VERSION - 1} or {WIRE_VERSION}"
         )
-    if number >= len(_BODIES):
-        raise ProtocolError(f"unknown kind of message: {number}")
-    body: Body = _BODIES[number](value[4:])
-    return sender, incarnation, body
+    if head.kind >= len(_KINDS):
+        raise ProtocolError(f"unknown kind of message: {head.kind}")
+    return head.sender, head.incarnation, _body(_KINDS[head.kind], value[_HEAD_ITEMS:])
+
+
+def _body(kind: type[Body], items: list[object]) -> Body:
+    """Check the fields of a message, and return the message."""
+    try:
+        # Without `builtin_types`, msgspec would accept a text in base64 in place of bytes.
+        checked = msgspec.convert(items, _WIRE_TYPES[kind], builtin_types=(bytes,))
+    except msgspec.ValidationError as exc:
+        raise ProtocolError(f"invalid {kind.__name__}: {exc}") from None
+    return msgspec.convert(checked, kind, from_attributes=True, dec_hook=_map_record)
+
+
+def _map_record(kind: type, checked: Any) -> MapRecord:
+    """Make the only part of a message that is no dataclass, so that msgspec cannot make it."""
+    return MapRecord(checked.epoch, checked.version, checked.parent, checked.payload)
