@@ -9,7 +9,9 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Annotated, TypeVar
+
+import msgspec
 
 from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import LIMIT_MAX, TRANSPORTS, Endpoint, parse_endpoint
@@ -19,6 +21,24 @@ from libevrpc.registry.session import RegistryError
 VERSION = 1
 RECORD_BYTES_MAX = 256 << 10
 """Longest record of one server."""
+
+_Parsed = TypeVar("_Parsed")
+
+
+class _Record(msgspec.Struct):
+    address: str
+    services: tuple[str, ...] = ()
+    weight: float = 1.0
+    tags: tuple[str, ...] = ()
+    limit: Annotated[int, msgspec.Meta(ge=0, le=LIMIT_MAX)] = 0
+
+
+class _CachedRecord(_Record):
+    transport: str = ""
+
+
+class _CachedList(msgspec.Struct):
+    servers: list[object]
 
 
 def encode_record(announcement: Announcement) -> bytes:
@@ -92,16 +112,20 @@ def decode_list(encoded: bytes) -> tuple[Endpoint, ...]:
     Raises:
         RegistryError: the list is invalid; no other exception.
     """
-    servers = _parse_object(encoded).get("servers")
-    if not isinstance(servers, list):
-        raise RegistryError('record: "servers" is not a list')
-    return tuple(
-        replace(endpoint_of(announcement_of(each)), transport=_transport(each)) for each in servers
-    )
+    endpoints = []
+    for found in _validated(_parse_object(encoded), _CachedList).servers:
+        record = _validated(found, _CachedRecord)
+        if record.transport not in ("", *TRANSPORTS):
+            raise RegistryError(f'record: "transport" is not one of {", ".join(TRANSPORTS)}')
+        endpoints.append(replace(endpoint_of(_announcement(record)), transport=record.transport))
+    return tuple(endpoints)
 
 
-def _parse_object(encoded: bytes) -> dict[str, Any]:
-    """Parse a JSON object of our version."""
+def _parse_object(encoded: bytes) -> dict[str, object]:
+    """Parse a JSON object of our version.
+
+    Unlike msgspec's parser, `json` accepts a byte order mark, and NaN under an unknown key.
+    """
     try:
         found = json.loads(encoded)
     except ValueError as exc:
@@ -116,57 +140,32 @@ def _parse_object(encoded: bytes) -> dict[str, Any]:
     return found
 
 
-def announcement_of(found: Any) -> Announcement:
+def announcement_of(found: object) -> Announcement:
     """Return the announcement in a parsed record.
 
     Raises:
         RegistryError: the record is invalid.
     """
-    if not isinstance(found, dict):
-        raise RegistryError("record of a server is not a JSON object")
-    address = found.get("address")
-    if not isinstance(address, str):
-        raise RegistryError('record: "address" is not a string')
+    return _announcement(_validated(found, _Record))
+
+
+def _validated(found: object, kind: type[_Parsed]) -> _Parsed:
+    if isinstance(found, dict):
+        # msgspec 0.23 raises UnicodeEncodeError for an unknown key with half a surrogate pair.
+        found = {key: value for key, value in found.items() if key.isascii()}
+    try:
+        return msgspec.convert(found, kind)
+    except msgspec.ValidationError as exc:
+        raise RegistryError(f"record: {exc}") from None
+
+
+def _announcement(record: _Record) -> Announcement:
+    for key, strings in (("services", record.services), ("tags", record.tags)):
+        try:
+            "".join(strings).encode()
+        except UnicodeEncodeError:
+            raise RegistryError(f'record: "{key}" contains half a surrogate pair') from None
     announcement = Announcement(
-        address.strip(),
-        _strings(found, "services"),
-        _number(found, "weight", 1.0),
-        _strings(found, "tags"),
-        _limit(found),
+        record.address.strip(), record.services, record.weight, record.tags, record.limit
     )
     return replace(announcement, address=endpoint_of(announcement).address)
-
-
-def _transport(found: dict[str, Any]) -> str:
-    transport = found.get("transport", "")
-    if transport not in ("", *TRANSPORTS):
-        raise RegistryError(f'record: "transport" is not one of {", ".join(TRANSPORTS)}')
-    return str(transport)
-
-
-def _strings(found: dict[str, Any], key: str) -> tuple[str, ...]:
-    strings = found.get(key, [])
-    if not isinstance(strings, list) or not all(isinstance(each, str) for each in strings):
-        raise RegistryError(f'record: "{key}" is not a list of strings')
-    try:
-        "".join(strings).encode()
-    except UnicodeEncodeError:
-        raise RegistryError(f'record: "{key}" contains half a surrogate pair') from None
-    return tuple(strings)
-
-
-def _number(found: dict[str, Any], key: str, default: float) -> float:
-    number = found.get(key, default)
-    if isinstance(number, bool) or not isinstance(number, int | float):
-        raise RegistryError(f'record: "{key}" is not a number')
-    try:
-        return float(number)
-    except OverflowError:
-        raise RegistryError(f'record: "{key}" is too large') from None
-
-
-def _limit(found: dict[str, Any]) -> int:
-    limit = found.get("limit", 0)
-    if isinstance(limit, bool) or not isinstance(limit, int) or not 0 <= limit <= LIMIT_MAX:
-        raise RegistryError(f'record: "limit" is not a whole number in 0..{LIMIT_MAX}')
-    return limit

@@ -90,10 +90,10 @@ def test_every_server_can_be_asked_what_it_serves() -> None:
         (b"[" * 100_000, "f: nested too deeply"),
         (b"[" + b"1" * 10_000 + b"]", "f: Exceeds the limit"),
         (b'{"server": []}', 'f: neither a list nor an object with a list "servers"'),
-        (b'["a:1", 7]', "f: server 2: record of a server is not a JSON object"),
+        (b'["a:1", 7]', "f: server 2: record: Expected `object`"),
         (b'["a:1", "b"]', "f: server 2: address 'b' has no port"),
         (b'["a:1", {"address": "a:1"}]', "f: server 2: a:1 is listed twice"),
-        (b'[{"address": "a:1", "limit": "many"}]', 'f: server 1: record: "limit"'),
+        (b'[{"address": "a:1", "limit": "many"}]', "f: server 1: record: .*limit"),
     ],
 )
 def test_an_invalid_list_is_reported_with_its_line(text: bytes, error: str) -> None:

@@ -53,20 +53,20 @@ def test_missing_keys_have_defaults_and_unknown_keys_are_ignored() -> None:
         (b'{"address":"a:1"', "not JSON"),
         (b"[" * 100_000, "not JSON: nested too deeply"),
         (b"[]", "not a JSON object"),
-        (b"{}", '"address" is not a string'),
+        (b"{}", "record: .*address"),
         (b'{"v":2,"address":"a:1"}', "version 2; this libevrpc reads 1"),
-        (b'{"address":7}', '"address" is not a string'),
+        (b'{"address":7}', "record: .*address"),
         (b'{"address":"a"}', "record: address 'a' has no port"),
-        (b'{"address":"a:1","weight":"1"}', '"weight" is not a number'),
-        (b'{"address":"a:1","weight":true}', '"weight" is not a number'),
+        (b'{"address":"a:1","weight":"1"}', "record: .*weight"),
+        (b'{"address":"a:1","weight":true}', "record: .*weight"),
         (b'{"address":"a:1","weight":-1}', "weight -1.0 is not in 0"),
         (b'{"address":"a:1","weight":NaN}', "weight nan is not in 0"),
-        (b'{"address":"a:1","weight":1' + b"0" * 400 + b"}", '"weight" is too large'),
-        (b'{"address":"a:1","tags":"red"}', '"tags" is not a list of strings'),
-        (b'{"address":"a:1","services":[1]}', '"services" is not a list of strings'),
-        (b'{"address":"a:1","limit":1.5}', r'"limit" is not a whole number in 0..1000000'),
-        (b'{"address":"a:1","limit":-1}', '"limit" is not a whole number'),
-        (b'{"address":"a:1","limit":true}', '"limit" is not a whole number'),
+        (b'{"address":"a:1","weight":1' + b"0" * 400 + b"}", "record: .*weight"),
+        (b'{"address":"a:1","tags":"red"}', "record: .*tags"),
+        (b'{"address":"a:1","services":[1]}', "record: .*services"),
+        (b'{"address":"a:1","limit":1.5}', "record: .*limit"),
+        (b'{"address":"a:1","limit":-1}', "record: .*limit"),
+        (b'{"address":"a:1","limit":true}', "record: .*limit"),
         (b" " * (300 << 10), "307200 bytes, at most 262144"),
     ],
 )
@@ -74,6 +74,12 @@ def test_an_invalid_record_is_reported_in_one_line(encoded: bytes, error: str) -
     with pytest.raises(RegistryError, match=error) as caught:
         decode_record(encoded)
     assert "\n" not in str(caught.value)
+
+
+def test_an_unknown_key_may_have_any_name_and_value() -> None:
+    encoded = b'{"address":"a:1","\\ud800":NaN}'
+    assert decode_record(b"\xef\xbb\xbf" + encoded).address == "a:1"
+    assert decode_list(b'{"\\ud800":1,"servers":[%s]}' % encoded) == (Endpoint("a", 1),)
 
 
 def test_half_a_surrogate_pair_is_refused() -> None:
@@ -103,10 +109,10 @@ def test_a_list_is_read_as_it_was_written() -> None:
 @pytest.mark.parametrize(
     ("encoded", "error"),
     [
-        (b"{}", '"servers" is not a list'),
-        (b'{"servers":[7]}', "record of a server is not a JSON object"),
+        (b"{}", "record: .*servers"),
+        (b'{"servers":[7]}', "Expected `object`"),
         (b'{"servers":[{"address":"a:1","transport":"x"}]}', '"transport" is not one of tcp,'),
-        (b'{"servers":[{"address":"a:1","transport":[]}]}', '"transport" is not one of tcp,'),
+        (b'{"servers":[{"address":"a:1","transport":[]}]}', "Expected `str`.*transport"),
     ],
 )
 def test_an_invalid_list_is_reported_in_one_line(encoded: bytes, error: str) -> None:

@@ -243,7 +243,7 @@ def test_a_damaged_cache_causes_one_warning(
     kept = next(path for path in tmp_path.glob("list-*") if not path.name.endswith(".lock"))
     kept.write_bytes(b'{"servers": 7}')
     again = resolver_at(registry, tmp_path)
-    require_log(caplog, ("WARNING", "fake://r", "unreadable", '"servers" is not a list'))
+    require_log(caplog, ("WARNING", "fake://r", "unreadable", "servers`"))
     again.start(lists.put)
     assert lists.get(timeout=WAIT_S) == listed(A)
     again.close()

@@ -270,7 +270,7 @@ def test_an_unreadable_key_is_ignored_with_one_warning(
     assert len(warned) == 2
     assert "127.0.0.1:1" in warned[0]
     assert "not JSON" in warned[0]
-    assert '"weight" is not a number' in warned[1]
+    assert "$.weight" in warned[1]
 
 
 def test_keys_are_base64() -> None:
