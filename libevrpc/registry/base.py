@@ -303,10 +303,9 @@ def _adapter(target: Target, settings: ServerSettings | ClientSettings) -> Modul
         missing = (exc.name or "").partition(".")[0]
         if missing == "libevrpc":  # a broken installation, which no extra repairs
             raise
-        extra = "http" if target.scheme == "consul" else target.scheme
         raise ConfigError(
             f"target {target.text}: {target.scheme}:// needs {missing}, which is not installed:"
-            f" pip install 'libevrpc[{extra}]'"
+            f" pip install 'libevrpc[{target.scheme}]'"
         ) from None
 
 

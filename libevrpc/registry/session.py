@@ -13,15 +13,12 @@ new one is opened. A session whose `open` failed is replaced too.
 
 from __future__ import annotations
 
-import socket
 import threading
 from collections.abc import Callable, Collection, Iterable
-from typing import Any, Protocol
+from typing import Protocol
 
-from libevrpc.clock import monotonic_s
 from libevrpc.errors import EvrpcError
 from libevrpc.net.addresses import Endpoint
-from libevrpc.net.dialer import DialOptions, dial
 from libevrpc.registry.base import Announcement
 
 
@@ -159,10 +156,14 @@ class RetryDelay:
 
 
 class ConnectionlessSession:
-    """The base of a `WatchSession` that keeps no connection; by default it polls."""
+    """The base of a `WatchSession` that keeps no connection; by default it polls.
+
+    Attributes:
+        delay: for all waits of the session, so that `wake` ends them.
+    """
 
     def __init__(self) -> None:
-        self._retry_delay = RetryDelay()
+        self.delay = RetryDelay()
 
     @property
     def polled(self) -> bool:
@@ -182,7 +183,7 @@ class ConnectionlessSession:
 
     def wait(self, timeout_s: float) -> bool:
         """See `WatchSession.wait`: only the next fetch shows a change."""
-        self._retry_delay.wait(timeout_s)
+        self.delay.wait(timeout_s)
         return False
 
     def close(self) -> None:
@@ -190,62 +191,4 @@ class ConnectionlessSession:
 
     def wake(self) -> None:
         """See `WatchSession.wake`."""
-        self._retry_delay.wake()
-
-
-class DeadlineSocket(socket.socket):
-    """A blocking socket with one deadline for all reads and writes of a request. One thread.
-
-    The standard library's time-out covers a single read: a peer that sends one byte at a time could
-    stretch an answer without end. `recv` is unchanged, for callers that set their own time-outs.
-    """
-
-    by_s = 0.0
-    """The deadline, in `monotonic_s` time."""
-
-    def expect_by(self, by_s: float) -> None:
-        """Set the deadline of all further reads and writes.
-
-        Raises:
-            TimeoutError: it has passed.
-        """
-        self.by_s = by_s
-        self._set_timeout()
-
-    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
-        """See `socket.recv_into`; files that were made from the socket read through it."""
-        self._set_timeout()
-        return super().recv_into(buffer, nbytes, flags)
-
-    def sendall(self, data: Any, flags: int = 0) -> None:
-        """See `socket.sendall`."""
-        self._set_timeout()
-        super().sendall(data, flags)
-
-    def _set_timeout(self) -> None:
-        left_s = self.by_s - monotonic_s()
-        if left_s <= 0.0:
-            raise TimeoutError
-        self.settimeout(left_s)
-
-
-def dial_by(endpoint: Endpoint, by_s: float, connect_s: float | None = None) -> DeadlineSocket:
-    """Connect by `by_s`, or within `connect_s` if that is sooner. Blocks.
-
-    Looking up the name and trying all of its addresses share this time.
-
-    Raises:
-        OSError: the connection failed; TimeoutError if the time ran out.
-    """
-    left_s = by_s - monotonic_s()
-    if connect_s is not None:
-        left_s = min(connect_s, left_s)
-    if left_s <= 0.0:
-        raise TimeoutError
-    made = DeadlineSocket(fileno=dial(endpoint, DialOptions(left_s, left_s, left_s)).detach())
-    try:
-        made.expect_by(by_s)
-    except TimeoutError:
-        made.close()
-        raise
-    return made
+        self.delay.wake()

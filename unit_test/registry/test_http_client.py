@@ -1,4 +1,4 @@
-"""One deadline for a request: for the name, all its addresses and all parts of the answer."""
+"""The HTTP client of the registries: answers, limits, and one deadline for a whole request."""
 
 from __future__ import annotations
 
@@ -12,13 +12,19 @@ import pytest
 from libevrpc.clock import monotonic_s
 from libevrpc.net import dialer
 from libevrpc.net.addresses import Endpoint, parse_endpoint
-from libevrpc.protocols.http.http1 import HttpAnswerReader
-from libevrpc.registry.backends.etcd import gateway as etcd_gateway
-from libevrpc.registry.backends.etcd.adapter import options_of
-from libevrpc.registry.backends.etcd.gateway import EtcdGateway
+from libevrpc.protocols.http.messages import HttpAnswer, HttpLimits
+from libevrpc.registry import http_client
 from libevrpc.registry.backends.http import adapter as http
-from libevrpc.registry.session import DeadlineSocket, RegistryError, dial_by
-from unit_test.registry.etcd.relay import target_for
+from libevrpc.registry.http_client import (
+    FOLDED_BYTES,
+    HttpClient,
+    HttpError,
+    HttpTimeoutError,
+    Interrupter,
+    Request,
+)
+from unit_test.registry.etcd.test_gateway import hang, receive, saying
+from unit_test.support.clock import FakeClock
 from unit_test.support.peers import Peers
 from unit_test.support.rpc import WAIT_S
 from unit_test.support.zone import resolve_with
@@ -26,57 +32,117 @@ from unit_test.support.zone import resolve_with
 pytestmark = pytest.mark.live
 
 
-def test_an_http_head_that_trickles_in_ends_with_the_deadline(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(etcd_gateway, "ASK_S", 0.3)
-    given_up, ended = threading.Event(), threading.Event()
-    answer = b'{"header":{"cluster_id":"7"}}'
+GET = Request("GET", "/", {})
+OK = b"HTTP/1.1 200 OK\r\n"
+IN_CHUNKS = OK + b"Transfer-Encoding: chunked\r\n\r\n"
+SMALL = HttpLimits(head_bytes_max=100, body_bytes_max=100)
 
-    def trickle(sock: socket.socket) -> None:
-        sock.recv(65536)
-        sock.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\nX-Long: " % len(answer))
-        for _ in range(400):
-            if given_up.wait(0.01):
-                return
-            sock.sendall(b"x")
-        ended.set()
-        sock.sendall(b"\r\n\r\n" + answer)
+
+def ask(endpoint: Endpoint, by_s: float, limits: HttpLimits = http.LIMITS) -> HttpAnswer:
+    with closing(HttpClient(endpoint, limits, WAIT_S)) as client:
+        return client.ask(GET, by_s, Interrupter())
+
+
+def answer_of(sent: bytes, limits: HttpLimits = http.LIMITS) -> HttpAnswer:
+    with Peers(saying(sent)) as peers:
+        return ask(parse_endpoint(peers.address), monotonic_s() + WAIT_S, limits)
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        OK + b"Content-Length: 100\r\n\r\n" + b"x" * 100,
+        IN_CHUNKS + b"1\r\nx\r\n" * 100 + b"0\r\n\r\n",
+        b"HTTP/1.0 200 OK\n\n" + b"x" * 100,
+        b"HTTP/1.1 103 Early Hints\r\nLink: a\r\n\r\n" + OK + b"\r\n" + b"x" * 100,
+    ],
+    ids=["length", "chunks", "until the end", "after an interim answer"],
+)
+def test_a_body_is_read_up_to_its_limit(sent: bytes) -> None:
+    answer = answer_of(sent, SMALL)
+    assert (answer.status, answer.body) == (200, b"x" * 100)
+
+
+@pytest.mark.parametrize(
+    ("sent", "error"),
+    [
+        (b"", "closes the connection"),
+        (b"PRPC", "'PRPC': not HTTP"),
+        (b"HTTP/3 200\r\n\r\n", "invalid: HTTP/3"),
+        (OK + b"X-Tinyrpc-Servers: a:1,b:2", "incomplete"),
+        (OK + b"X-Tinyrpc-Servers: a:1\r\n", "incomplete"),
+        (OK + b"Content-Length: 2\r\n\r\nx", "incomplete"),
+        (IN_CHUNKS + b"1\r\nx\r\n", "incomplete"),
+        (OK + b"A: b\r\n" * 20 + b"\r\n", "head of more than 100 bytes"),
+        (OK + b"Content-Length: 101\r\n\r\nx", "answers more than 100 bytes"),
+        (OK + b"\r\n" + b"x" * 101, "answers more than 100 bytes"),
+    ],
+)
+def test_an_invalid_answer_has_a_reason(sent: bytes, error: str) -> None:
+    with pytest.raises(HttpError, match=error):
+        answer_of(sent, SMALL)
+
+
+@pytest.mark.parametrize("length", [*range(FOLDED_BYTES - 5, FOLDED_BYTES - 1), (4 << 20) - 100])
+def test_a_long_header_arrives_unchanged_wherever_it_is_folded(length: int) -> None:
+    value = ("tcp@a:1, " * (length // 9)).ljust(length - 1, "x")[: length - 1] + "y"
+    answer = answer_of(OK + f"A: {value}\r\nB: c\r\n\r\n".encode())
+    is_unchanged = answer.headers == {"a": value, "b": "c"}  # A diff of megabytes takes minutes.
+    assert is_unchanged
+
+
+def test_headers_are_joined_and_read_as_utf_8_if_possible() -> None:
+    sent = OK + "A: unix@/\u00c5\r\n".encode() + b"a: \xe9 \r\n\r\n"
+    assert answer_of(sent).headers == {"a": "unix@/\u00c5, \u00e9"}
+
+
+def test_a_silent_stream_is_not_taken_for_one_that_has_ended() -> None:
+    may_continue = threading.Event()
+
+    def script(sock: socket.socket) -> None:
+        receive(sock)
+        sock.sendall(OK + b"\r\na")
+        may_continue.wait(WAIT_S)
+        sock.sendall(b"b")
 
     with (
-        Peers(trickle) as peers,
-        closing(EtcdGateway(options_of(target_for(peers.address)), 5.0)) as gateway,
+        Peers(script) as peers,
+        closing(HttpClient(parse_endpoint(peers.address), SMALL, WAIT_S)) as client,
     ):
-        with pytest.raises(RegistryError, match="no answer in time"):
-            gateway.ask("/v3/lease/grant", {})
-        assert not ended.is_set()
-        given_up.set()
+        by_s = monotonic_s() + WAIT_S
+        assert client.open_stream(GET, by_s, Interrupter()) is None
+        assert client.receive(by_s, Interrupter()) == b"a"
+        assert client.receive_now() is None
+        may_continue.set()
+        assert client.receive(by_s, Interrupter()) == b"b"
+        assert client.receive(by_s, Interrupter()) == b""
 
 
+def test_a_request_that_was_interrupted_beforehand_is_not_sent() -> None:
+    interrupter = Interrupter()
+    interrupter.interrupt()
+    with Peers(hang) as peers:
+        client = HttpClient(parse_endpoint(peers.address), SMALL, WAIT_S)
+        with pytest.raises(HttpError, match="interrupted"):
+            client.ask(GET, monotonic_s() + WAIT_S, interrupter)
+    assert not client.may_have_arrived
+    assert not client.connected
+
+
+@pytest.mark.parametrize("start", [OK + b"A: ", OK + b"\r\n"], ids=["head", "body"])
 def test_an_answer_that_continues_after_the_deadline_is_given_up(
-    monkeypatch: pytest.MonkeyPatch,
+    start: bytes, clock: FakeClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All of it has arrived before the first part is read, so no read has to wait."""
-    monkeypatch.setattr(http, "RECEIVE_BYTES", 100)
-    sent = threading.Event()
+    """The answer takes several reads, none of which has to wait."""
+    monkeypatch.setattr(http_client, "monotonic_s", clock)
 
-    class Slow(HttpAnswerReader):
-        def receive(self, data: bytes) -> Any:
-            assert sent.wait(WAIT_S)
-            threading.Event().wait(0.1)
-            return super().receive(data)
+    def script(sock: socket.socket) -> None:
+        receive(sock)
+        clock.advance(2 * WAIT_S)
+        sock.sendall(start + b"x" * 300_000 + b"\r\n\r\n")
 
-    def answer(sock: socket.socket) -> None:
-        sock.recv(65536)
-        sock.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 1000\r\n\r\n" + bytes(1000))
-        sent.set()
-        sock.recv(1)
-
-    monkeypatch.setattr(http, "HttpAnswerReader", Slow)
-    with Peers(answer) as peers:
-        link = http.HttpLink(parse_endpoint(peers.address), "/")
-        with pytest.raises(RegistryError, match="no answer within 0.3 s"):
-            link.ask("GET", {}, timeout_s=0.3)
+    with Peers(script) as peers, pytest.raises(HttpTimeoutError):
+        ask(parse_endpoint(peers.address), clock() + WAIT_S)
 
 
 def test_a_dead_resolver_causes_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -88,8 +154,8 @@ def test_a_dead_resolver_causes_a_timeout(monkeypatch: pytest.MonkeyPatch) -> No
 
     resolve_with(monkeypatch, dead)
     try:
-        with pytest.raises(OSError, match=r"cannot resolve: no answer within 0\.[0-9]+ s"):
-            dial_by(Endpoint("registry.invalid", 1), monotonic_s() + 0.05)
+        with pytest.raises(HttpError, match=r"cannot resolve: no answer within 0\.[0-9]+ s"):
+            ask(Endpoint("registry.invalid", 1), monotonic_s() + 0.05)
     finally:
         over.set()
 
@@ -111,14 +177,13 @@ def test_all_addresses_of_a_name_share_the_time(monkeypatch: pytest.MonkeyPatch)
                 return connect(family, where, timeout_s)
 
             monkeypatch.setattr(dialer, "_connect", noting)
-            with pytest.raises(TimeoutError):
-                dial_by(Endpoint("registry.invalid", 1), monotonic_s() + 0.2)
+            with pytest.raises(HttpTimeoutError):
+                ask(Endpoint("registry.invalid", 1), monotonic_s() + 0.2)
             assert connects
-            assert sum(connects) <= 0.2 + 1e-6
+            assert sum(connects) <= 0.2
 
 
 def test_without_time_there_is_no_connection() -> None:
-    with pytest.raises(TimeoutError):
-        dial_by(Endpoint("127.0.0.1", 1), monotonic_s())
-    with closing(DeadlineSocket()) as sock, pytest.raises(TimeoutError):
-        sock.expect_by(monotonic_s())
+    with Peers(hang) as peers, pytest.raises(HttpTimeoutError):
+        ask(parse_endpoint(peers.address), monotonic_s())
+    assert not peers.accepted

@@ -192,7 +192,7 @@ class ConsulWatchSession(ConnectionlessSession):
         try:
             self._awaited = self._instances(self._index, min(timeout_s, WAIT_MAX_S))
         except RegistryError:
-            if not self._retry_delay.wait(0.0):
+            if not self.delay.wait(0.0):
                 raise
             self._link.clear_interrupt()
             return False

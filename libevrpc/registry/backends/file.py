@@ -79,7 +79,7 @@ class FileWatchSession(ConnectionlessSession):
         """See `WatchSession.fetch`."""
         encoded, self._read_version = self._read()
         if encoded and not encoded.endswith((b"\n", b"\n\0", b"]", b"}")):
-            self._retry_delay.wait(INCOMPLETE_S)
+            self.delay.wait(INCOMPLETE_S)
             if self._version() != self._read_version:
                 line = encoded.count(b"\n") + 1
                 raise RegistryError(f"{self._path}:{line}: the file is being written")
@@ -95,7 +95,7 @@ class FileWatchSession(ConnectionlessSession):
         while left_s > 0.0:
             if self._version() != self._read_version:
                 return True
-            if self._retry_delay.wait(min(left_s, self._every_s)):
+            if self.delay.wait(min(left_s, self._every_s)):
                 return False
             left_s -= self._every_s
         return self._version() != self._read_version

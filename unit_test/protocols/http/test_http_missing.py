@@ -13,6 +13,7 @@ PROGRAM = """
 import contextlib, logging, socket, sys
 sys.modules["httptools"] = None  # as if it were not installed
 from libevrpc import HttpRegistry, RpcClient, RpcServer
+from libevrpc.registry.backends import consul  # The clients of HTTP registries need no extra.
 logging.basicConfig(level="INFO", stream=sys.stdout, format="%(message)s")
 class Foo:
     def add(self, one, two):
@@ -29,7 +30,6 @@ with server, RpcClient(server.address) as client:
 for wrong in (
     lambda: RpcServer("127.0.0.1:0", wires=["http"]),
     lambda: HttpRegistry(server),
-    lambda: RpcServer("127.0.0.1:0", registry="http://127.0.0.1:1/_tinyrpc_/registry").start(),
 ):
     try:
         wrong()
@@ -46,8 +46,7 @@ def test_all_else_works_and_errors_name_the_missing_package() -> None:
     assert "\n3\n" in done.stdout
     assert "HTTP needs httptools: pip install 'libevrpc[http]'\n" in done.stdout
     lines = [line for line in done.stdout.splitlines() if "Error " in line]
-    assert len(lines) == 3
+    assert len(lines) == 2
     assert lines[0].startswith("ConfigError wires = http: httptools is missing")
     assert lines[1].startswith("UsageError the registry needs HTTP on its server")
-    assert "http:// needs httptools, which is not installed" in lines[2]
     assert all("libevrpc[http]" in line for line in lines)

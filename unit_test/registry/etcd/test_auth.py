@@ -113,7 +113,7 @@ def test_a_token_that_etcd_has_forgotten_is_replaced(
         if path == "/v3/watch":
             gateway.watch(spelled("/bob/"), spelled("/bob0"), 1).close()
         else:
-            assert gateway.ask(path, body)["header"]
+            assert gateway.ask(path, body).header.cluster_id
 
 
 def test_a_server_stays_announced_though_its_tokens_expire(guarded: str, tmp_path: Path) -> None:

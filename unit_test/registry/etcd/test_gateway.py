@@ -14,6 +14,7 @@ import pytest
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ConfigError
+from libevrpc.protocols.http.messages import HttpLimits
 from libevrpc.registry.backends.etcd import adapter as etcd_module
 from libevrpc.registry.backends.etcd import gateway as etcd_gateway
 from libevrpc.registry.backends.etcd.adapter import (
@@ -90,9 +91,9 @@ def gateway_of(*addresses: str, answer_s: float = 5.0) -> EtcdGateway:
         (
             b"",
             "what answers there seems to be no etcd gateway"
-            " (RemoteDisconnected: Remote end closed connection without response)",
+            " (closes the connection without an answer)",
         ),
-        (b"SSH-2.0-OpenSSH_9.2\r\n", "seems to be no etcd gateway (BadStatusLine: SSH-2.0"),
+        (b"SSH-2.0-OpenSSH_9.2\r\n", "seems to be no etcd gateway (answers 'SSH-2.0"),
         (answer(b"<html>hello</html>"), "answers '<html>hello</html>' instead of a JSON"),
         (answer(b"[1]"), "instead of a JSON object"),
         (answer(b"{}"), "without its cluster's id; is this etcd?"),
@@ -107,8 +108,8 @@ def gateway_of(*addresses: str, answer_s: float = 5.0) -> EtcdGateway:
             answer(b"Client sent an HTTP request to an HTTPS server.\n", "400 Bad Request"),
             "requires TLS, which etcd:// does not support",
         ),
-        (json_answer({"header": {"cluster_id": "x"}}), "answers cluster_id = 'x': not a number"),
-        (json_answer({"result": []}), "answers result = '[]': not an object"),
+        (json_answer({"header": {"cluster_id": "x"}}), "header.cluster_id"),
+        (json_answer({"result": []}), "got `array` - at `$.result`"),
         (
             json_answer({"error": "no leader", "code": 14}, "503 Service Unavailable"),
             "no leader",
@@ -125,7 +126,7 @@ def test_the_error_for_an_invalid_answer_names_the_member(sent: bytes, error: st
 
 
 def test_an_answer_over_the_limit_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(etcd_gateway, "ANSWER_BYTES_MAX", 1000)
+    monkeypatch.setattr(etcd_gateway, "LIMITS", HttpLimits(body_bytes_max=1000))
     with (
         Peers(saying(answer(b"x" * 5000))) as peers,
         closing(gateway_of(peers.address)) as gateway,
@@ -147,6 +148,32 @@ def test_a_refusal_is_not_repeated_at_another_member() -> None:
         assert one.accepted + two.accepted == 1
 
 
+@pytest.mark.parametrize(
+    "failure",
+    [
+        json_answer({"error": "etcdserver: corrupt cluster", "code": 15}, "500 Server Error"),
+        json_answer({"error": "context canceled", "code": 1}, "408 Request Timeout"),
+        json_answer({"header": CLUSTER, "responses": [5]}),
+        b"",
+    ],
+    ids=["only the status", "only the code", "invalid answer", "no answer"],
+)
+def test_the_failure_of_a_member_leads_to_another_one(failure: bytes) -> None:
+    answers = [failure, json_answer({"header": CLUSTER, "succeeded": True})]
+
+    def script(sock: socket.socket) -> None:
+        saying(answers.pop(0))(sock)
+
+    with (
+        Peers(script) as one,
+        Peers(script) as two,
+        closing(gateway_of(one.address, two.address)) as gateway,
+    ):
+        assert gateway.ask("/v3/kv/txn", {}).succeeded
+        assert (one.accepted, two.accepted) == (1, 1)
+        assert gateway.write_unanswered, "the first member may still carry the transaction out"
+
+
 def test_members_are_tried_in_turn_and_the_working_one_is_kept() -> None:
     with (
         Peers(hang) as frozen,
@@ -156,7 +183,7 @@ def test_members_are_tried_in_turn_and_the_working_one_is_kept() -> None:
         addresses = (frozen.address, resetting.address, good.address)
         with closing(gateway_of(*addresses, answer_s=2.0)) as gateway:  # also for the good one
             for _ in range(5):
-                assert gateway.ask(PATH, {})["ID"] == "12"
+                assert gateway.ask(PATH, {}).lease == 12
             assert gateway.member.address == good.address
         assert good.accepted == 1
         assert frozen.accepted + resetting.accepted <= 2
@@ -208,7 +235,7 @@ def test_a_member_that_has_answered_before_is_not_taken_for_another_program() ->
         closing(gateway_of(peers.address)) as gateway,
     ):
         gateway.ask(PATH, {})
-        with pytest.raises(RegistryError, match=f"^etcd {peers.address}: RemoteDisconnected"):
+        with pytest.raises(RegistryError, match=f"^etcd {peers.address}: closes the connection"):
             gateway.ask(PATH, {})
 
 
@@ -228,7 +255,7 @@ def test_members_of_two_clusters_are_refused() -> None:
     [
         ({"header": CLUSTER}, "granted no lease"),
         ({"header": CLUSTER, "ID": "12", "TTL": "0"}, "granted no lease"),
-        ({"header": CLUSTER, "ID": "twelve", "TTL": "2"}, "answers ID = 'twelve': not a number"),
+        ({"header": CLUSTER, "ID": "twelve", "TTL": "2"}, "invalid field.*ID"),
     ],
 )
 def test_an_invalid_lease_is_refused(sent: object, error: str) -> None:
@@ -261,8 +288,8 @@ CREATED_LINE = json.dumps(CREATED).encode() + b"\n"
     ("sent", "error"),
     [
         ({"header": {"cluster_id": "7"}}, "without the store's revision"),
-        ({"header": CLUSTER, "kvs": [{"key": "?"}]}, "not base64"),
-        ({"header": CLUSTER, "kvs": [5]}, "not a list of objects"),
+        ({"header": CLUSTER, "kvs": [{"key": "?"}]}, "base64"),
+        ({"header": CLUSTER, "kvs": [5]}, "Expected `object`"),
     ],
 )
 def test_an_invalid_list_is_refused(sent: object, error: str) -> None:
@@ -276,7 +303,12 @@ def test_an_invalid_list_is_refused(sent: object, error: str) -> None:
     ("stream", "error"),
     [
         ([], "closes the connection"),
-        ([b"HTTP/1.0 20"], "closes the connection in the head"),
+        ([b"HTTP/1.0 200 OK\r\n"], "the answer is incomplete"),
+        ([b"SSH-2.0-OpenSSH_9.2\r\n"], "not HTTP"),
+        ([b"HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"], "proxy in between"),
+        ([b"HTTP/1.0 200 OK\r\n" + b"x" * 70_000], "a head of more than 65536 bytes"),
+        ([b"HTTP/1.0 500 x\r\n\r\n" + b"x" * 70_000], "answers more than 65536 bytes"),
+        ([b"HTTP/1.0 404 Not Found\r\n\r\nNot Found\n"], "status 404 Not Found"),
         ([STREAM_HEAD, b'{"result":'], "in the middle of a message"),
         ([STREAM_HEAD, b"garbage\n"], "'garbage' instead of a JSON"),
         ([b'HTTP/1.0 401 x\r\n\r\n{"error":"as asked"}'], "status 401 as asked"),
@@ -421,7 +453,7 @@ def test_the_file_of_user_and_password_is_checked(tmp_path: Path) -> None:
 
 
 def test_an_invalid_token_is_refused(tmp_path: Path) -> None:
-    sent = json_answer({"header": CLUSTER, "token": 5})
+    sent = json_answer({"header": CLUSTER, "token": "a\r\nb"})
     with Peers(saying(sent)) as peers:
         target = target_for(peers.address, auth_file=secret(tmp_path, "bob:x"))
         options = options_of(target)
@@ -447,6 +479,7 @@ def test_a_server_survives_invalid_answers() -> None:
     refusal = json_answer({"error": "etcdserver: permission denied", "code": 7}, "403 Forbidden")
     table = {
         b"/v3/lease/grant": json_answer(GOOD),
+        b"/v3/lease/revoke": json_answer(GOOD),
         b"/v3/kv/txn": json_answer({"header": CLUSTER, "responses": [5]}),
         b"/v3/lease/keepalive": json_answer({"result": GOOD}),
         b"/v3/lease/timetolive": json_answer({"header": CLUSTER, "keys": "many"}),
@@ -456,19 +489,21 @@ def test_a_server_survives_invalid_answers() -> None:
         session = EtcdAnnounceSession(target_for(peers.address))
         with closing(session):
             session.open()
-            with pytest.raises(RegistryError, match="not a list of objects"):
+            with pytest.raises(RegistryError, match="Expected `object`"):
                 session.put(server)
             table[b"/v3/kv/txn"] = json_answer({"header": CLUSTER, "succeeded": True})
             session.put(server)
             session.heartbeat(0.0)
             table[b"/v3/lease/keepalive"] = json_answer({"result": {**GOOD, "TTL": "long"}})
-            with pytest.raises(RegistryError, match="answers TTL = 'long'"):
+            with pytest.raises(RegistryError, match="invalid field.*TTL"):
                 session.heartbeat(5.0)
             del table[b"/v3/lease/keepalive"]
             with pytest.raises(SessionLost, match="the lease has ended meanwhile"):
                 beat_through_trouble(session)
             table[b"/v3/lease/keepalive"] = json_answer({"result": GOOD})
-            with pytest.raises(RegistryError, match="answers no list of keys"):
+            session.heartbeat(0.0)  # The transaction with the invalid answer causes a new lease.
+            session._check_due_s = session._heartbeat_due_s = 0.0  # noqa: SLF001
+            with pytest.raises(RegistryError, match="invalid field.*keys"):
                 session.heartbeat(0.0)
             session._check_due_s = 0.0  # noqa: SLF001 - its time has come
             table[b"/v3/lease/timetolive"] = refusal

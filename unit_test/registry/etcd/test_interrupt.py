@@ -35,7 +35,6 @@ class Frozen:
 
     def __call__(self, sock: socket.socket) -> None:
         while data := sock.recv(65536):
-            # A body is sent after its head, so it may arrive together with the next request.
             for path in re.findall(rb"POST (\S+) HTTP/", data):
                 self.asked.append(path)
                 if (body := self.answers.get(path)) is not None:

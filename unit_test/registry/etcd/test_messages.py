@@ -10,21 +10,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from libevrpc.errors import ProtocolError
-from libevrpc.registry.backends.etcd import gateway as etcd_gateway
-from libevrpc.registry.backends.etcd.gateway import (
+from libevrpc.registry.backends.etcd.messages import (
+    Answer,
     Change,
     StreamDecoder,
     WatchMessage,
     end_of,
-    error_text,
-    integer,
-    key_values,
-    parse_object,
     range_of,
-    revision_of,
+    read_answer,
 )
 
-HEAD = b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n"
 CREATED = b'{"result":{"header":{"cluster_id":"7","revision":"5"},"created":true}}\n'
 EVENTS = (
     b'{"result":{"header":{"cluster_id":"7","revision":"9"},"events":['
@@ -39,21 +34,20 @@ MESSAGES = [
 ]
 
 
-@given(st.lists(st.integers(0, len(HEAD + CREATED + EVENTS + COMPACTED)), max_size=12))
+@given(st.lists(st.integers(0, len(CREATED + EVENTS + COMPACTED)), max_size=12))
 def test_a_stream_reads_the_same_wherever_it_is_cut(cuts: list[int]) -> None:
-    stream = HEAD + CREATED + EVENTS + COMPACTED
+    stream = CREATED + EVENTS + COMPACTED
     decoder, messages = StreamDecoder(), []
     edges = [0, *sorted(cuts), len(stream)]
     for begin, end in itertools.pairwise(edges):
         messages += decoder.receive_data(stream[begin:end])
     assert messages == MESSAGES
-    assert decoder.status == 200
     assert decoder.ending() == "watch ends"
 
 
 @given(st.binary(max_size=200))
 def test_any_bytes_are_messages_or_a_protocol_error(junk: bytes) -> None:
-    for head in (b"", HEAD, HEAD + CREATED):
+    for head in (b"", CREATED):
         decoder = StreamDecoder()
         with contextlib.suppress(ProtocolError):
             messages = decoder.receive_data(head + junk + b"\n")
@@ -63,19 +57,17 @@ def test_any_bytes_are_messages_or_a_protocol_error(junk: bytes) -> None:
 @pytest.mark.parametrize(
     ("sent", "error"),
     [
-        (b"SSH-2.0-OpenSSH_9.2\r\n", "not HTTP"),
-        (HEAD + b"<html>\n", "'<html>' instead of a JSON"),
-        (HEAD + b"[" * 100_000 + b"\n", "instead of a JSON"),
-        (HEAD + b'{"error":{"grpc_code":14,"message":"etcdserver: no leader"}}\n', "no leader"),
-        (HEAD + b'{"nothing":1}\n', "no reason given"),
-        (HEAD + b'{"result":[]}\n', "not an object"),
-        (HEAD + b'{"result":{"events":{}}}\n', "not a list of objects"),
-        (HEAD + b'{"result":{"events":[{"kv":{"key":"?"}}]}}\n', "not base64"),
-        (HEAD + b'{"result":{"events":[{"kv":{"key":5}}]}}\n', "not base64"),
-        (HEAD + b'{"result":{"header":{"revision":"5x"}}}\n', "not a number"),
-        (HEAD + b'{"result":{"header":{"revision":true}}}\n', "not a number"),
-        (b"HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n", "proxy in between"),
-        (b"HTTP/1.0 200 OK\r\n" + b"x" * etcd_gateway.HEAD_BYTES_MAX, "a head of more than"),
+        (b'{"message":"\xff"}\n', "instead of a JSON"),
+        (b"<html>\n", "'<html>' instead of a JSON"),
+        pytest.param(b'{"a":' + b"[" * 100_000 + b"\n", "instead of a JSON", id="deep"),
+        (b'{"error":{"grpc_code":14,"message":"etcdserver: no leader"}}\n', "no leader"),
+        (b'{"nothing":1}\n', "no reason given"),
+        (b'{"result":[]}\n', "object.*result"),
+        (b'{"result":{"events":{}}}\n', "array.*events"),
+        (b'{"result":{"events":[{"kv":{"key":"?"}}]}}\n', "kv.key"),
+        (b'{"result":{"events":[{"kv":{"key":5}}]}}\n', "kv.key"),
+        (b'{"result":{"header":{"revision":"5x"}}}\n', "int.*revision"),
+        (b'{"result":{"header":{"revision":true}}}\n', "int.*revision"),
     ],
 )
 def test_an_invalid_stream_is_refused(sent: bytes, error: str) -> None:
@@ -84,72 +76,42 @@ def test_an_invalid_stream_is_refused(sent: bytes, error: str) -> None:
 
 
 def test_a_line_that_is_too_long_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(etcd_gateway, "LINE_BYTES_MAX", 1000)
+    monkeypatch.setattr("libevrpc.registry.backends.etcd.messages.LINE_BYTES_MAX", 1000)
     decoder = StreamDecoder()
-    decoder.receive_data(HEAD + b"x" * 1000)
+    decoder.receive_data(b"x" * 1000)
     with pytest.raises(ProtocolError, match="a line of more than 1000 bytes"):
         decoder.receive_data(b"x")
 
 
-@pytest.mark.parametrize(
-    ("sent", "ending"),
-    [
-        (b"", "closes the connection"),
-        (b"HTTP/1.0 2", "closes the connection in the head"),
-        (HEAD + b'{"res', "in the middle of a message"),
-        (
-            b'HTTP/1.0 401 Unauthorized\r\n\r\n{"error":"etcdserver: invalid auth token"}',
-            "status 401 etcdserver: invalid auth token",
-        ),
-        (b"HTTP/1.0 404 Not Found\r\n\r\nNot Found\n", "status 404 Not Found"),
-    ],
-)
-def test_the_end_of_a_stream_has_a_reason(sent: bytes, ending: str) -> None:
-    decoder = StreamDecoder()
-    assert decoder.receive_data(sent) == []
-    assert ending in decoder.ending()
-
-
-def test_a_refusal_that_is_too_long_is_cut() -> None:
-    decoder = StreamDecoder()
-    with pytest.raises(ProtocolError, match="status 500"):
-        decoder.receive_data(b"HTTP/1.0 500 x\r\n\r\n" + b"x" * (etcd_gateway.HEAD_BYTES_MAX + 1))
-
-
 def test_a_cancelled_watch_has_a_reason() -> None:
     line = {"result": {"canceled": True, "cancel_reason": "rpc error: code = X desc = as asked"}}
-    (message,) = StreamDecoder().receive_data(HEAD + json.dumps(line).encode() + b"\n")
+    (message,) = StreamDecoder().receive_data(json.dumps(line).encode() + b"\n")
     assert message.ended == "as asked"
     line = {"result": {"canceled": True}}
-    (message,) = StreamDecoder().receive_data(HEAD + json.dumps(line).encode() + b"\n")
+    (message,) = StreamDecoder().receive_data(json.dumps(line).encode() + b"\n")
     assert message.ended == "no reason given"
+
+
+def read(sent: object) -> Answer:
+    return read_answer(json.dumps(sent).encode())
 
 
 @pytest.mark.parametrize(
     ("sent", "value"),
-    [({}, 0), ({"n": "-5"}, -5), ({"n": 7}, 7), ({"n": str(2**64 - 1)}, 2**64 - 1)],
+    [({}, 0), ({"ID": "-5"}, -5), ({"ID": 7}, 7), ({"ID": str(2**63 - 1)}, 2**63 - 1)],
 )
 def test_numbers_are_strings_and_missing_if_zero(sent: dict[str, Any], value: int) -> None:
-    assert integer(sent, "n") == value
+    assert read(sent).lease == value
 
 
-@pytest.mark.parametrize("sent", [None, 1.5, [], "", "1e3", "9" * 30, str(2**64), "\u0661"])
+def test_the_id_of_a_cluster_is_unsigned() -> None:
+    assert read({"header": {"cluster_id": str(2**64 - 1)}}).header.cluster_id == 2**64 - 1
+
+
+@pytest.mark.parametrize("sent", [None, 1.5, [], "", "9" * 30, str(2**64), "\u0661"])
 def test_an_invalid_number_is_refused(sent: object) -> None:
-    with pytest.raises(ProtocolError, match="answers n = "):
-        integer({"n": sent}, "n")
-
-
-def test_an_answer_without_revision_is_refused() -> None:
-    with pytest.raises(ProtocolError, match="without the store's revision"):
-        revision_of({"header": {"cluster_id": "1"}})
-
-
-def test_answers_are_objects() -> None:
-    assert parse_object(b'{"a":1}') == {"a": 1}
-    with pytest.raises(ProtocolError, match=r"'\[1\]' instead of a JSON"):
-        parse_object(b"[1]")
-    with pytest.raises(ProtocolError, match="not a list"):
-        key_values({"kvs": "x"})
+    with pytest.raises(ProtocolError, match="invalid field.*TTL"):
+        read({"TTL": sent})
 
 
 @pytest.mark.parametrize(
@@ -158,11 +120,11 @@ def test_answers_are_objects() -> None:
         ({"error": "a", "message": "b"}, "b"),
         ({"error": {"message": "c"}}, "c"),
         ({"error": {"code": 1}}, ""),
-        ({"error": 5}, ""),
+        ({"error": "a"}, "a"),
     ],
 )
 def test_the_text_of_an_error_is_found(answer: dict[str, Any], text: str) -> None:
-    assert error_text(answer) == text
+    assert read(answer).error_text == text
 
 
 def test_a_prefix_is_a_range() -> None:

@@ -35,27 +35,26 @@ from typing import Any, Protocol
 
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ClientSettings, ServerSettings
-from libevrpc.errors import ConfigError, ProtocolError
+from libevrpc.errors import ConfigError
 from libevrpc.net.addresses import UNIX_PREFIX, Endpoint, parse_endpoint
 from libevrpc.observe.failures import get_logger
 from libevrpc.registry.announcer import SessionRegistrar
 from libevrpc.registry.backends.etcd.gateway import (
     NOT_FOUND,
     PERMISSION_DENIED,
-    Change,
     EtcdGateway,
     EtcdOptions,
     EtcdStream,
-    KeyValue,
     RefusedError,
-    base64_of,
     credentials_of,
+)
+from libevrpc.registry.backends.etcd.messages import (
+    Answer,
+    Change,
+    KeyValue,
+    base64_of,
     end_of,
-    integer,
-    key_values,
-    previous_values,
     range_of,
-    revision_of,
 )
 from libevrpc.registry.base import Announcement
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
@@ -313,18 +312,15 @@ class EtcdAnnounceSession:
             return
         try:
             answer = self._gateway.ask("/v3/lease/keepalive", {"ID": str(self._lease)})
-            lease_s = integer(answer, "TTL")
-        except ProtocolError as exc:
-            raise self._gateway.invalid_answer(exc) from None
         except RegistryError as exc:
             if isinstance(exc, RefusedError) and exc.code == NOT_FOUND:
                 raise SessionLost(f"{exc}") from None
             if monotonic_s() >= self._expires_s:
                 raise SessionLost(f"{exc}; the lease has ended meanwhile") from None
             raise
-        if lease_s <= 0:
+        if answer.lease_s <= 0:
             raise SessionLost("the lease has ended or was revoked")
-        self._renewed(asked_s, lease_s)
+        self._renewed(asked_s, answer.lease_s)
         try:
             if self._gateway.write_unanswered or self._old_leases:
                 self._change_lease()
@@ -368,15 +364,11 @@ class EtcdAnnounceSession:
         """Return a new lease."""
         asked_s = monotonic_s()
         answer = self._gateway.ask("/v3/lease/grant", {"TTL": str(self._options.expiry_s)})
-        try:
-            lease, lease_s = integer(answer, "ID"), integer(answer, "TTL")
-        except ProtocolError as exc:
-            raise self._gateway.invalid_answer(exc) from None
-        if not lease or lease_s <= 0:
+        if not answer.lease or answer.lease_s <= 0:
             raise RegistryError(f"etcd {self._gateway.member}: granted no lease")
-        self._renewed(asked_s, lease_s)
+        self._renewed(asked_s, answer.lease_s)
         self._plan_check(asked_s)
-        return lease
+        return answer.lease
 
     def _change_lease(self) -> None:
         """Attach our keys to a new lease and revoke the old one.
@@ -444,10 +436,7 @@ class EtcdAnnounceSession:
         """Write keys; return those that were overwritten, as they were before."""
         operations = [self._put(key, value) for key, value in values.items()]
         answer = self._gateway.ask("/v3/kv/txn", {"success": operations})
-        try:
-            return {each.key: each for each in previous_values(answer)}
-        except ProtocolError as exc:
-            raise self._gateway.invalid_answer(exc) from None
+        return {each.key: each for each in answer.overwritten}
 
     def _write_allowed(self, part: dict[bytes, bytes], overwritten: dict[bytes, KeyValue]) -> None:
         """Write the keys that etcd allows; add those that existed to `overwritten`."""
@@ -502,11 +491,8 @@ class EtcdAnnounceSession:
     def _restore_deleted(self) -> None:
         """Write keys again that were deleted by hand, unless another server has them by now."""
         answer = self._gateway.ask("/v3/lease/timetolive", {"ID": str(self._lease), "keys": True})
-        attached = answer.get("keys", [])
-        if not isinstance(attached, list):
-            raise RegistryError(f"etcd {self._gateway.member}: answers no list of keys")
         for key, value in self._written.items():
-            if value and base64_of(key) not in attached:
+            if value and key not in answer.keys:
                 missing = {
                     "key": base64_of(key),
                     "result": "EQUAL",
@@ -514,7 +500,7 @@ class EtcdAnnounceSession:
                     "create_revision": "0",
                 }
                 body = {"compare": [missing], "success": [self._put(key, value)]}
-                if self._gateway.ask("/v3/kv/txn", body).get("succeeded"):
+                if self._gateway.ask("/v3/kv/txn", body).succeeded:
                     log.info("announced again after the key was deleted: %r", key)
 
 
@@ -601,10 +587,7 @@ class EtcdWatchSession:
         body = range_of(folder, keys_only=True, limit=str(OTHERS_MAX))
         names: set[str] = set()
         while True:
-            try:
-                keys = [each.key for each in key_values(self._gateway.ask("/v3/kv/range", body))]
-            except ProtocolError as exc:
-                raise self._gateway.invalid_answer(exc) from None
+            keys = [each.key for each in self._gateway.ask("/v3/kv/range", body).kvs]
             found = [key.removeprefix(folder).partition(b"/") for key in keys]
             known = len(names)
             names.update(name.decode(errors="replace") for name, _, _ in found)
@@ -674,14 +657,21 @@ class EtcdWatchSession:
         has_messages = stream is not None and (stream.ready or stream.fileno() in readable)
         return self._woken.fileno() in readable, has_messages
 
+    def _read_range(self, body: dict[str, object]) -> Answer:
+        """Return keys together with the revision at which they were read."""
+        answer = self._gateway.ask("/v3/kv/range", body)
+        if answer.header.revision <= 0:
+            self._close_watch()
+            raise RegistryError(
+                f"etcd {self._gateway.member}: answers without the store's revision"
+            )
+        return answer
+
     def _read_all(self) -> None:
         """Read all keys, and open a watch from there on if there is none."""
-        answer = self._gateway.ask("/v3/kv/range", range_of(self._prefix))
-        try:
-            revision, keys = revision_of(answer), key_values(answer)
-        except ProtocolError as exc:
-            self._close_watch()
-            raise self._gateway.invalid_answer(exc) from None
+        answer = self._read_range(range_of(self._prefix))
+        revision = answer.header.revision
+        keys = answer.kvs
         if len(keys) > WATCHED_KEYS_MAX:
             raise RegistryError(
                 f"{len(keys)} keys below {self._prefix!r}, at most {WATCHED_KEYS_MAX}"
@@ -757,19 +747,14 @@ class EtcdWatchSession:
             self._prefix, keys_only=True, limit="1", min_mod_revision=str(self._revision + 1)
         )
         try:
-            answer = self._gateway.ask("/v3/kv/range", body)
-            revision, newer = revision_of(answer), key_values(answer)
-            count = integer(answer, "count")
-        except ProtocolError as exc:
-            self._close_watch()
-            raise self._gateway.invalid_answer(exc) from None
+            answer = self._read_range(body)
         except RegistryError:
             self._close_watch()
             raise
         self._check_due_s = monotonic_s() + self._quiet_s
         if self._poll(0.0)[1]:
             return False  # messages have arrived meanwhile: they may explain the difference
-        if newer or count != len(self._copy) or revision < self._revision:
+        if answer.kvs or answer.count != len(self._copy) or answer.header.revision < self._revision:
             log.info("the watch at etcd %s misses changes; reading all", self._stream.member)
             self._close_watch()
             self._read_all()

@@ -7,10 +7,8 @@ tags and limit, and answer a waiting client when the list changes.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import secrets
-import socket
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -21,7 +19,6 @@ from libevrpc.errors import ConfigError, ProtocolError
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
-from libevrpc.protocols.http.http1 import HttpAnswerReader
 from libevrpc.protocols.http.messages import HttpAnswer, HttpLimits
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE
 from libevrpc.registry.announcer import SessionRegistrar
@@ -35,8 +32,15 @@ from libevrpc.registry.backends.http.table import (
     read_list,
 )
 from libevrpc.registry.base import Announcement
+from libevrpc.registry.http_client import (
+    HttpClient,
+    HttpError,
+    HttpTimeoutError,
+    Interrupter,
+    Request,
+)
 from libevrpc.registry.record import decode_record, encode_record, endpoint_of
-from libevrpc.registry.session import ConnectionlessSession, RegistryError, RetryDelay, dial_by
+from libevrpc.registry.session import ConnectionlessSession, RegistryError, RetryDelay
 from libevrpc.registry.state_file import state_folder
 from libevrpc.registry.targets import Target
 from libevrpc.registry.watcher import SessionResolver, WatchPolicy
@@ -60,7 +64,6 @@ WARNED_MAX = 1000
 """Most unreadable entries that get a warning of their own."""
 LIMITS = HttpLimits(head_bytes_max=4 << 20, body_bytes_max=64 << 20)
 """The originals put all addresses into one header: ten thousand servers fit."""
-RECEIVE_BYTES = 256 << 10
 _TEXT_CHARS = 200
 
 
@@ -69,7 +72,6 @@ class HttpLink:
 
     Attributes:
         address: of the registry.
-        may_have_arrived: the last request was sent and not answered, so it may have taken effect.
     """
 
     def __init__(
@@ -78,12 +80,14 @@ class HttpLink:
         """Ask for `path` at `endpoint`, with the token in every request."""
         self._token = token
         self.address = endpoint.address
-        self._endpoint = endpoint
         self._path = path
-        self._host = "localhost" if endpoint.path else endpoint.address
-        self._sock: socket.socket | None = None
-        self._interrupted = False
-        self.may_have_arrived = False
+        self._client = HttpClient(endpoint, LIMITS, connect_s=ASK_S)
+        self._interrupter = Interrupter()
+
+    @property
+    def may_have_arrived(self) -> bool:
+        """See `HttpClient.may_have_arrived`."""
+        return self._client.may_have_arrived
 
     def ask(
         self,
@@ -101,31 +105,19 @@ class HttpLink:
             RegistryError: no connection, no answer in time, or no HTTP; or, if `interruptible`,
                 `interrupt` was called since `clear_interrupt`.
         """
-        by_s = monotonic_s() + timeout_s
-        self.may_have_arrived = False
+        sent = {**headers, "Connection": "close"}
+        if self._token is not None and (token := self._token()):
+            sent["Authorization"] = f"Bearer {token.decode('ascii')}"
+        request = Request(method, self._path + below, sent, body)
+        interrupter = self._interrupter if interruptible else Interrupter()
         try:
-            # `interrupt` cannot end the connecting, so that gets no more than ASK_S of a long wait
-            with dial_by(self._endpoint, by_s, ASK_S) as sock:
-                self._sock = sock
-                if interruptible and self._interrupted:
-                    raise self._error("interrupted")
-                self.may_have_arrived = True
-                sock.sendall(self._request(method, below, headers, body))
-                reader = HttpAnswerReader(method, LIMITS)
-                answer = None
-                while answer is None:
-                    sock.expect_by(by_s)
-                    answer = reader.receive(sock.recv(RECEIVE_BYTES))
-                self.may_have_arrived = False
-                return answer
-        except TimeoutError:
+            return self._client.ask(request, monotonic_s() + timeout_s, interrupter)
+        except HttpTimeoutError:
             raise self._error(f"no answer within {timeout_s:g} s") from None
-        except OSError as exc:
-            raise self._error(exc.strerror or str(exc)) from None
-        except ProtocolError as exc:
+        except HttpError as exc:
             raise self._error(str(exc)) from None
         finally:
-            self._sock = None
+            self._client.close()
 
     def require_success(self, answer: HttpAnswer) -> HttpAnswer:
         """Return `answer` if its status is 2xx.
@@ -140,29 +132,11 @@ class HttpLink:
 
     def clear_interrupt(self) -> None:
         """Forget earlier calls of `interrupt`."""
-        self._interrupted = False
+        self._interrupter.interrupted = False
 
     def interrupt(self) -> None:
         """End the present interruptible request, else the next one. Any thread."""
-        self._interrupted = True
-        sock = self._sock
-        if sock is not None:
-            with contextlib.suppress(OSError):
-                sock.shutdown(socket.SHUT_RDWR)
-
-    def _request(self, method: str, below: str, headers: Mapping[str, str], body: bytes) -> bytes:
-        sent = {
-            "Host": self._host,
-            "User-Agent": "libevrpc",
-            **headers,
-            "Content-Length": str(len(body)),
-        }
-        token = self._token() if self._token is not None else b""
-        if token:
-            sent["Authorization"] = f"Bearer {token.decode('ascii')}"
-        sent["Connection"] = "close"
-        lines = [f"{method} {self._path}{below} HTTP/1.1", *(f"{k}: {v}" for k, v in sent.items())]
-        return ("\r\n".join(lines) + "\r\n\r\n").encode() + body
+        self._interrupter.interrupt()
 
     def _error(self, text: str) -> RegistryError:
         return RegistryError(text if self.address in text else f"{self.address}: {text}")
@@ -498,7 +472,7 @@ class HttpWatchSession(ConnectionlessSession):
         if notifying is None or len(self._registries) > 1:
             timeout_s = min(timeout_s, self._every_s)
         if notifying is None:
-            return not self._retry_delay.wait(timeout_s)
+            return not self.delay.wait(timeout_s)
         wait_s = min(timeout_s, WAIT_MAX_S)
         headers = {VERSION_HEADER: notifying.version, WAIT_HEADER: f"{wait_s:.3f}"}
         link = notifying.link
@@ -506,12 +480,12 @@ class HttpWatchSession(ConnectionlessSession):
         self._waiting = link
         asked_s = monotonic_s()
         try:
-            if self._retry_delay.wait(0.0):
+            if self.delay.wait(0.0):
                 return False
             answer = link.ask("GET", headers, timeout_s=wait_s + ASK_S, interruptible=True)
             link.require_success(answer)
         except RegistryError as exc:
-            if self._retry_delay.wait(0.0):  # interrupted by `wake`
+            if self.delay.wait(0.0):  # interrupted by `wake`
                 return False
             if len(self._registries) == 1:
                 raise
@@ -522,7 +496,7 @@ class HttpWatchSession(ConnectionlessSession):
         changed = answer.headers.get(VERSION_HEADER.lower()) != notifying.version
         left_s = asked_s + wait_s - monotonic_s()
         if not changed and left_s > EARLY * wait_s:  # it keeps too many requests waiting already
-            self._retry_delay.wait(min(left_s, RETRY_S, self._every_s))
+            self.delay.wait(min(left_s, RETRY_S, self._every_s))
         return changed or len(self._registries) > 1
 
     def wake(self) -> None:

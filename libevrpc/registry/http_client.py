@@ -1,0 +1,337 @@
+"""Send HTTP requests to a registry, each with one deadline, size limits and a way to interrupt it.
+
+`http.client.HTTPResponse` parses the answers. Its `HTTPConnection` is not used, because that cannot
+ask for HTTP/1.0, which streams need, and because its time-out covers only a single read.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import io
+import re
+import socket
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, cast
+
+from libevrpc.clock import monotonic_s
+from libevrpc.net.addresses import Endpoint
+from libevrpc.net.dialer import DialOptions, dial
+from libevrpc.protocols.http.messages import HttpAnswer, HttpLimits
+from libevrpc.registry.session import RegistryError
+
+RECEIVE_BYTES = 256 << 10
+SHOWN_CHARS = 120
+"""How much of an unexpected answer is shown in an error text."""
+FOLDED_BYTES = 65_000
+"""`http.client` reads 100 header lines of 65,536 bytes (`_MAXHEADERS`, `_MAXLINE`)."""
+_INTERIM_STATUS = re.compile(rb"HTTP/1\.1 1[0-9][0-9]\b")
+
+
+class HttpError(RegistryError):
+    """A request got no usable answer. The text does not name the server."""
+
+
+class HttpTimeoutError(HttpError):
+    """The deadline has passed."""
+
+
+class ConnectionLostError(HttpError):
+    """The server has closed or reset the connection instead of answering."""
+
+
+class NotHttpError(HttpError):
+    """The server answers in another protocol."""
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """One request. Its parts are sent as they are, so they must have no line breaks."""
+
+    method: str
+    path: str
+    headers: Mapping[str, str]
+    body: bytes = b""
+
+
+class Interrupter:
+    """Lets any thread end the requests of one other thread, as soon as they are connected.
+
+    Attributes:
+        interrupted: requests fail until the owner resets this.
+    """
+
+    def __init__(self) -> None:
+        self.interrupted = False
+        self._sock: socket.socket | None = None
+
+    def interrupt(self) -> None:
+        """Make the present request fail, and all further ones."""
+        self.interrupted = True
+        sock = self._sock
+        if sock is not None:
+            with contextlib.suppress(OSError):  # The request has just closed its socket.
+                sock.shutdown(socket.SHUT_RDWR)
+
+    @contextlib.contextmanager
+    def covering(self, sock: socket.socket) -> Iterator[None]:
+        """Let `interrupt` end all reads and writes of `sock` inside the block."""
+        self._sock = sock  # Both threads write before they read, so one of them sees the other.
+        try:
+            if self.interrupted:
+                raise HttpError("interrupted")
+            yield
+        finally:
+            self._sock = None
+
+
+class HttpClient:
+    """Sends requests to one server, over one connection at a time. One thread.
+
+    Each deadline `by_s` is in `monotonic_s` time. It covers the look-up of the name, all of its
+    addresses, the request and the whole answer. A failure raises `HttpError` and closes the
+    connection.
+
+    Args:
+        connect_s: longest time for connecting, which cannot be interrupted.
+
+    Attributes:
+        may_have_arrived: the last request was sent and not answered, so it may have taken effect.
+    """
+
+    def __init__(self, endpoint: Endpoint, limits: HttpLimits, connect_s: float) -> None:
+        self.endpoint = endpoint
+        self.may_have_arrived = False
+        self._limits = limits
+        self._connect_s = connect_s
+        self._connection: _Connection | None = None
+        self._stream: http.client.HTTPResponse | None = None
+
+    @property
+    def connected(self) -> bool:
+        """Whether a connection is kept. The server may have closed it meanwhile."""
+        return self._connection is not None
+
+    def ask(self, request: Request, by_s: float, interrupter: Interrupter) -> HttpAnswer:
+        """Return the answer, whatever its status. Keep the connection if the server allows it."""
+        self.may_have_arrived = False
+        with self._using(by_s, interrupter) as connection:
+            return self._read_answer(self._send(connection, request, "HTTP/1.1"))
+
+    def open_stream(
+        self, request: Request, by_s: float, interrupter: Interrupter
+    ) -> HttpAnswer | None:
+        """Ask for a body without an end; return the answer only if its status is not 200.
+
+        An answer to HTTP/1.0 has no chunks, so `receive` can return whatever has arrived, and one
+        thread can wait for this socket and another one together.
+        """
+        with self._using(by_s, interrupter) as connection:
+            response = self._send(connection, request, "HTTP/1.0")
+            if response.status != 200:
+                return self._read_answer(response)
+            self._stream = response
+            if "transfer-encoding" in response.headers:
+                raise HttpError("answers HTTP/1.0 in chunks; is there a proxy in between?")
+            return None
+
+    def receive(self, by_s: float, interrupter: Interrupter) -> bytes:
+        """Wait for the next bytes of the stream; return b"" at its end."""
+        assert self._stream is not None
+        with self._using(by_s, interrupter):
+            return self._stream.read1(RECEIVE_BYTES)
+
+    def receive_now(self) -> bytes | None:
+        """Do what `receive` does, but return None instead of waiting."""
+        assert self._stream is not None
+        assert self._connection is not None
+        self._connection.by_s = None
+        with self._closing_on_error():
+            try:
+                return self._stream.read1(RECEIVE_BYTES)
+            except BlockingIOError:
+                return None
+
+    def fileno(self) -> int:
+        """Return the descriptor to wait on, after `receive` has taken what came with the head."""
+        assert self._connection is not None
+        return self._connection.sock.fileno()
+
+    def close(self) -> None:
+        """Close the connection. Any number of times; the next request opens another."""
+        if self._stream is not None:
+            self._stream.close()
+            self._stream = None
+        if self._connection is not None:
+            self._connection.sock.close()
+            self._connection = None
+
+    @contextlib.contextmanager
+    def _using(self, by_s: float, interrupter: Interrupter) -> Iterator[_Connection]:
+        """Give the kept connection or a new one, under a deadline and open to interruption."""
+        with self._closing_on_error():
+            if self._connection is None:
+                within_s = min(self._connect_s, _left_s(by_s))
+                sock = dial(self.endpoint, DialOptions(within_s, within_s, within_s))
+                self._connection = _Connection(sock, self._limits.head_bytes_max)
+            self._connection.by_s = by_s
+            with interrupter.covering(self._connection.sock):
+                yield self._connection
+
+    @contextlib.contextmanager
+    def _closing_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as exc:
+            self.close()
+            if isinstance(exc, OSError | http.client.HTTPException | ValueError):
+                raise _error_for(exc) from None
+            raise
+
+    def _send(
+        self, connection: _Connection, request: Request, version: str
+    ) -> http.client.HTTPResponse:
+        """Send a request, and read the head of its answer."""
+        host = "localhost" if self.endpoint.path else self.endpoint.address
+        lines = [
+            f"{request.method} {request.path} {version}",
+            f"Host: {host}",
+            "User-Agent: libevrpc",
+            *(f"{name}: {value}" for name, value in request.headers.items()),
+            f"Content-Length: {len(request.body)}",
+        ]
+        self.may_have_arrived = True
+        connection.send("\r\n".join(lines).encode() + b"\r\n\r\n" + request.body)
+        # Of its socket, `HTTPResponse` uses only the method `makefile`.
+        response = http.client.HTTPResponse(cast(socket.socket, connection), method=request.method)
+        response.begin()
+        cast(_AnswerFile, response.fp).end_head()
+        return response
+
+    def _read_answer(self, response: http.client.HTTPResponse) -> HttpAnswer:
+        limit = self._limits.body_bytes_max
+        body = bytearray()
+        with response:
+            while part := response.read1(RECEIVE_BYTES):
+                body += part
+                if len(body) + (response.length or 0) > limit:
+                    raise HttpError(f"answers more than {limit} bytes")
+        if response.length:  # Unlike `read`, `read1` does not report that announced bytes lack.
+            raise http.client.IncompleteRead(b"")
+        if response.will_close:
+            self.close()
+        self.may_have_arrived = False
+        return HttpAnswer(response.status, _headers_of(response), bytes(body))
+
+
+class _Connection:
+    """A socket with one deadline for all reads and writes, however slowly the bytes arrive.
+
+    Attributes:
+        by_s: the deadline; None: a read raises `BlockingIOError` instead of waiting.
+    """
+
+    def __init__(self, sock: socket.socket, head_bytes_max: int) -> None:
+        self.sock = sock
+        self.by_s: float | None = None
+        self._head_bytes_max = head_bytes_max
+
+    def send(self, data: bytes) -> None:
+        """Send all of `data`."""
+        self.set_timeout()
+        self.sock.sendall(data)
+
+    def set_timeout(self) -> None:
+        """Give the next read or write the time that is left."""
+        self.sock.settimeout(0.0 if self.by_s is None else _left_s(self.by_s))
+
+    def makefile(self, mode: str) -> _AnswerFile:
+        """Return a file for one answer. Closing the file leaves the socket open."""
+        return _AnswerFile(_RawFile(self), self._head_bytes_max)
+
+
+class _RawFile(io.RawIOBase):
+    def __init__(self, connection: _Connection) -> None:
+        self._connection = connection
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        self._connection.set_timeout()
+        return self._connection.sock.recv_into(buffer)
+
+
+class _AnswerFile(io.BufferedReader):
+    """Gives `http.client` the head of an answer in lines that it accepts, up to a limit.
+
+    TinyRPC's registry lists all servers in one header, which is too long for `http.client` from
+    about 3,000 servers on. Such a line is folded (RFC 9112, 5.2), and `_headers_of` joins it again.
+    """
+
+    def __init__(self, raw: io.RawIOBase, head_bytes_max: int) -> None:
+        super().__init__(raw)
+        self._head_bytes_max = head_bytes_max
+        self._head_bytes = 0
+        self._in_head = True
+        self._in_line = False
+
+    def readline(self, size: int | None = -1, /) -> bytes:
+        if not self._in_head:
+            return super().readline(size)
+        line = super().readline(FOLDED_BYTES)
+        self._head_bytes += len(line)
+        if self._head_bytes > self._head_bytes_max:
+            raise HttpError(f"answers with a head of more than {self._head_bytes_max} bytes")
+        if not line:
+            if self._head_bytes:  # `http.client` would accept this head, with a part of the list.
+                raise http.client.IncompleteRead(b"")
+            return b""
+        if self._in_line:
+            line = b" " + line
+        self._in_line = not line.endswith(b"\n")
+        if self._in_line:
+            return line + b"\n"
+        if _INTERIM_STATUS.match(line):
+            return b"HTTP/1.1 100\r\n"  # This is the only interim answer that `http.client` skips.
+        return line
+
+    def end_head(self) -> None:
+        """Leave all further lines, which are those of chunks, as they are."""
+        self._in_head = False
+
+
+def _headers_of(response: http.client.HTTPResponse) -> dict[str, str]:
+    """Return the headers by lower-case name. Repeated ones are joined by a comma."""
+    found: dict[str, list[str]] = {}
+    for name, folded in response.getheaders():
+        value = folded.replace("\n ", "").strip(" \t\r")
+        with contextlib.suppress(UnicodeError):  # `http.client` reads Latin-1, but Go sends UTF-8.
+            value = value.encode("latin-1").decode()
+        found.setdefault(name.lower(), []).append(value)
+    return {name: ", ".join(values) for name, values in found.items()}
+
+
+def _left_s(by_s: float) -> float:
+    """Return the time until a deadline; raise TimeoutError if it has passed."""
+    left_s = by_s - monotonic_s()
+    if left_s <= 0.0:
+        raise TimeoutError
+    return left_s
+
+
+def _error_for(exc: Exception) -> HttpError:
+    match exc:
+        case TimeoutError():
+            return HttpTimeoutError("no answer in time")
+        case BrokenPipeError() | ConnectionResetError() | ConnectionAbortedError():
+            return ConnectionLostError(exc.strerror or "closes the connection without an answer")
+        case OSError():
+            return HttpError(exc.strerror or str(exc))
+        case http.client.BadStatusLine():
+            return NotHttpError(f"answers {str(exc)[:SHOWN_CHARS].strip()!r}: not HTTP")
+        case http.client.IncompleteRead():
+            return HttpError("the answer is incomplete")
+        case _:
+            return HttpError(f"the answer is invalid: {str(exc)[:SHOWN_CHARS]}")
