@@ -7,12 +7,14 @@ import logging
 import math
 import sys
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
-from libevrpc import RpcClient
 from libevrpc.config.loading import load_settings
 from libevrpc.config.settings import ClientSettings
 from libevrpc.errors import UsageError
+
+if TYPE_CHECKING:
+    from libevrpc import RpcClient
 
 
 class Parser(argparse.ArgumentParser):
@@ -68,6 +70,8 @@ def add_log_level(parser: argparse.ArgumentParser) -> None:
 
 def open_client(target: str, given: argparse.Namespace, **settings: Any) -> RpcClient:
     """Return a client with the options that `add_client_arguments` has added, and `settings`."""
+    from libevrpc import RpcClient  # imported here, so that other commands start sooner
+
     return RpcClient(target, config=given.config, **_options(given) | settings)
 
 
