@@ -92,10 +92,20 @@ $(VENV)/.collected: $(STAMP)
 	@$(BIN)/python -m pytest --collect-only >/dev/null || true  # the run itself reports errors
 	@touch $@
 
+# Shortens the start of the programs that tests run; the module says how.
+$(VENV)/.dataclasses: unit_test/support/compiled_dataclasses.py $(STAMP)
+	@mkdir -p $(VENV)/dataclasses
+	@site=$$($(BIN)/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))') && \
+	  cp $< "$$site" && \
+	  echo 'import os; os.getenv("LIBEVRPC_TEST_COMPILED") and __import__("compiled_dataclasses").install()' \
+	    > "$$site/compiled_dataclasses.pth"
+	@touch $@
+
 test: SUITE += $(if $(COVERAGE),,-m 'not slow')
 test: MINUTES = $(if $(COVERAGE),ten,five)
 test-full: MINUTES = ten
-test test-full: $(VENV)/.collected
+test test-full: export LIBEVRPC_TEST_COMPILED := $(CURDIR)/$(VENV)/dataclasses
+test test-full: $(VENV)/.dataclasses $(VENV)/.collected
 	@$(if $(ARGS),,echo 'running the tests: up to $(MINUTES) minutes on two quiet cores' >&2)
 	@$(if $(COVERAGE),$(BIN)/coverage erase)
 	@$(if $(COVERAGE),LIBEVRPC_PURE=1 $(BIN)/coverage run,$(BIN)/python) -m pytest -p tools.checks.coverage_gate \

@@ -36,8 +36,10 @@ BANNED_MODULES = {
     "marshal": "msgpack or protobuf",
     "imp": "importlib",
 }
-PICKLING = "unit_test/client/test_copies.py"
-"""Programs may pickle what they get from us."""
+BANNED_MODULES_ALLOWED = {
+    ("pickle", "unit_test/client/test_copies.py"),  # programs may pickle what they get from us
+    ("marshal", "unit_test/support/compiled_dataclasses.py"),  # it reads only its own files
+}
 
 STRUCT_USERS: dict[str, str] = {
     "libevrpc/balancing/": "slot tables travel as columns",
@@ -195,7 +197,7 @@ def test_no_banned_module() -> None:
             f"{named(path)}:{line}: import {module}: instead, {BANNED_MODULES[module]}"
             for path in sources(*FOLDERS)
             for line, module, _ in imports_of(path)
-            if module in BANNED_MODULES and (module, named(path)) != ("pickle", PICKLING)
+            if module in BANNED_MODULES and (module, named(path)) not in BANNED_MODULES_ALLOWED
         ]
     )
 

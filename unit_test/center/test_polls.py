@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import queue
 from collections.abc import Iterator
 from dataclasses import replace
@@ -312,8 +313,9 @@ def lose_leader(fleet: Fleet) -> None:
 
 def answered_s(fleet: Fleet) -> float:
     """Return when the last client has had its turn."""
-    while fleet.clients.polls():
-        fleet.clients.tick(now_s := fleet.clients.next_deadline_s())
+    while (due_s := fleet.clients.next_deadline_s()) < math.inf:
+        fleet.clients.tick(now_s := due_s)
+    assert not fleet.clients.polls()
     return now_s
 
 

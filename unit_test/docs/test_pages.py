@@ -13,7 +13,7 @@ from unit_test.support.parallel import PATIENT_S
 from unit_test.support.services import require
 
 # Not marked slow, so that `make test` runs the manual, and with it whole clusters.
-pytestmark = [pytest.mark.live, pytest.mark.timeout(PATIENT_S)]
+pytestmark = [pytest.mark.live, pytest.mark.spread, pytest.mark.timeout(PATIENT_S)]
 
 PAGES = {
     str(path.relative_to(ROOT)): path.read_text()

@@ -2,7 +2,8 @@
 
 A file's tests stay in one process, so that its fixtures are made once. Files that use the same
 real service stay together too: each process would start a ZooKeeper of its own. The longest
-come first, so that no process is left with one of them at the end.
+come first, so that no process is left with one of them at the end. For the same reason, tests with
+the mark `spread` stay with no others.
 
 Programs that tests start keep compiled files, also where the environment forbids that, and are not
 traced for coverage: both would double the time that each of them takes.
@@ -43,6 +44,8 @@ def group_of(item: pytest.Item) -> str:
     for group, names in TOGETHER.items():
         if not fixtures.isdisjoint(names):
             return group
+    if item.get_closest_marker("spread"):
+        return item.nodeid
     return str(item.path)
 
 

@@ -65,11 +65,32 @@ def start_hypothesis(_: None) -> None:
     """
 
 
-def pytest_collection_finish() -> None:
-    """Exclude modules and test items from later garbage collections: they stay until the end."""
-    start_hypothesis()
+def freeze_survivors() -> None:
+    """Collect garbage, and exclude the remaining objects from later garbage collections."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Collect no garbage while modules and test items are made: they stay until the end."""
+    start_hypothesis()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        freeze_survivors()
+        gc.enable()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(
+    item: pytest.Item, nextitem: pytest.Item | None
+) -> Generator[None, None, None]:
+    """Freeze the caches and reports that a file leaves, since many tests call `gc.collect`."""
+    yield
+    if nextitem is None or nextitem.path != item.path:
+        freeze_survivors()
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)

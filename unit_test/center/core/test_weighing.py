@@ -83,12 +83,14 @@ class Service:
                 calls = self.calls * owned[name] / len(before)
                 self.usage[name] = each.usage(calls, 1 + self.now_s / 1e9)
             self.plan()
-            self.moved += sum(map(str.__ne__, before, self.owners())) / len(before)
+            if (after := self.owners()) != before:
+                self.moved += sum(map(str.__ne__, before, after)) / len(before)
         return [each.weight for each in self.map.servers]
 
     def owners(self):
         table = self.map.table_of("S")
-        return [self.map.servers[table.members[each]].address for each in table.owners[::2]]
+        addresses = [self.map.servers[each].address for each in table.members]
+        return [addresses[each] for each in table.owners[::2]]
 
 
 def about(*weights):

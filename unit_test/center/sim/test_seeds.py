@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -85,12 +86,18 @@ def test_a_seed_always_gives_the_same_trace() -> None:
     assert len(traces[0].lines) > 100
 
 
+@cache
+def violation_without_a_bug(seed: int) -> Violation | None:
+    """Play a seed once, although it finds several planted bugs."""
+    return play_seed(seed).violation
+
+
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.name)
 def test_a_planted_bug_is_found(mutation: Mutation) -> None:
     outcome = first_outcome(mutation.name, [mutation.seed])
     assert outcome is not None, "look for another seed: python -m center.sim --mutants"
     assert outcome.violation.invariant == mutation.invariant
-    assert play_seed(mutation.seed).violation is None
+    assert violation_without_a_bug(mutation.seed) is None
 
 
 @pytest.mark.parametrize("name", ["older epoch acknowledged", "clients take any map"])

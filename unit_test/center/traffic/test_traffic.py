@@ -16,7 +16,7 @@ from center.traffic.servers import servers_of, shared_queue
 from libevrpc import Balancer, StatusCode
 from libevrpc.client.router import Router
 
-pytestmark = [pytest.mark.untraced, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.spread, pytest.mark.untraced, pytest.mark.timeout(240)]
 
 
 def worse(name, servers, seeds=(0,), **options):
