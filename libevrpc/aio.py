@@ -23,7 +23,7 @@ from collections.abc import (
     Mapping,
 )
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NoReturn, Self, Unpack, cast, overload
 
 from google.protobuf.descriptor import ServiceDescriptor
 
@@ -36,13 +36,22 @@ from libevrpc.client.drivers import LoopDriver, send_oneway
 from libevrpc.client.future import Completion, Request, Response, cancel_error
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import new_call, run_async
-from libevrpc.client.proxy import Parameters, Proxy, ProxyArguments, Reraise, Result, Service
+from libevrpc.client.proxy import (
+    Parameters,
+    Proxy,
+    ProxyArguments,
+    ProxyStyle,
+    Reraise,
+    Result,
+    Service,
+)
 from libevrpc.client.streaming import Exchange, StreamHandle, new_stream, offer_stream
 from libevrpc.client.stubs import CallArguments, MethodBase, StreamArguments
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, UsageError
 from libevrpc.net import background_loop
 from libevrpc.net.asyncio_bridge import Waiter, running_loop
+from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 
 if TYPE_CHECKING:
     from libevrpc.call.contract import MethodContract
@@ -61,7 +70,8 @@ __all__ = [
 
 async def _awaited(future: Completion[Any]) -> Any:
     """Return the result of a call; cancel it if this task is cancelled."""
-    future.add_done_callback((waiter := Waiter()).wake)
+    waiter = Waiter()
+    future.add_done_callback(waiter.wake)
     try:
         await waiter
     except BaseException:
@@ -85,14 +95,17 @@ async def _drive(options: CallOptions, payload: Any) -> Any:
         except (asyncio.InvalidStateError, RuntimeError):
             return  # the task was cancelled, or its loop is closed
 
-    loop, process = running_loop(), background_loop.process
+    loop = running_loop()
+    process = background_loop.process
     ended: asyncio.Future[tuple[Any, RpcError | None]] = loop.loop.create_future()
     driver = LoopDriver(Attempts(options, payload, monotonic_s()), loop, on_end)
     try:
         driver.start()
         response, error = await ended
     except BaseException:
-        if process == background_loop.process and not sys.is_finalizing():  # see `is_orphaned`
+        # See `Completion.is_orphaned`.
+        is_orphaned = process != background_loop.process or sys.is_finalizing()
+        if not is_orphaned:
             driver.cancel()
         raise
     if error is not None:
@@ -167,7 +180,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
     async def send(self, request: Request) -> None:
         """Send a request, waiting if the server is behind; see `libevrpc.StreamCall.send`."""
         try:
-            await self._exchange.stream.send_async(self._exchange.encode(request))
+            await self.exchange.stream.send_async(self.exchange.encode(request))
         except RpcError:
             if self._task.done() and not self._task.cancelled():
                 self._task.result()  # such as the refusal of an interceptor
@@ -175,17 +188,17 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
 
     async def initial_metadata(self) -> Mapping[str, str]:
         """Wait for the handler's initial metadata; see `libevrpc.StreamCall.initial_metadata`."""
-        return await self._exchange.stream.initial_metadata_async()
+        return await self.exchange.stream.initial_metadata_async()
 
     async def done_sending(self) -> None:
         """End the stream of requests. Responses continue to arrive."""
-        self._exchange.stream.half_close()
+        self.exchange.stream.half_close()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Response:
-        exchange = self._exchange
+        exchange = self.exchange
         try:
             if (data := await exchange.stream.receive_async()) is not None:
                 response: Response = exchange.decode(data)
@@ -274,40 +287,44 @@ class BidiStreamingMethod(MethodBase[Request, Response]):
 class Stub(stubs.Stub):
     """Offers each method of a protobuf service as an attribute, for use in coroutines."""
 
-    _KINDS = (StubMethod, ServerStreamingMethod, ClientStreamingMethod, BidiStreamingMethod)
+    METHOD_CLASSES: ClassVar[Mapping[Streams, type[MethodBase]]] = {
+        UNARY: StubMethod,
+        RESPONSE_STREAM: ServerStreamingMethod,
+        REQUEST_STREAM: ClientStreamingMethod,
+        BOTH_STREAMS: BidiStreamingMethod,
+    }
 
     def __getattr__(self, name: str) -> Any:
         return super().__getattr__(name)
 
 
-class _Proxy(Proxy):
-    """A proxy whose methods are coroutines, or return async iterators."""
+def _async_function(
+    method: MethodContract, options: Callable[[], CallOptions], reraise: Reraise
+) -> Callable[..., Any]:
+    """Return a coroutine function that calls a method, or one that returns an async iterator."""
 
-    _waits = False
+    def begin(positional: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Exchange, Any]:
+        request, items = method.opening(positional, keywords)
+        if method.stream_name:
+            return Exchange(options(), None), _chained(request, items)
+        return Exchange(options(), request), None
 
-    @staticmethod
-    def _function(
-        method: MethodContract, options: Callable[[], CallOptions], reraise: Reraise
-    ) -> Callable[..., Any]:
-        def begin(positional: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Exchange, Any]:
-            request, items = method.opening(positional, keywords)
+    async def call(*positional: Any, **keywords: Any) -> Any:
+        try:
             if method.stream_name:
-                return Exchange(options(), None), _chained(request, items)
-            return Exchange(options(), request), None
+                return await _exchange(*begin(positional, keywords))
+            return await _call(options(), ((), method.by_name(positional, keywords)))
+        except RpcError as error:
+            reraise(error)
+            raise
 
-        async def call(*positional: Any, **keywords: Any) -> Any:
-            try:
-                if method.stream_name:
-                    return await _exchange(*begin(positional, keywords))
-                return await _call(options(), ((), method.by_name(positional, keywords)))
-            except RpcError as error:
-                reraise(error)
-                raise
+    def stream(*positional: Any, **keywords: Any) -> Any:
+        return _Responses(*begin(positional, keywords), reraise)
 
-        def stream(*positional: Any, **keywords: Any) -> Any:
-            return _Responses(*begin(positional, keywords), reraise)
+    return stream if method.streams.responses else call
 
-        return stream if method.streams[1] else call
+
+_ASYNC = ProxyStyle(_async_function, waits=False)
 
 
 async def _chained(first: Any, items: Iterable[Any] | AsyncIterable[Any]) -> AsyncIterator[Any]:
@@ -385,7 +402,7 @@ class RpcClient(ClientBase):
 
         Await its methods, or iterate over streaming ones with `async for`.
         """
-        return cast(Service, _Proxy(self, service, options))
+        return cast(Service, Proxy(self, service, options, _ASYNC))
 
     @overload
     async def call(
@@ -395,11 +412,13 @@ class RpcClient(ClientBase):
     async def call(self, method: str, /, *arguments: Any, **keywords: Any) -> Any: ...
     async def call(self, method: str, /, *arguments: Any, **keywords: Any) -> Any:
         """Call a plain object's method; cancelling the task cancels the call."""
-        return await _call(*self._prepare(method, arguments, keywords))
+        return await _call(*self.options_and_request(method, arguments, keywords))
 
     async def oneway(self, method: str, /, *arguments: Any, **keywords: Any) -> None:
         """Send a call of a plain object's method; there is no reply."""
-        await _on_thread(send_oneway, *self._prepare(method, arguments, keywords, oneway=True))
+        await _on_thread(
+            send_oneway, *self.options_and_request(method, arguments, keywords, oneway=True)
+        )
 
     async def broadcast(
         self, method: str, /, *arguments: Any, mode: Mode = "first_error", **keywords: Any
@@ -407,19 +426,21 @@ class RpcClient(ClientBase):
         """Call a plain object's method on all servers at once."""
         refuse_key(keywords)
         found: dict[str, Any] = await _on_thread(
-            partial(broadcast, mode), *self._prepare(method, arguments, keywords)
+            partial(broadcast, mode), *self.options_and_request(method, arguments, keywords)
         )
         return found
 
     def stream(self, method: str, /, *arguments: Any, **keywords: Any) -> StreamCall[None, Any]:
         """Call a plain object's generator and return an async iterator of its values."""
-        return StreamCall(Exchange(*self._prepare(method, arguments, keywords, streams=True)))
+        return StreamCall(
+            Exchange(*self.options_and_request(method, arguments, keywords, streams=True))
+        )
 
     async def open_stream(
         self, method: str | MethodBase[Any, Any], /, *arguments: Any, **keywords: Any
     ) -> Stream:
         """Open a raw stream; see `libevrpc.RpcClient.open_stream`."""
-        options, request = self._prepare(method, arguments, keywords)
+        options, request = self.options_and_request(method, arguments, keywords)
         with contextlib.ExitStack() as unless_open:
             unless_open.enter_context(stream := new_stream(options))
             stream.response = await run_async(
@@ -433,7 +454,7 @@ class RpcClient(ClientBase):
 
     async def close(self) -> None:
         """Close the connections; calls in flight fail. Repeated calls are harmless."""
-        await to_thread(self._close)
+        await to_thread(self.close_routes)
 
     async def __aenter__(self) -> Self:
         return self

@@ -249,7 +249,8 @@ class MprpcApplication:
     def close(cls) -> None:
         """Close the shared client, as happens at exit. A later channel creates a new one."""
         while cls._clients:
-            cls._clients.popitem()[1].close()
+            _, client = cls._clients.popitem()
+            client.close()
 
 
 atexit.register(MprpcApplication.close)
@@ -446,7 +447,8 @@ class MprpcChannel:
     def _stub(self, service: ServiceDescriptor) -> Stub:
         stub = self._stubs.get(service.full_name)
         if stub is None:
-            stub = self._stubs[service.full_name] = self._client.stub(service)
+            stub = self._client.stub(service)
+            self._stubs[service.full_name] = stub
         return stub
 
 

@@ -87,7 +87,7 @@ class Served:
 
     def _disconnect(self) -> None:
         self.client.close()
-        self.async_client._close()  # noqa: SLF001 - there may be no asyncio loop
+        self.async_client.close_routes()  # there may be no asyncio loop
 
     def __enter__(self) -> Self:
         self.server.start()

@@ -40,7 +40,8 @@ def deliver(binding: Binding[ClientEngine], waited_s: float = 0.0) -> bool:
 
     `waited_s` was spent on other servers. It shortens the first wait, so stalls do not add up.
     """
-    transport, engine = binding.transport, binding.engine
+    transport = binding.transport
+    engine = binding.engine
     stall_s = min(STALL_S, max(_PROGRESS_S, STALL_S - waited_s))
     end = transport.bytes_out + transport.unsent_bytes  # other threads may go on sending
 
@@ -72,7 +73,8 @@ def wait_while_sending(
     def progress() -> dict[Transport, int]:
         return {each: each.acknowledged_bytes() for each in transports() if each is not None}
 
-    before, left_before = progress(), left()
+    before = progress()
+    left_before = left()
     while not wait_for(lambda: not left(), timeout_s):
         now = progress()
         moved = left() < left_before or any(now[each] > before.get(each, 0) for each in now)
@@ -80,7 +82,9 @@ def wait_while_sending(
             for peer in {each.peer for each in now}:
                 warn_unread(peer)
             return
-        before, left_before, timeout_s = now, left(), _PROGRESS_S
+        before = now
+        left_before = left()
+        timeout_s = _PROGRESS_S
 
 
 def warn_unread(peer: str) -> None:

@@ -7,12 +7,11 @@ import threading
 from collections.abc import Callable, Sized
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from libevrpc.call.binding import SPARE_BYTES, Binding
 from libevrpc.channel.handshake import Dial
 from libevrpc.channel.heartbeats import IDLE_S, Heartbeats
-from libevrpc.channel.interface import ConnectionOptions, ConnectionState
+from libevrpc.channel.interface import ClientConnection, ConnectionOptions, ConnectionState
 from libevrpc.channel.pending import (
     CallFailure,
     ClientCall,
@@ -71,7 +70,7 @@ class Connection(ConnectionState):
         endpoint: Endpoint,
         loop: EventLoop,
         options: ConnectionOptions,
-        on_down: Callable[[Any], object],
+        on_down: Callable[[ClientConnection], object],
         make_engine: MakeEngine = _prpc_engine,
     ) -> None:
         super().__init__()
@@ -88,7 +87,8 @@ class Connection(ConnectionState):
         self.pending.read_arrived = self._reader.read_arrived
         self._heartbeats = Heartbeats(self, loop, self.pending, self._reader)
         self._unanswered = Unanswered(self, self._engine, self.pending, options.on_stream_lost)
-        self._state_lock = threading.RLock()  # of the next two, `down` and `pending.transport`
+        # Guards `_binding`, `_queued`, `down` and `pending.transport`.
+        self._state_lock = threading.RLock()
         self._binding: Binding[ClientEngine] | None = None
         self._queued: dict[ClientCall, Sized | None] = {}  # sent once there is a socket
         self._dial = Dial(self._engine)
@@ -98,7 +98,7 @@ class Connection(ConnectionState):
 
     def start(self, call: ClientCall, frame: Sized | None) -> None:
         """See `ClientConnection`."""
-        if call.stream is not None:  # it is not repeated, so it must not miss a GOAWAY or the end
+        if call.stream is not None:  # a stream is not repeated, so it must not miss a GOAWAY
             self._reader.read_arrived()
         if not self._start(call, frame):
             self.pending.post_done(call)
@@ -164,9 +164,9 @@ class Connection(ConnectionState):
         if broken:  # the loop may notice that later, and a retry must not get this connection again
             text = f"connection to {self.peer} is broken"
             self.end(CallFailure(Errno.FAILED_SOCKET, text, sent=True))
-        away = self.going_away
-        stale = self.stale
-        failure = send_failure(self.peer, self.down, going_away=away, broken=broken, stale=stale)
+        failure = send_failure(
+            self.peer, self.down, going_away=self.going_away, broken=broken, stale=self.stale
+        )
         self._close_if_drained()
         return failure
 
@@ -366,7 +366,7 @@ class Connection(ConnectionState):
     def _fail(self, calls: list[ClientCall], failure: CallFailure) -> None:
         for call in calls:
             sent = self._binding is not None and self._binding.transport.took_from(call.offset)
-            self.pending.settle(call, failure if sent else replace(failure, sent=False))
+            self.pending.settle(call, replace(failure, sent=sent and failure.sent))
 
     def _refuse_calls(self) -> None:
         with self._state_lock:

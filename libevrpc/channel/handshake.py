@@ -21,7 +21,8 @@ class Dial:
     """Makes the socket of one connection, on a thread of its own."""
 
     def __init__(self, engine: ClientEngine) -> None:
-        self._engine, self._aborted = engine, False
+        self._engine = engine
+        self._aborted = False
         self._sock: socket.socket | None = None  # during the handshake
 
     def start(self, to: Endpoint, times: DialOptions, on_done: Callable[[Outcome], object]) -> None:

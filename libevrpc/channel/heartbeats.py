@@ -133,7 +133,9 @@ class Heartbeats:
     def _check_at(self, at_s: float) -> None:
         if self._timer is not None:
             self._loop.cancel(self._timer)
-        self._timer = None if self._stopped else self._loop.call_at(at_s, self._check)
+            self._timer = None
+        if not self._stopped:
+            self._timer = self._loop.call_at(at_s, self._check)
 
     def _check(self) -> None:
         """Make the loop the reader if the connection is idle; send a heartbeat if one is due."""
@@ -142,10 +144,13 @@ class Heartbeats:
         now_s = self._loop.now_s
         # One-way callers do not read, and the asyncio loop of an awaited call may be blocked.
         unread = self.sent_oneway or bool(self._pending.awaited)
-        if not self.has_new_calls or (unread and now_s - reader.last_read_s >= IDLE_S):
+        is_neglected = unread and now_s - reader.last_read_s >= IDLE_S
+        if is_neglected or not self.has_new_calls:
             reader.read_on_loop_if_free()
         self._launched = self._pending.launched
-        step = HeartbeatStep.WAIT if schedule is None else schedule.step(now_s, reader.last_read_s)
+        step = HeartbeatStep.WAIT
+        if schedule is not None:
+            step = schedule.step(now_s, reader.last_read_s)
         if step is HeartbeatStep.DEAD:
             text = f"{self._connection.peer} stopped answering heartbeats"
             self._connection.end(CallFailure(Errno.FAILED_SOCKET, text, sent=True))

@@ -66,7 +66,9 @@ class ConnectionState:
 
     def __init__(self) -> None:
         self.down: CallFailure | None = None
-        self.open = self.going_away = self.answered = False
+        self.open = False
+        self.going_away = False
+        self.answered = False
         self.on_answer: Callable[[], object] | None = None
         self.on_late: Callable[[Recall], object] | None = None
         self.next_id: Callable[[], int] = itertools.count(1).__next__
@@ -125,8 +127,8 @@ class ClientConnection(Protocol):
 
 
 ConnectionFactory = Callable[
-    [Endpoint, EventLoop, ConnectionOptions, Callable[[Any], object]], ClientConnection
+    [Endpoint, EventLoop, ConnectionOptions, Callable[[ClientConnection], object]], ClientConnection
 ]
-"""Returns a connection that has not dialled yet. That passes itself to the last argument,
+"""Returns a connection that has not dialled yet. It passes itself to the last argument,
 `on_down`, on any thread: when the server takes no more calls, when the server is silent, and when
 the connection has ended."""

@@ -43,6 +43,7 @@ from libevrpc.channel.pending import (
     RUNNING,
     WAITING,
     CallFailure,
+    CallLoop,
     CallStage,
     ClientCall,
     PendingCalls,
@@ -86,7 +87,7 @@ class ReaderOwner(Protocol):
         """End the connection."""
 
 
-class Watcher(Protocol):
+class Watcher(CallLoop, Protocol):
     """An asyncio loop that watches sockets; see `AsyncioLoop`."""
 
     def prepare(self) -> object:

@@ -9,10 +9,9 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable
-from typing import Any
 
 from libevrpc.channel.closing import wait_while_sending
-from libevrpc.channel.interface import ConnectionOptions, ConnectionState
+from libevrpc.channel.interface import ClientConnection, ConnectionOptions, ConnectionState
 from libevrpc.channel.pending import (
     CallFailure,
     ClientCall,
@@ -53,17 +52,20 @@ class ShortConnections(ConnectionState):
         endpoint: Endpoint,
         loop: EventLoop,
         options: ConnectionOptions,
-        on_down: Callable[[Any], object],
+        on_down: Callable[[ClientConnection], object],
         order: Order = "little",
     ) -> None:
-        self.peer, self.options, self.loop = endpoint.address, options, loop
+        self.peer = endpoint.address
+        self.options = options
+        self.loop = loop
         self.order: Order = order
         super().__init__()
         self.run = self._run
         self.pending = PendingCalls(self, loop, options.calls_max)
         self.exchanges: dict[int, _Exchange] = {}
         self.counted: dict[_Exchange, None] = {}
-        self._endpoint, self._on_down = endpoint, on_down
+        self._endpoint = endpoint
+        self._on_down = on_down
         self._state_lock = threading.Lock()
         self._dialer: LoopDialer | None = None
         self._before_dial: list[Callable[[Outcome], object]] = []
@@ -77,7 +79,8 @@ class ShortConnections(ConnectionState):
 
     def _run(self, call: ClientCall, frame: bytes) -> None:
         """See `ClientConnection`."""
-        call.wakeup = wakeup = threading.Lock()
+        wakeup = threading.Lock()
+        call.wakeup = wakeup
         wakeup.acquire()
         self.pending.waiters[call] = None
         try:
@@ -158,14 +161,16 @@ class ShortConnections(ConnectionState):
         if self._endpoint.path and self.order == "little":
             # Servers report an error by a reset, which unix sockets do not have.
             text = f"{self.peer}: an error there would look like an empty reply; use wire=prpc"
-            call.failure, call.done = CallFailure(Errno.FAILED_SOCKET, text, sent=False), True
+            call.failure = CallFailure(Errno.FAILED_SOCKET, text, sent=False)
+            call.done = True
         return not call.done
 
     # -- see `PendingOwner` -------------------------------------------------------------
 
     def send(self, call: ClientCall, frame: bytes) -> bool:
         """Begin to connect."""
-        exchange = self.exchanges[call.correlation_id] = _Exchange(self, call, frame)
+        exchange = _Exchange(self, call, frame)
+        self.exchanges[call.correlation_id] = exchange
         self.counted[exchange] = None
         if self.down is None and not self.going_away and self.loop.post(exchange.begin):
             return True
@@ -188,7 +193,8 @@ class ShortConnections(ConnectionState):
         else:
             cause = self._dialer.last_errno if self._dialer is not None else 0
             text = f"{self.peer}: cannot connect: deadline reached while connecting"
-            text += f" ({os.strerror(cause)})" if cause else ""
+            if cause:
+                text += f" ({os.strerror(cause)})"
         call.failure = CallFailure(Errno.TIMED_OUT, text, bool(exchange and exchange.connected))
         self.give_up(call)
 
@@ -208,7 +214,8 @@ class ShortConnections(ConnectionState):
 
     def _use_dialer(self, dialer: LoopDialer) -> None:
         self._dialer = dialer
-        waiting, self._before_dial = self._before_dial, []
+        waiting = self._before_dial
+        self._before_dial = []
         for on_done in waiting:
             dialer.connect(on_done)
 
@@ -235,8 +242,10 @@ class _Exchange:
     def __init__(self, owner: ShortConnections, call: ClientCall, frame: bytes) -> None:
         self.call = call
         self.transport: Transport | None = None
-        self.connecting = self.connected = False
-        self._owner, self._pending = owner, owner.pending
+        self.connecting = False
+        self.connected = False
+        self._owner = owner
+        self._pending = owner.pending
         self._engine = MprpcClient(owner.options.limits, owner.order)
         self._frame = self._engine.request(call, frame)
         self._timer: Timer | None = None
@@ -275,11 +284,13 @@ class _Exchange:
             outcome.close()
             self.end()
             return
-        loop, peer = self._owner.loop, self._owner.peer
+        loop = self._owner.loop
+        peer = self._owner.peer
         bytes_max = self._owner.options.unsent_bytes_max
-        transport = self.transport = Transport(
+        transport = Transport(
             outcome, loop, peer=peer, unsent_bytes_max=bytes_max, unsent_pause_bytes=bytes_max
         )
+        self.transport = transport
         transport.start(self)
         if not self._frame:  # a probe: the connection is all it asks for
             self._finish(Reply(self.call.correlation_id, 0, "", b""))
@@ -303,7 +314,8 @@ class _Exchange:
 
     def on_eof(self) -> None:
         """Take what arrived as the reply, if that ends here. See `TransportOwner`."""
-        transport, peer = self.transport, self._owner.peer
+        transport = self.transport
+        peer = self._owner.peer
         assert transport is not None
         if transport.closed:
             return  # it broke: `on_shut` gets the reason

@@ -39,22 +39,26 @@ class Unanswered:
         on_lost: Callable[[RpcError], object] | None,
     ) -> None:
         self.binding: Binding[ClientEngine] | None = None
-        self.has_calls = self.has_streams = False
-        self._connection, self._engine, self._pending = connection, engine, pending
+        self.has_calls = False
+        self.has_streams = False
+        self._connection = connection
+        self._engine = engine
+        self._pending = pending
         self._on_lost = on_lost
 
     def keep_open_for(self, stream_id: int, on_removed: Callable[[], object]) -> None:
         """Count a raw stream as a future in flight, to be read and drained. Reader only."""
-        binding, engine = self.binding, self._engine
+        binding = self.binding
+        engine = self._engine
         assert binding is not None
         stream: ClientStream | None = binding.streams.get(stream_id)
         if stream is None or stream.streams != UNARY:
             return
 
         def on_done(call: ClientCall) -> None:
-            text = "unexpected reply" if call.failure is None else call.failure.text
-            stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, text))
-            binding.act(engine.settle, stream_id, None if call.failure is None else text)
+            loss = None if call.failure is None else call.failure.text
+            stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, loss or "unexpected reply"))
+            binding.act(engine.settle, stream_id, loss)
 
         def release(_: object) -> None:
             if binding.act(engine.unconfirmed_bytes, stream_id):
@@ -64,8 +68,10 @@ class Unanswered:
                 on_removed()
 
         call = ClientCall(self._connection.next_id(), inf, on_done)
-        self.has_streams = call.oneway = True
-        self._pending.futures[call.correlation_id] = self._pending.calls[call.correlation_id] = call
+        self.has_streams = True
+        call.oneway = True
+        self._pending.futures[call.correlation_id] = call
+        self._pending.calls[call.correlation_id] = call
         stream.on_end.append(release)
         if stream.closed and release in stream.on_end:  # it has ended before the hook was there
             release(None)
@@ -106,7 +112,9 @@ class Unanswered:
                 closing.warn_unread(self.binding.transport.peer)
 
     def _deliver(self, binding: Binding[ClientEngine], until_s: float) -> bool:
-        connection, transport, began_s = self._connection, binding.transport, monotonic_s()
+        connection = self._connection
+        transport = binding.transport
+        began_s = monotonic_s()
         for stream in list(binding.streams.values()):
             if stream.connected and stream.streams == UNARY:  # its messages must still arrive
                 stream.leave(RpcError.from_errno(Errno.FAILED_SOCKET, "client is closed"))

@@ -462,8 +462,9 @@ class Attempts:
             error = registry_error or no_server_error(options)
         if not options.settings.fails_fast:
             return error
-        expired = wait.until_s >= self.deadline_s
-        code = StatusCode.DEADLINE_EXCEEDED if expired else StatusCode.UNAVAILABLE
+        code = StatusCode.UNAVAILABLE
+        if wait.until_s >= self.deadline_s:
+            code = StatusCode.DEADLINE_EXCEEDED
         return copy(error).over_grpc(code)  # other calls may have the same error
 
     # -- servers that lack the service --------------------------------------------------

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sized
 from copy import copy
 from typing import Any, Literal, cast
 
@@ -61,7 +61,7 @@ def refuse_key(keywords: dict[str, Any]) -> None:
         )
 
 
-def broadcast(mode: Mode, options: CallOptions, payload: Any) -> dict[str, Any]:
+def broadcast(mode: Mode, options: CallOptions, payload: Sized) -> dict[str, Any]:
     """See `Broadcast.run`."""
     return Broadcast(options, payload, mode).run()
 
@@ -79,7 +79,7 @@ class Broadcast:
         UsageError: the mode is wrong.
     """
 
-    def __init__(self, options: CallOptions, payload: Any, mode: Mode) -> None:
+    def __init__(self, options: CallOptions, payload: Sized, mode: Mode) -> None:
         if mode not in _MODES:
             raise UsageError(f"mode={mode!r}: must be one of {', '.join(map(repr, _MODES))}")
         self._options = options
@@ -92,7 +92,8 @@ class Broadcast:
         self._outcomes: dict[str, Any] = {}
         self._error: RpcError | None = None
         self._ended = threading.Event()
-        self._starting = self._cancelled = False
+        self._starting = False
+        self._cancelled = False
 
     def run(self) -> dict[str, Any]:
         """Call the servers and wait; return address -> result, or address -> result or RpcError.
@@ -142,7 +143,8 @@ class Broadcast:
                     return
                 endpoint = self._waiting.popleft()
                 self._running[endpoint.address] = None
-            call = self._running[endpoint.address] = self._call(endpoint)
+            call = self._call(endpoint)
+            self._running[endpoint.address] = call
             if self._cancelled:
                 call.cancel()
             call.add_done_callback(self._on_done(endpoint.address))

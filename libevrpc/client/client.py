@@ -15,7 +15,7 @@ from pathlib import Path
 from random import Random
 from threading import get_ident
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, Unpack, cast, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, Self, Unpack, cast, overload
 
 from google.protobuf.descriptor import ServiceDescriptor
 
@@ -34,7 +34,7 @@ from libevrpc.client.drivers import send_oneway
 from libevrpc.client.future import CallFuture, Response, waited
 from libevrpc.client.method import MethodSpec, open_protocol, typed_method
 from libevrpc.client.options import CallOptions, CallSettings, parse_options
-from libevrpc.client.proxy import Proxy, ProxyArguments, Service
+from libevrpc.client.proxy import BLOCKING, Proxy, ProxyArguments, Service
 from libevrpc.client.router import Router
 from libevrpc.client.streaming import Exchange, StreamCall, new_stream, offer_stream
 from libevrpc.client.stubs import MethodBase, Stub
@@ -48,6 +48,7 @@ from libevrpc.net.addresses import Endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
 from libevrpc.net.dialer import DialOptions, Secure
 from libevrpc.net.eventloop import LOOP_THREADS, EventLoop, on_any_loop
+from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.events import (
     RESPONSE_STREAM,
     UNARY,
@@ -72,13 +73,36 @@ _DRAIN_S = 1.0
 """How long `close` waits until the servers have read the one-way requests that they received."""
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class ClientProfile:
+    """Describes how the client behind a grpcio channel differs from `RpcClient`.
+
+    Attributes:
+        settings_class: has the defaults of the settings.
+        authority: see `open_protocol`.
+        silence_s_max: see `ConnectionOptions`.
+        make_ssl_context: returns the TLS context of the channel's credentials, for a protocol.
+        like_grpcio: calls need no deadline, and fail instead of waiting long for a server.
+    """
+
+    settings_class: type[ClientSettings] = ClientSettings
+    authority: str = ""
+    silence_s_max: float = 0.0
+    make_ssl_context: Callable[[str], ssl.SSLContext] | None = None
+    like_grpcio: bool = False
+
+
+class Route(NamedTuple):
+    """The router of a service, and the settings of its calls."""
+
+    router: Router
+    settings: CallSettings
+
+
 class ClientBase:
     """Settings, routes and connections, of `RpcClient` and of the client for asyncio."""
 
-    # A subclass may have other defaults, and sets the last two before it calls the constructor.
-    _settings_class = ClientSettings
-    _authority = ""  # see `open_protocol`
-    _silence_s_max = 0.0  # see `ConnectionOptions`
+    client_profile = ClientProfile()  # a subclass may replace it before it calls the constructor
 
     def __init__(
         self,
@@ -92,7 +116,8 @@ class ClientBase:
         ssl_context: ssl.SSLContext | None = None,
         **settings: Unpack[ClientArguments],
     ) -> None:
-        self._chain, self._ssl_context = Chain(interceptors), ssl_context
+        self._chain = Chain(interceptors)
+        self._ssl_context = ssl_context
         self._balancer_class = _own_balancer(balancer)
         given = {
             "wire": wire,
@@ -100,7 +125,9 @@ class ClientBase:
             "timeout_s": timeout_s,
             **settings,
         }
-        self.settings = load_settings(self._settings_class, config=config, arguments=given)
+        self.settings = load_settings(
+            self.client_profile.settings_class, config=config, arguments=given
+        )
         if not isinstance(target, str):
             raise ConfigError(
                 f"target is {with_article(type(target).__name__)}: write it as text, host:port"
@@ -116,7 +143,7 @@ class ClientBase:
             self._token = ShownToken(self.settings.token_file)
             self._secure = self._open_tls()
         self.client_protocol = open_protocol(
-            self.settings, self._target, self._secure is not None, self._authority
+            self.settings, self._target, self._secure is not None, self.client_profile.authority
         )
         self._rng = Random()
         self.timeout_s = self.settings.timeout_s
@@ -127,6 +154,10 @@ class ClientBase:
         watch_forks(self)
 
     def _open_tls(self) -> Secure | None:
+        if self.client_profile.make_ssl_context is not None:
+            if self._ssl_context is not None or self.settings.tls == "off":
+                raise ConfigError("credentials ask for TLS: leave out ssl_context and tls = off")
+            self._ssl_context = self.client_profile.make_ssl_context(self.settings.wire)
         if self._ssl_context is not None and self.settings.tls == "auto":
             self.settings = adjusted(self.settings, {"tls": "required"})
         if tls_mode(self.settings) == "off":
@@ -139,7 +170,7 @@ class ClientBase:
         """Start without connections; those of a parent process are its own. Not for users."""
         self._lock = threading.Lock()
         self._resources: _Resources | None = None
-        self._routes: dict[str, tuple[Router, CallSettings]] = {}
+        self._routes: dict[str, Route] = {}
         self.default_options: dict[MethodSpec, CallOptions] = {}
         self._lost_streams: deque[RpcError] = deque(maxlen=1)
 
@@ -174,7 +205,7 @@ class ClientBase:
         """
         return Stub(self, service)
 
-    def _prepare(
+    def options_and_request(
         self,
         method: str | MethodBase,
         arguments: tuple[Any, ...],
@@ -183,7 +214,7 @@ class ClientBase:
         streams: bool = False,
         oneway: bool = False,
     ) -> tuple[CallOptions, Any]:
-        """Return options and request of a call whose keywords are not separated yet."""
+        """Separate the options of a call from its request. Not for users."""
         if isinstance(method, MethodBase):
             if len(arguments) != 1 or method.spec.streams != UNARY:
                 raise UsageError("pass a method without streams, and one request")
@@ -192,11 +223,13 @@ class ClientBase:
         spec = self._object_spec(
             method, take("content_type", ContentType.MSGPACK), take("result", None)
         )
-        timeout_s, controller = take("timeout_s", None), take("controller", None)
-        options = self.call_options(
-            spec.streaming(RESPONSE_STREAM if streams else UNARY), timeout_s, controller,
-            take("key", None), take("idempotent", None), oneway=oneway,
-        )  # fmt: skip
+        timeout_s = take("timeout_s", None)
+        controller = take("controller", None)
+        key = take("key", None)
+        idempotent = take("idempotent", None)
+        if streams:
+            spec = spec.streaming(RESPONSE_STREAM)
+        options = self.call_options(spec, timeout_s, controller, key, idempotent, oneway=oneway)
         return options, (arguments, keywords)
 
     def _object_spec(self, method: str, content_type: int, result: Any) -> MethodSpec:
@@ -211,9 +244,13 @@ class ClientBase:
 
     def typed_spec(self, name: str, method: MethodContract, content_type: int | None) -> MethodSpec:
         """Return the spec of a method of the typed service `name`. Not for users."""
-        key = name, ContentType.MSGPACK if content_type is None else content_type, method
-        if (spec := self._object_specs.get(key)) is None:
-            self._keep_spec(key, spec := typed_method(self.client_protocol, name, method, key[1]))
+        if content_type is None:
+            content_type = ContentType.MSGPACK
+        key = name, content_type, method
+        spec = self._object_specs.get(key)
+        if spec is None:
+            spec = typed_method(self.client_protocol, name, method, content_type)
+            self._keep_spec(key, spec)
         return spec
 
     def _keep_spec(self, key: tuple[str, int, Any], spec: MethodSpec) -> None:
@@ -229,9 +266,10 @@ class ClientBase:
         route = routes.get(service)
         if route is None and not service:
             route = next(iter(routes.values()), None)
-        return () if route is None else route[0].endpoints()
+        return () if route is None else route.router.endpoints()
 
-    def _close(self) -> None:
+    def close_routes(self) -> None:
+        """Do the work of `RpcClient.close`. Blocks. Not for users."""
         if sys.is_finalizing():  # the loop thread no longer runs, so it cannot be waited for
             return
         with self._lock:
@@ -240,7 +278,8 @@ class ClientBase:
             self._closed = True
             self._routes = {}
             self.default_options = {}
-            resources, self._resources = self._resources, None
+            resources = self._resources
+            self._resources = None
         if resources is not None:
             resources.close()
         if self._lost_streams:
@@ -265,7 +304,8 @@ class ClientBase:
         # Most threads have never run a loop, and the look at `LOOP_THREADS` saves them a call.
         if waits and get_ident() in LOOP_THREADS and on_any_loop():
             raise UsageError(_WOULD_BLOCK)
-        defaults, scope = self.default_options.get(spec), current_scope()
+        defaults = self.default_options.get(spec)
+        scope = current_scope()
         if defaults is None or defaults.timeout_s != self.timeout_s:
             defaults = self._make_defaults(spec)
         has_own_options = (
@@ -294,7 +334,7 @@ class ClientBase:
             kept[spec] = defaults
         return defaults
 
-    def route(self, service: str, *, waits: bool = False) -> tuple[Router, CallSettings]:
+    def route(self, service: str, *, waits: bool = False) -> Route:
         """Return the router of `service`, and the settings of its calls. Not for users.
 
         Raises:
@@ -303,9 +343,9 @@ class ClientBase:
         if waits and on_any_loop():
             raise UsageError(_WOULD_BLOCK)
         route = self._routes.get(service)
-        return self._make_route(service) if route is None else route
+        return route or self._make_route(service)
 
-    def _make_route(self, service: str) -> tuple[Router, CallSettings]:
+    def _make_route(self, service: str) -> Route:
         """Make the route of a service at its first call, and ask the registry for servers."""
         with self._lock:
             if self._closed:
@@ -319,22 +359,30 @@ class ClientBase:
                 return route
             resources = self._resources
             if resources is None:
-                resources = self._resources = _Resources(self._target.text)
+                resources = _Resources(self._target.text)
+                self._resources = resources
             resolver = open_resolver(self._target, self._lookup_name(service), self.settings)
             router = self._make_router(service, resources.loop, resolver)
             resources.add(router, resolver)
             router.registry_error = resolver.error_state
             router.refresh = resolver.refresh
             resolver.start(router.update)
-            route = self._routes[service] = router, self._call_settings(resources.loop, resources)
+            route = Route(router, self._call_settings(resources))
+            self._routes[service] = route
             return route
 
-    def _call_settings(self, loop: EventLoop, resources: object) -> CallSettings:
-        return CallSettings(self.settings, loop, resources, self._chain)
+    def _call_settings(self, resources: _Resources) -> CallSettings:
+        made = CallSettings(self.settings, resources.loop, resources, self._chain)
+        if self.client_profile.like_grpcio:
+            made.timeout_s_max = NO_DEADLINE_S
+            made.server_wait_s = self.settings.resolve_timeout_s
+            made.fails_fast = True
+        return made
 
     def _lookup_name(self, lookup: str) -> str:
         """Return the name to ask the registry for: that of the target, if it names a service."""
-        named, method = self._target.service, lookup.partition("/")[2]
+        named = self._target.service
+        method = lookup.partition("/")[2]
         if not named:
             return lookup
         return f"{named}/{method}" if method else named
@@ -354,7 +402,7 @@ class ClientBase:
             keep_freed_bytes=requested_keep_bytes(settings),
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             on_stream_lost=self._lost_streams.append,
-            silence_s_max=self._silence_s_max,
+            silence_s_max=self.client_profile.silence_s_max,
         )
         times = DialOptions(
             settings.resolve_timeout_s, settings.connect_timeout_s, secure=self._secure
@@ -430,7 +478,7 @@ class RpcClient(ClientBase):
         Raises:
             UsageError: the class is not a typed service, or has an unsupported annotation.
         """
-        return cast(Service, Proxy(self, service, options))
+        return cast(Service, Proxy(self, service, options, BLOCKING))
 
     @overload
     def call(
@@ -565,7 +613,9 @@ class RpcClient(ClientBase):
 
     def stream(self, method: str, /, *arguments: Any, **keywords: Any) -> StreamCall[None, Any]:
         """Call a plain object's generator with the arguments of `call`; return an iterator."""
-        return StreamCall(Exchange(*self._prepare(method, arguments, keywords, streams=True)))
+        return StreamCall(
+            Exchange(*self.options_and_request(method, arguments, keywords, streams=True))
+        )
 
     def open_stream(self, method: str | MethodBase, /, *arguments: Any, **keywords: Any) -> Stream:
         """Open a raw stream, as in brpc, by calling a method whose handler accepts one.
@@ -576,7 +626,7 @@ class RpcClient(ClientBase):
         Raises:
             RpcError: the call failed, or the stream was not accepted.
         """
-        options, request = self._prepare(method, arguments, keywords)
+        options, request = self.options_and_request(method, arguments, keywords)
         with contextlib.ExitStack() as unless_open:
             unless_open.enter_context(stream := new_stream(options))
             stream.response = outgoing.run(
@@ -595,7 +645,7 @@ class RpcClient(ClientBase):
             RpcError: with `DATA_LOSS` if the end of a raw stream may not have arrived. The client
                 is closed nevertheless.
         """
-        self._close()
+        self.close_routes()
 
     def __enter__(self) -> Self:
         return self
@@ -690,7 +740,9 @@ def _close_all(routers: list[Router], resolvers: list[Resolver]) -> None:
     """Close resolvers, then routers, then the loop. Any thread."""
     for resolver in resolvers:
         resolver.close()
-    until_s = monotonic_s() + (0.0 if on_any_loop() else _DRAIN_S)
+    until_s = monotonic_s()
+    if not on_any_loop():
+        until_s += _DRAIN_S
     for router in routers:
         router.drain_oneway(until_s)
         router.close("client is closed")

@@ -95,12 +95,15 @@ class ClientController:
     ) -> None:
         """Store how the call has ended. Called by the client. Not for users."""
         self.peer = "" if server is None else server.address
-        self.retries, self.latency_s = retries, latency_s
+        self.retries = retries
+        self.latency_s = latency_s
         if isinstance(outcome, Reply):
-            self._error, self.response_metadata = None, outcome.user_fields or {}
+            self._error = None
+            self.response_metadata = outcome.user_fields or {}
             self.response_attachment = outcome.attachment
         else:
-            self._error, self.response_metadata = outcome, outcome.details
+            self._error = outcome
+            self.response_metadata = outcome.details
             self.response_attachment = b""
 
 

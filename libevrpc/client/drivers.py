@@ -43,7 +43,7 @@ OnEnd = Callable[[Any, RpcError | None], object]
 @accelerated
 def run_blocking(
     options: CallOptions,
-    payload: Any,
+    payload: Sized,
     call: ClientCall | None = None,
     oneway: LoopDriver | None = None,
 ) -> Any:
@@ -101,7 +101,7 @@ def _pause_or_fail(attempts: Attempts, step: Retry | Wait | RpcError, now_s: flo
     return monotonic_s()
 
 
-def send_oneway(options: CallOptions, payload: Any) -> None:
+def send_oneway(options: CallOptions, payload: Sized) -> None:
     """Send a request, or leave it to the background loop where there is no connection yet.
 
     Raises:
@@ -119,7 +119,7 @@ def send_oneway(options: CallOptions, payload: Any) -> None:
 
 def start_future(
     options: CallOptions,
-    payload: Any,
+    payload: Sized,
     stream: ClientStream | None = None,
     loop: CallLoop | None = None,
     future: Completion[Any] | None = None,

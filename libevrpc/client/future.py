@@ -48,7 +48,7 @@ class Completion(Generic[Response]):
     def __init__(self) -> None:
         self.on_cancel: Callable[[], object] | None = None
         self._done = False
-        self._value: Response | None = None
+        self._value: Any = None
         self._error: EvrpcError | None = None
         self._callbacks: list[Callable[[Any], object]] = []
         self._unsettled = [None]  # popping is atomic, so only one thread sets the outcome
@@ -73,7 +73,7 @@ class Completion(Generic[Response]):
             self._wait_done(timeout if timeout_s is None else timeout_s)
         if self._error is not None:
             raise self._error
-        return self._value  # type: ignore[return-value]  # `settle` has set it
+        return self._value  # type: ignore[no-any-return]
 
     def exception(
         self, timeout: float | None = None, *, timeout_s: float | None = None

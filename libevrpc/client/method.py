@@ -80,7 +80,7 @@ class MethodSpec:
         """Return the spec with streams. Such a call is never repeated."""
         if streams == UNARY:
             return self
-        parse = bytes if streams[1] else self.parse
+        parse = bytes if streams.responses else self.parse
         return replace(
             self, streams=streams, idempotent=False, parse=parse, parse_message=self.parse
         )
@@ -118,7 +118,8 @@ def protobuf_method(descriptor: MethodDescriptor) -> MethodSpec:
     """Return the spec of a protobuf method."""
     service = descriptor.containing_service.full_name
     from_string = parser_of(descriptor.output_type)
-    name, label = descriptor.output_type.full_name, f"{service}.{descriptor.name}"
+    name = descriptor.output_type.full_name
+    label = f"{service}.{descriptor.name}"
     request_class = message_class(descriptor.input_type)
 
     def encode(request: Any) -> Any:
@@ -180,7 +181,8 @@ def object_method(name: str, content_type: int, result: Any = None) -> MethodSpe
     def encode(request: Any) -> bytes:
         if is_typed:
             check_by_name(request)
-        return encode_arguments(tuple(request[0]), request[1], content_type)
+        positional, keywords = request
+        return encode_arguments(tuple(positional), keywords, content_type)
 
     def parse(body: bytes) -> Any:
         return decode_value(body, content_type)
@@ -216,7 +218,8 @@ def typed_method(
     spec = protocol.object_spec(f"{service}/{method.name}", content_type, None)
     if not spec.features.metadata:
         raise UsageError(f"{spec.label}: a proxy needs wire = prpc or grpc; use client.call(...)")
-    encode, parse = method.encode_request, method.result.decode
+    encode = method.encode_request
+    parse = method.result.decode
     if content_type != ContentType.MSGPACK:  # their default, which saves each call two partials
         encode, parse = (partial(each, content_type=content_type) for each in (encode, parse))
     return replace(spec, encode=encode, parse=parse).streaming(method.streams)
@@ -294,7 +297,8 @@ class _Prpc:
 
     def bytes_spec(self, name: str, user_agent: str) -> MethodSpec:
         service, method = split_method(name)
-        label, encoder = f"{service}.{method}", PrpcEncoder(service, method)
+        label = f"{service}.{method}"
+        encoder = PrpcEncoder(service, method)
         return self._completed(
             MethodSpec(service, method, label, service, bytes, bytes, encoder), 0
         )
@@ -320,7 +324,8 @@ class _Grpc(_Prpc):
             return GrpcClient(options.limits, origin, read_token, monotonic_s)
 
         self.connections = partial(Connection, make_engine=make_engine)
-        self._encoder, self._features = GrpcEncoder, GrpcClient.features
+        self._encoder = GrpcEncoder
+        self._features = GrpcClient.features
 
     def bytes_spec(self, name: str, user_agent: str) -> MethodSpec:
         spec = super().bytes_spec(name, user_agent)
@@ -359,7 +364,8 @@ class _Mprpc:
     def __init__(self, name: str, per_method: bool) -> None:
         from libevrpc.channel.short_connections import ShortConnections
 
-        self._name, self._per_method = name, per_method
+        self._name = name
+        self._per_method = per_method
         self._order: Order = "big" if name == "mprpc-be" else "little"
         self.connections: ConnectionFactory = partial(ShortConnections, order=self._order)
 
@@ -367,7 +373,8 @@ class _Mprpc:
         from libevrpc.protocols.mprpc.client import MprpcClient, MprpcEncoder
 
         spec = protobuf_method(descriptor)
-        service, method = descriptor.containing_service.name, descriptor.name
+        service = descriptor.containing_service.name
+        method = descriptor.name
         lookup = f"{service}/{method}" if self._per_method else spec.service
         encoder = MprpcEncoder(service, method, self._order)
         return replace(spec, lookup=lookup, encoder=encoder, features=MprpcClient.features)
@@ -402,7 +409,7 @@ class _TinyRpc:
             )
 
         self._name = settings.wire
-        self._writer = open_codec(option.codec)[1]
+        _, self._writer = open_codec(option.codec)
         self.connections: ConnectionFactory = partial(Connection, make_engine=make_engine)
 
     def protobuf_spec(self, descriptor: MethodDescriptor) -> MethodSpec:
@@ -425,7 +432,8 @@ class _TinyRpc:
                 text = f"reply of {spec.label}: {exc}"
                 raise RpcError.from_errno(Errno.BAD_RESPONSE, text) from None
 
-        encoder, features = TinyEncoder(spec.label), TinyClient.features
+        encoder = TinyEncoder(spec.label)
+        features = TinyClient.features
         return replace(spec, encode=self._encode, parse=parse, encoder=encoder, features=features)
 
     def _encode(self, request: Any) -> Any:
@@ -452,4 +460,5 @@ def _with_written_models(argument: Any) -> Any:
     if not holds(argument, lambda each: is_model(type(each))):
         return argument
     body = encode_arguments((argument,), {}, ContentType.MSGPACK)
-    return decode_arguments(body, ContentType.MSGPACK)[0][0]
+    (value,), _ = decode_arguments(body, ContentType.MSGPACK)
+    return value

@@ -123,8 +123,9 @@ class _Started:
         try:
             inner = self._context.run(self._advance, done)
         except BaseException as exc:
-            wrong = isinstance(exc, UsageError) or self._preparing
-            if done is None and (wrong or not isinstance(exc, Exception)):
+            is_callers_mistake = isinstance(exc, UsageError) or self._preparing
+            is_interrupt = not isinstance(exc, Exception)
+            if done is None and (is_callers_mistake or is_interrupt):
                 raise
             self._outcome.settle(None, exc)
             return

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol, TypeVar, overload
 
 from libevrpc.client.controller import ClientController
 from libevrpc.client.future import waited
@@ -52,6 +52,25 @@ class ProxyOwner(Protocol):
         """Return the options of a call."""
 
 
+Reraise = Callable[[RpcError], None]
+"""See `DeclaredErrors.reraise`."""
+
+
+class ProxyStyle(NamedTuple):
+    """Describes how the functions of a proxy make their calls: blocking, or on asyncio.
+
+    Attributes:
+        make_function: returns the function of a method. It does not get the proxy, because a
+            reference to that would be a cycle.
+        waits: the functions block their thread.
+    """
+
+    make_function: Callable[
+        [MethodContract, Callable[[], CallOptions], Reraise], Callable[..., Any]
+    ]
+    waits: bool
+
+
 class Proxy:
     """Has a function for each method of a typed service, and nothing else. Any thread.
 
@@ -59,15 +78,17 @@ class Proxy:
     A function is made at its first use, so that a proxy for the options of one call is cheap.
     """
 
-    _waits = True
-
-    def __init__(self, client: ProxyOwner, service: Any, options: Mapping[str, Any]) -> None:
+    def __init__(
+        self, client: ProxyOwner, service: Any, options: Mapping[str, Any], style: ProxyStyle
+    ) -> None:
         from libevrpc.call.contract import contract_of  # loads msgspec
 
         for name in options.keys() - _OPTIONS:
             raise TypeError(f"no option {name!r} of a proxy{nearest(name[:64], _OPTIONS)}")
         self._contract: Contract = contract_of(service)
-        self._client, self._options = client, options
+        self._client = client
+        self._options = options
+        self._style = style
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name.startswith("_"):
@@ -80,48 +101,22 @@ class Proxy:
         service = given("name") or self._contract.name
         spec = self._client.typed_spec(service, method, given("content_type"))
         options = partial(
-            self._client.call_options, spec, given("timeout_s"), given("controller"), given("key"),
-            given("idempotent"), self._waits and not method.streams[1], given("metadata"),
-        )  # fmt: skip
-        function = self._function(method, options, self._contract.errors.reraise)
-        function.__name__, function.__qualname__, function.__doc__ = name, spec.label, method.doc
-        vars(function).update(__signature__=method.signature, waits=self._waits)
+            self._client.call_options,
+            spec,
+            given("timeout_s"),
+            given("controller"),
+            given("key"),
+            given("idempotent"),
+            self._style.waits and not method.streams.responses,
+            given("metadata"),
+        )
+        function = self._style.make_function(method, options, self._contract.errors.reraise)
+        function.__name__ = name
+        function.__qualname__ = spec.label
+        function.__doc__ = method.doc
+        vars(function).update(__signature__=method.signature, waits=self._style.waits)
         vars(self)[name] = function
         return function
-
-    @staticmethod
-    def _function(
-        method: MethodContract, options: Callable[[], CallOptions], reraise: Reraise
-    ) -> Callable[..., Any]:
-        """Return what calls a method. It must not refer to the proxy, which would be a cycle."""
-        names = method.positional
-        whole = len(names) if method.required.issubset(names) else -1
-
-        def call(*positional: Any, **keywords: Any) -> Any:
-            if len(positional) == whole and not keywords:  # most calls need no further check
-                keywords = dict(zip(names, positional))  # noqa: B905 - `strict` costs 0.2 us
-            else:
-                keywords = method.by_name(positional, keywords)
-            try:
-                return run(options(), ((), keywords))
-            except RpcError as error:
-                reraise(error)
-                raise
-
-        def stream(*positional: Any, **keywords: Any) -> Any:
-            request, items = method.opening(positional, keywords)
-            exchange = Exchange(options(), None if method.stream_name else request)
-            messages = chain([request], items) if method.stream_name else None
-            if method.streams[1]:
-                return _Responses(exchange, messages, reraise)
-            assert messages is not None
-            try:
-                return waited(start_upload(exchange, messages, type(items) in (list, tuple)))
-            except RpcError as error:
-                reraise(error)
-                raise
-
-        return stream if any(method.streams) else call
 
     def __dir__(self) -> list[str]:
         return list(self._contract.methods)
@@ -131,11 +126,45 @@ class Proxy:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Describe the proxy by its class; a copy has a client of its own."""
-        return type(self), (self._client, self._contract.kind, self._options)
+        return type(self), (self._client, self._contract.kind, self._options, self._style)
 
 
-Reraise = Callable[[RpcError], None]
-"""See `DeclaredErrors.reraise`."""
+def _blocking_function(
+    method: MethodContract, options: Callable[[], CallOptions], reraise: Reraise
+) -> Callable[..., Any]:
+    """Return a function that calls a method and waits."""
+    names = method.positional
+    whole = len(names) if method.required.issubset(names) else -1
+
+    def call(*positional: Any, **keywords: Any) -> Any:
+        if len(positional) == whole and not keywords:  # most calls need no further check
+            keywords = dict(zip(names, positional))  # noqa: B905 - `strict` costs 0.2 us
+        else:
+            keywords = method.by_name(positional, keywords)
+        try:
+            return run(options(), ((), keywords))
+        except RpcError as error:
+            reraise(error)
+            raise
+
+    def stream(*positional: Any, **keywords: Any) -> Any:
+        request, items = method.opening(positional, keywords)
+        if not method.stream_name:
+            return _Responses(Exchange(options(), request), None, reraise)
+        exchange = Exchange(options(), None)
+        messages = chain([request], items)
+        if method.streams.responses:
+            return _Responses(exchange, messages, reraise)
+        try:
+            return waited(start_upload(exchange, messages, type(items) in (list, tuple)))
+        except RpcError as error:
+            reraise(error)
+            raise
+
+    return stream if any(method.streams) else call
+
+
+BLOCKING = ProxyStyle(_blocking_function, waits=True)
 
 
 class _Responses(StreamCall[Any, Any]):

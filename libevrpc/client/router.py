@@ -393,11 +393,13 @@ class Router(RouterCore):
                 if broken:  # the time until a connection breaks does not predict a latency
                     balancer.set_aside(endpoint, now_s)
                     balancer.finished(endpoint, now_s, 0.0, False)
-                elif trips or is_fault(error):
-                    if not trips:  # a handler has failed, as it may on every server
-                        self._hangs.answered(endpoint.address, now_s)
+                elif trips:
                     balancer.compare(endpoint, now_s, FAILED)
-                    balancer.finished(endpoint, now_s, latency_s, False if trips else None)
+                    balancer.finished(endpoint, now_s, latency_s, False)
+                elif is_fault(error):  # a handler has failed, as it may on every server
+                    self._hangs.answered(endpoint.address, now_s)
+                    balancer.compare(endpoint, now_s, FAILED)
+                    balancer.finished(endpoint, now_s, latency_s, None)
                 elif error.code is StatusCode.CANCELLED:
                     balancer.finished(endpoint, now_s, latency_s, None)
                 elif is_mistake(error):  # no handler has run, or the time is that of a long message

@@ -21,7 +21,7 @@ from libevrpc.client.future import (
 from libevrpc.client.options import CallOptions
 from libevrpc.client.outgoing import new_call, start_intercepted
 from libevrpc.errors import RpcError, UsageError
-from libevrpc.protocols.events import UNARY
+from libevrpc.protocols.events import RESPONSE_STREAM, UNARY
 
 
 def new_stream(options: CallOptions) -> ClientStream:
@@ -48,11 +48,12 @@ class _Offer:
     """Lets a stream and its call end each other. Closures would be more objects for each stream."""
 
     def __init__(self, stream: ClientStream, options: CallOptions, payload: bytes) -> None:
-        self._stream, self._scope = stream, options.scope
+        self._stream = stream
+        self._scope = options.scope
         if (controller := options.controller) is not None:
             stream.on_headers = partial(setattr, controller, "response_metadata")
         if self._scope is not None:
-            self._scope.on_cancel(self._abort, sends=stream.streams != (False, True))
+            self._scope.on_cancel(self._abort, sends=stream.streams != RESPONSE_STREAM)
         self.future = start_future(options, payload, stream)
         stream.on_end.append(self._on_stream_end)
         if stream.closed:  # perhaps before the hook was there
@@ -88,7 +89,8 @@ class Exchange:
 
     def __init__(self, options: CallOptions, request: Any) -> None:
         self.stream = new_stream(options)
-        self.options, self.call = options, new_call(options, request)
+        self.options = options
+        self.call = new_call(options, request)
         self.ended: Completion[Any] = Completion()
         self.ended.on_cancel = self.cancel
         self.stream.on_end.append(self._on_stream_end)
@@ -102,7 +104,7 @@ class Exchange:
         """Send the request that opens the stream; return `ended`."""
         if not self.ended.done():
             offer = offer_stream(self.stream, options, payload)
-            if not self.stream.streams[1]:
+            if not self.stream.streams.responses:
                 offer.add_done_callback(self._on_response)
         return self.ended
 
@@ -158,12 +160,15 @@ class Exchange:
         return self.ended.cancelled()
 
     def _on_stream_end(self, error: RpcError | None) -> None:
-        if error is not None and not self.stream.streams[1]:
+        if error is not None and not self.stream.streams.responses:
             self.ended.settle(None, error)
 
     def _on_response(self, offer: Completion[Any]) -> None:
         error = offer.exception()
-        self.ended.settle(None if error else offer.result(), error)
+        if error is None:
+            self.ended.settle(offer.result(), None)
+        else:
+            self.ended.settle(None, error)
 
 
 def start_upload(exchange: Exchange, requests: Iterable[Any], here: bool) -> CallFuture[Any]:
@@ -184,21 +189,22 @@ class StreamHandle:
     """What the program holds of a streaming call. Dropping it cancels the call."""
 
     def __init__(self, exchange: Exchange, requests: object) -> None:
-        self._exchange, exchange.stream.takes_turns = exchange, requests is None
+        self.exchange = exchange
+        exchange.stream.takes_turns = requests is None
 
     def cancel(self) -> bool:
         """Cancel the call on both sides; return False if it has ended otherwise.
 
         It is thread-safe.
         """
-        return self._exchange.cancel()
+        return self.exchange.cancel()
 
     def __del__(self) -> None:
-        if not (self._exchange.ended.done() or self._exchange.ended.is_orphaned()):
+        if not (self.exchange.ended.done() or self.exchange.ended.is_orphaned()):
             # On a thread of its own: the last reference may be dropped under any lock.
             with contextlib.suppress(RuntimeError):
                 threading.Thread(
-                    target=self._exchange.cancel, name="libevrpc-drop", daemon=True
+                    target=self.exchange.cancel, name="libevrpc-drop", daemon=True
                 ).start()
 
 
@@ -223,7 +229,7 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
             RpcError: the call has ended.
         """
         try:
-            self._exchange.stream.send(self._exchange.encode(request))
+            self.exchange.stream.send(self.exchange.encode(request))
         except RpcError:
             if self._outcome.done():
                 self._outcome.result()  # such as the refusal of an interceptor
@@ -237,17 +243,17 @@ class StreamCall(StreamHandle, Generic[Request, Response]):
         Raises:
             TimeoutError: nothing has arrived within `timeout_s`; the call continues.
         """
-        return self._exchange.stream.initial_metadata(timeout_s)
+        return self.exchange.stream.initial_metadata(timeout_s)
 
     def done_sending(self) -> None:
         """End the stream of requests. Responses continue to arrive."""
-        self._exchange.stream.half_close()
+        self.exchange.stream.half_close()
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> Response:
-        exchange = self._exchange
+        exchange = self.exchange
         try:
             if (data := exchange.stream.receive()) is not None:
                 response: Response = exchange.decode(data)

@@ -23,6 +23,7 @@ from libevrpc.client.outgoing import run, start
 from libevrpc.client.streaming import Exchange, StreamCall, start_upload
 from libevrpc.errors import UsageError, with_article
 from libevrpc.native import accelerated
+from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 
 
 class StubOwner(Protocol):
@@ -57,7 +58,7 @@ class StreamArguments(TypedDict, total=False):
 
 
 class CallArguments(StreamArguments, total=False):
-    """Those of a call that can be repeated."""
+    """The keyword arguments of a call that can be repeated."""
 
     idempotent: bool | None
 
@@ -274,12 +275,12 @@ class Stub:
     `ClientStreamingMethod` or `BidiStreamingMethod`.
     """
 
-    _KINDS: ClassVar[tuple[type[MethodBase], ...]] = (
-        StubMethod,
-        ServerStreamingMethod,
-        ClientStreamingMethod,
-        BidiStreamingMethod,
-    )
+    METHOD_CLASSES: ClassVar[Mapping[Streams, type[MethodBase]]] = {
+        UNARY: StubMethod,
+        RESPONSE_STREAM: ServerStreamingMethod,
+        REQUEST_STREAM: ClientStreamingMethod,
+        BOTH_STREAMS: BidiStreamingMethod,
+    }
 
     def __init__(self, client: StubOwner, descriptor: ServiceDescriptor) -> None:
         if not isinstance(descriptor, ServiceDescriptor):
@@ -290,10 +291,10 @@ class Stub:
         self._name = descriptor.full_name
         self._client = client
         self._descriptor = descriptor
-        self._methods = {
-            each.name: self._KINDS[2 * each.client_streaming + each.server_streaming](client, each)
-            for each in descriptor.methods
-        }
+        self._methods: dict[str, MethodBase] = {}
+        for method in descriptor.methods:
+            streams = Streams(method.client_streaming, method.server_streaming)
+            self._methods[method.name] = self.METHOD_CLASSES[streams](client, method)
         # `stub.import` is a syntax error: such a method can be written `stub.import_` too
         spelled = {f"{name}_": each for name, each in self._methods.items() if iskeyword(name)}
         self.__dict__.update(spelled | self._methods)

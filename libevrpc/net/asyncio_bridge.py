@@ -10,19 +10,19 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Generator
 from contextvars import Context
+from functools import partial
 from typing import Any, Protocol
 
 from libevrpc.clock import monotonic_s
 
 _READY_MAX = 64
 """Sockets read at a time; the others are still readable in the next turn of the loop."""
-_get_running_loop = asyncio._get_running_loop  # noqa: SLF001 - exported; it returns None outside
 
 
 class Reader(Protocol):
     """The owner of a socket that an asyncio loop watches."""
 
-    def on_readable(self, loop: Any) -> None:
+    def on_readable(self, loop: AsyncioLoop) -> None:
         """Read without blocking, or `unwatch` the socket."""
 
 
@@ -45,7 +45,10 @@ class AsyncioLoop:
 
     def on_loop(self) -> bool:
         """See `CallLoop`."""
-        return _get_running_loop() is self.loop
+        try:
+            return asyncio.get_running_loop() is self.loop
+        except RuntimeError:  # this thread runs no loop
+            return False
 
     def post(self, job: Callable[[], object]) -> bool:
         """See `CallLoop`. The jobs that are due together cost one system call."""
@@ -103,11 +106,18 @@ os.register_at_fork(after_in_child=_loops.clear)  # an epoll set would be shared
 def running_loop() -> AsyncioLoop:
     """Return the loop of the running coroutine."""
     loop = asyncio.get_running_loop()
-    known = _loops.get(key := id(loop))
-    if (found := None if known is None else known()) is None:
-        found = AsyncioLoop(loop)
-        _loops[key] = weakref.ref(found, lambda ref: _loops.get(key) is ref and _loops.pop(key))
-    return found
+    key = id(loop)
+    known = _loops.get(key)
+    if known is not None and (found := known()) is not None:
+        return found
+    made = AsyncioLoop(loop)
+    _loops[key] = weakref.ref(made, partial(_forget_loop, key))
+    return made
+
+
+def _forget_loop(key: int, dead: weakref.ref[AsyncioLoop]) -> None:
+    if _loops.get(key) is dead:  # a newer loop may have the same id
+        del _loops[key]
 
 
 class Waiter:

@@ -41,15 +41,15 @@ class BaseCall(aio.Call):
     """What the four kinds of calls need, with interceptors and without. On its loop."""
 
     @abstractmethod
-    async def _response(self) -> Any:
+    async def only_response(self) -> Any:
         """Return the only response."""
 
     @abstractmethod
-    async def _read(self) -> Any:
+    async def next_response(self) -> Any:
         """Return the next response, or `aio.EOF` if the call has ended well."""
 
     @abstractmethod
-    async def _write(self, request: Any) -> None:
+    async def write_request(self, request: Any) -> None:
         """Send a request; `END` is the end of the requests."""
 
     @abstractmethod
@@ -61,39 +61,40 @@ class OneResponse(BaseCall):
     """A call that is awaited."""
 
     def __await__(self) -> Generator[Any, None, Any]:
-        return self._response().__await__()
+        return self.only_response().__await__()
 
 
 class ManyResponses(BaseCall):
     """A call that is read."""
 
-    _iterates = _reads = False
+    _iterates = False
+    _reads = False
 
     def __aiter__(self) -> AsyncIterator[Any]:
         if self._reads:
             raise aio.UsageError(ONE_STYLE)
         self._iterates = True
-        return _Responses(self._read)
+        return _Responses(self.next_response)
 
     async def read(self) -> Any:
         """Return the next response; `grpc.aio.EOF` after the last one."""
         if self._iterates and not self.done():
             raise aio.UsageError(ONE_STYLE)
         self._reads = True
-        return await self._read()
+        return await self.next_response()
 
 
 class _Responses:
     """Iterates a call. A generator would outlive a loop that is left, and so delay the cancel."""
 
     def __init__(self, read: Callable[[], Any]) -> None:
-        self._read = read
+        self.next_response = read
 
     def __aiter__(self) -> _Responses:
         return self
 
     async def __anext__(self) -> Any:
-        if (response := await self._read()) is aio.EOF:
+        if (response := await self.next_response()) is aio.EOF:
             raise StopAsyncIteration
         return response
 
@@ -103,11 +104,11 @@ class ManyRequests(BaseCall):
 
     async def write(self, request: Any) -> None:
         """Send a request; wait while the server has not consumed enough of the earlier ones."""
-        await self._write(request)
+        await self.write_request(request)
 
     async def done_writing(self) -> None:
         """End the stream of requests. Any number of times."""
-        await self._write(END)
+        await self.write_request(END)
 
 
 class Call(BaseCall):
@@ -124,23 +125,26 @@ class Call(BaseCall):
     def __init__(self, method: Method, request: Any, arguments: Arguments) -> None:
         if arguments.credentials is not None and not method.client.secure:
             raise aio.UsageError(NO_CALL_CREDENTIALS)
-        self._loop, self._state = running_loop(), CallState(method)
-        state, streams = self._state, method.spec.streams
-        self._has_iterator = streams[0] and request is not None
+        self._loop = running_loop()
+        self._state = CallState(method)
+        state = self._state
+        streams = method.spec.streams
+        self._has_iterator = streams.requests and request is not None
         try:
             state.start(request, arguments, self._loop)
         except RpcError as error:
             state.end(None, error)
-        if not streams[1] and request is not None:
+        if not streams.responses and request is not None:
             # It goes on if the program drops it, and `Channel.close` has to find it then.
             state.outcome.add_done_callback(lambda _: self)
         if (exchange := state.exchange) is None:
             return
-        if streams[1] or request is None:
+        if streams.responses or request is None:
             self._handle = StreamHandle(exchange, request)
         if self._has_iterator:
             # The callback keeps the task alive: its loop has only a weak reference.
-            sending, loop = asyncio.create_task(_send(exchange, request)), self._loop
+            sending = asyncio.create_task(_send(exchange, request))
+            loop = self._loop
             state.outcome.add_done_callback(lambda _: loop.post(sending.cancel))
 
     def cancelled(self) -> bool:
@@ -164,7 +168,8 @@ class Call(BaseCall):
         if self.done():
             callback(self)
         else:
-            loop, job = self._loop, partial(self._loop.loop.call_soon, callback, self)
+            loop = self._loop
+            job = partial(self._loop.loop.call_soon, callback, self)
             self._state.outcome.add_done_callback(
                 lambda _: job() if loop.on_loop() else loop.post(job)
             )
@@ -201,7 +206,8 @@ class Call(BaseCall):
         if self.done():
             await self._raise_error()
 
-    async def _response(self) -> Any:
+    async def only_response(self) -> Any:
+        """See `BaseCall`."""
         try:
             await self._wait(self._state.outcome)
         except asyncio.CancelledError:
@@ -210,7 +216,8 @@ class Call(BaseCall):
         await self._raise_error()
         return self._state.outcome.result()
 
-    async def _read(self) -> Any:
+    async def next_response(self) -> Any:
+        """See `BaseCall`."""
         try:
             response = END if self._state.exchange is None else await self._state.read_async()
         except asyncio.CancelledError:
@@ -221,7 +228,8 @@ class Call(BaseCall):
         await self._raise_error()
         return aio.EOF
 
-    async def _write(self, request: Any) -> None:
+    async def write_request(self, request: Any) -> None:
+        """See `BaseCall`."""
         exchange = self._state.exchange
         if self._has_iterator:
             raise aio.UsageError(ONE_STYLE)

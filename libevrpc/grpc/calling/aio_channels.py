@@ -126,9 +126,11 @@ class Channel(ChannelBase, aio.Channel):
     def __init__(self, client: ChannelClient, chains: dict[Streams, list[Intercept]]) -> None:
         super().__init__(client)
         self._calls: WeakSet[aio.Call] = WeakSet()
-        self._chains, self._closing = chains, False
+        self._chains = chains
+        self._closing = False
 
-    def _callable(self, method: Method) -> object:
+    def multi_callable(self, method: Method) -> object:
+        """See `ChannelBase`."""
         return _CALLABLES[method.spec.streams](self, method)
 
     def start(self, method: Method, request: Any, arguments: Arguments) -> aio.Call:
@@ -140,11 +142,12 @@ class Channel(ChannelBase, aio.Channel):
         if self._closing:
             raise aio.UsageError(_CLOSED)
         streams = method.spec.streams
-        kind, chain = _KINDS[streams], self._chains[streams]
+        kind = _KINDS[streams]
+        chain = self._chains[streams]
 
         def behind_chain(details: Any, request: Any) -> aio.Call:
             given = details.timeout, details.metadata, details.credentials, details.wait_for_ready
-            chosen = self._methods.get(details.method, streams, *method.codec)
+            chosen = self.methods.get(details.method, streams, *method.codec)
             return self._kept(kind.call(chosen, request, Arguments(*given, arguments.compression)))
 
         if not chain:
@@ -162,7 +165,7 @@ class Channel(ChannelBase, aio.Channel):
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
         """Return the state; with `try_to_connect`, begin to connect afterwards."""
-        return self._client.state(try_to_connect)
+        return self.client.state(try_to_connect)
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
         """Wait until the state is another one.
@@ -170,17 +173,17 @@ class Channel(ChannelBase, aio.Channel):
         Raises:
             grpc.aio.UsageError: the channel is closed, so that its state stays.
         """
-        if self._client.closed:
+        if self.client.closed:
             raise aio.UsageError(_CLOSED)
         while True:
             waiter = Waiter()
-            self._client.watchers[waiter.wake] = None  # first, so that no change is missed
+            self.client.watchers[waiter.wake] = None  # first, so that no change is missed
             try:
-                if self._client.state() is not last_observed_state:
+                if self.client.state() is not last_observed_state:
                     return
                 await waiter
             finally:
-                del self._client.watchers[waiter.wake]
+                del self.client.watchers[waiter.wake]
 
     async def channel_ready(self) -> None:
         """Connect, and wait until a server has answered."""
@@ -200,7 +203,7 @@ class Channel(ChannelBase, aio.Channel):
         finally:
             for each in list(self._calls):
                 each.cancel()
-            await to_thread(self._client.close)
+            await to_thread(self.client.close)
 
     async def __aenter__(self) -> Self:
         return self
@@ -213,7 +216,8 @@ class _MultiCallable:
     """A method of a stub. Its arguments are grpcio's: the request, then those of `Arguments`."""
 
     def __init__(self, owner: Channel, method: Method) -> None:
-        self._channel, self._method = owner, method
+        self._channel = owner
+        self._method = method
 
 
 class _OneRequest(_MultiCallable):

@@ -57,7 +57,8 @@ class InterceptedCall(BaseCall):
         """Start a call. Where the program writes its requests, `chain` gets an iterator of them."""
         writes: asyncio.Queue[Any] | None = None
         if request is None and ManyRequests in cls.__mro__:
-            request = _written(writes := asyncio.Queue(_WRITES_MAX))
+            writes = asyncio.Queue(_WRITES_MAX)
+            request = _written(writes)
         task = asyncio.create_task(cls._intercept(chain, start, details, request))
         # asyncio would log the error of a call that the program has left on purpose.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -81,7 +82,8 @@ class InterceptedCall(BaseCall):
             if isinstance(returned.value, aio.Call):
                 latest = returned.value
             else:
-                (future := asyncio.get_running_loop().create_future()).set_result(returned)
+                future = asyncio.get_running_loop().create_future()
+                future.set_result(returned)
                 latest = cls(future, details.timeout)
             return latest
 
@@ -109,7 +111,8 @@ class InterceptedCall(BaseCall):
         """Return the result of a method that calls and errors both have."""
         if not self._returned.done():
             await asyncio.wait([self._returned])  # cancelling this wait leaves the call alone
-        result = getattr(status := self._status(), name)()
+        status = self._status()
+        result = getattr(status, name)()
         return await result if isinstance(status, aio.Call) else result
 
     def cancelled(self) -> bool:
@@ -171,16 +174,19 @@ class InterceptedCall(BaseCall):
         if (call := (await self._returned).call) is not None:
             await call.wait_for_connection()
 
-    async def _response(self) -> Any:
+    async def only_response(self) -> Any:
+        """See `BaseCall`."""
         value = (await self._returned).value
         return await value if isinstance(value, aio.Call) else value  # type: ignore[misc]
 
-    async def _read(self) -> Any:
+    async def next_response(self) -> Any:
+        """See `BaseCall`."""
         if self._responses is None:
             self._responses = aiter((await self._returned).value)
         return await anext(self._responses, aio.EOF)
 
-    async def _write(self, request: Any) -> None:
+    async def write_request(self, request: Any) -> None:
+        """See `BaseCall`."""
         if self._writes is None:
             raise aio.UsageError(ONE_STYLE)
         if not (self.done() or self._all_written):
@@ -200,7 +206,8 @@ class InterceptedCall(BaseCall):
         if not writes.full():
             writes.put_nowait(request)
             return True
-        put, ended = asyncio.create_task(writes.put(request)), asyncio.create_task(self.code())
+        put = asyncio.create_task(writes.put(request))
+        ended = asyncio.create_task(self.code())
         try:
             await asyncio.wait([put, ended], return_when=asyncio.FIRST_COMPLETED)
             return put.done()

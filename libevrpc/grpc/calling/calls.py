@@ -58,7 +58,9 @@ class Method:
         serializer: Serializer,
         deserializer: Deserializer,
     ) -> None:
-        self.client, self.path, self.codec = client, path, (serializer, deserializer)
+        self.client = client
+        self.path = path
+        self.codec = (serializer, deserializer)
         self.spec = client.spec(path, streams, serializer, deserializer)
         self._config = client.options.method(self.spec.service, self.spec.method)
 
@@ -79,27 +81,36 @@ class Method:
             UsageError: the credentials are not ours, or the call `waits` on a loop.
             RpcError: UNAUTHENTICATED, the channel must not carry credentials.
         """
-        client, config = self.client, self._config
+        client = self.client
+        config = self._config
         plugins: tuple[Plugin, ...] = ()
         if client.closed:
             raise ValueError("the channel is closed")
         if credentials is not None or client.call_credentials is not None:
             metadata, plugins = self._authenticated(metadata, credentials)
-        if config.timeout_s is not None:
-            timeout = config.timeout_s if timeout is None else min(timeout, config.timeout_s)
-        if compression := client.compression if compression is None else compression:
+        if timeout is None:
+            timeout = config.timeout_s
+        elif config.timeout_s is not None:
+            timeout = min(timeout, config.timeout_s)
+        if timeout is not None:
+            timeout = min(timeout, NO_DEADLINE_S)
+        if compression is None:
+            compression = client.compression
+        if compression:
             controller = controller or ClientController()
             controller.compress_type = compress_type_of(compression)
         options = client.call_options(
             self.spec,
-            None if timeout is None else min(timeout, NO_DEADLINE_S),
+            timeout,
             controller,
             None,
             self.spec.idempotent,  # with any argument, the options are not shared with other calls
             waits,
             checked_fields(metadata) if metadata else None,
         )
-        if config.wait_for_ready if wait_for_ready is None else wait_for_ready:
+        if wait_for_ready is None:
+            wait_for_ready = config.wait_for_ready
+        if wait_for_ready:
             options.waits_for = client.connectivity(options.router, options.settings.loop)
             options.choose_path()
         return options, plugins
@@ -113,9 +124,11 @@ class Method:
 
     def authenticate(self, options: CallOptions, plugins: tuple[Plugin, ...]) -> Completion[Any]:
         """Ask the plugins; if the future succeeds, the options have their metadata."""
-        spec, deadline_s = self.spec, monotonic_s() + options.timeout_s
+        spec = self.spec
+        deadline_s = monotonic_s() + options.timeout_s
         context = PluginContext(self.client.service_url(spec.service), spec.method)
-        asked, ready = ask_plugins(plugins, context, options), Completion[None]()
+        asked = ask_plugins(plugins, context, options)
+        ready = Completion[None]()
 
         def add(_: object) -> None:
             if (error := asked.exception()) is None:
@@ -143,7 +156,9 @@ class Methods:
         deserializer: Deserializer,
     ) -> Method:
         """Return a method. Any thread."""
-        key = path.decode() if isinstance(path, bytes) else path, streams, serializer, deserializer
+        if isinstance(path, bytes):
+            path = path.decode()
+        key = path, streams, serializer, deserializer
         try:
             method = self._kept.get(key)
         except TypeError:  # a serializer has no hash
@@ -151,7 +166,8 @@ class Methods:
         if method is None:
             if len(self._kept) >= _METHODS_KEPT_MAX:
                 self._kept.clear()
-            method = self._kept[key] = Method(self._client, *key)
+            method = Method(self._client, *key)
+            self._kept[key] = method
         return method
 
 
@@ -159,7 +175,8 @@ class ChannelBase(ABC):
     """The methods that the channels for threads and for asyncio have in common."""
 
     def __init__(self, client: ChannelClient) -> None:
-        self._client, self._methods = client, Methods(client)
+        self.client = client
+        self.methods = Methods(client)
 
     def unary_unary(
         self,
@@ -170,7 +187,7 @@ class ChannelBase(ABC):
     ) -> Any:
         """Return a method without streams."""
         codec = request_serializer, response_deserializer
-        return self._callable(self._methods.get(method, UNARY, *codec))
+        return self.multi_callable(self.methods.get(method, UNARY, *codec))
 
     def unary_stream(
         self,
@@ -181,7 +198,7 @@ class ChannelBase(ABC):
     ) -> Any:
         """Return a method with a stream of responses."""
         codec = request_serializer, response_deserializer
-        return self._callable(self._methods.get(method, RESPONSE_STREAM, *codec))
+        return self.multi_callable(self.methods.get(method, RESPONSE_STREAM, *codec))
 
     def stream_unary(
         self,
@@ -192,7 +209,7 @@ class ChannelBase(ABC):
     ) -> Any:
         """Return a method with a stream of requests."""
         codec = request_serializer, response_deserializer
-        return self._callable(self._methods.get(method, REQUEST_STREAM, *codec))
+        return self.multi_callable(self.methods.get(method, REQUEST_STREAM, *codec))
 
     def stream_stream(
         self,
@@ -203,10 +220,10 @@ class ChannelBase(ABC):
     ) -> Any:
         """Return a method with streams both ways."""
         codec = request_serializer, response_deserializer
-        return self._callable(self._methods.get(method, BOTH_STREAMS, *codec))
+        return self.multi_callable(self.methods.get(method, BOTH_STREAMS, *codec))
 
     @abstractmethod
-    def _callable(self, method: Method) -> object:
+    def multi_callable(self, method: Method) -> object:
         """Return what a stub holds of a method."""
 
 
@@ -225,7 +242,8 @@ class CallState:
         self.outcome: Completion[Any] = Completion()
         self.headers: Completion[Mapping[str, str]] = Completion()
         self.exchange: Exchange | None = None
-        self._method, self._controller = method, controller or ClientController()
+        self._method = method
+        self._controller = controller or ClientController()
         self._deadline_s: float | None = None
         self._running: Completion[Any] | None = None  # the plugins, then a call without a stream
         self._stream_ended: Completion[None] | None = None  # of a stream of responses
@@ -237,9 +255,10 @@ class CallState:
         Raises:
             Exception: as `Method.options`; an `RpcError` also if the request cannot be serialized.
         """
-        method, spec = self._method, self._method.spec
+        method = self._method
+        spec = self._method.spec
         options, plugins = method.options(*arguments, self._controller)
-        payload = b"" if spec.streams[0] else spec.encode(request)
+        payload = b"" if spec.streams.requests else spec.encode(request)
         self.set_deadline(options.timeout_s, monotonic_s())
         if spec.streams == UNARY:
             options.on_headers = partial(self.headers.settle, error=None)
@@ -268,8 +287,10 @@ class CallState:
             self._deadline_s = started_s + timeout_s
 
     def _open(self, options: CallOptions) -> None:
-        exchange = self.exchange = Exchange(options, None)
-        stream, self.outcome = exchange.stream, exchange.ended
+        exchange = Exchange(options, None)
+        self.exchange = exchange
+        stream = exchange.stream
+        self.outcome = exchange.ended
         stream.compress_type = self._controller.compress_type or options.settings.compress_type
 
         def on_end(error: RpcError | None) -> None:
@@ -280,22 +301,27 @@ class CallState:
                 when_over(options, self._deadline_s, exchange.ended, end)
             ended.settle(None, None)
 
-        if stream.streams[1]:
-            ended = self._stream_ended = Completion()
+        if stream.streams.responses:
+            ended: Completion[None] = Completion()
+            self._stream_ended = ended
             stream.on_end.append(on_end)
 
     def _send(self, options: CallOptions, payload: bytes, loop: CallLoop | None) -> None:
         if self.exchange is not None:
             self.exchange.start(options, payload)
         elif not self.outcome.done():
-            running = self._running = start_future(options, payload, loop=loop)
+            running = start_future(options, payload, loop=loop)
+            self._running = running
             running.add_done_callback(self._on_response)
             if self.outcome.done():  # `abort` may have come before there was this future
                 running.cancel()
 
     def _on_response(self, running: Completion[Any]) -> None:
         error = running.exception()
-        self.end(None if error else running.result(), error)
+        if error is None:
+            self.end(running.result(), None)
+        else:
+            self.end(None, error)
 
     def end(self, response: Any, error: Exception | None) -> None:
         """Set the outcome of a call without a stream; the first one counts."""
@@ -355,7 +381,8 @@ class CallState:
     def expect_no_reader(self) -> None:
         """Let the call be done once its stream has ended, since the program waits for the end."""
         if self._stream_ended is not None and self.exchange is not None:
-            outcome, stream = self.outcome, self.exchange.stream
+            outcome = self.outcome
+            stream = self.exchange.stream
             self._stream_ended.add_done_callback(lambda _: outcome.settle(None, stream.error))
 
     # -- once it is done ----------------------------------------------------------------
@@ -381,8 +408,11 @@ class CallState:
 
     def debug_text(self) -> str:
         """Return the error with its number, and the server that was called last."""
-        peer = self._controller.peer
-        return "" if self.error is None else f"{self.error}" + f" peer={peer}" * bool(peer)
+        if self.error is None:
+            return ""
+        if self._controller.peer:
+            return f"{self.error} peer={self._controller.peer}"
+        return str(self.error)
 
     def trailers(self) -> tuple[Metadatum, ...]:
         """Return the trailing metadata."""

@@ -86,12 +86,13 @@ class Channel(ChannelBase, grpc.Channel):
         super().__init__(client)
         self._subscribers: list[_Subscription] = []
 
-    def _callable(self, method: Method) -> object:
+    def multi_callable(self, method: Method) -> object:
+        """See `ChannelBase`."""
         return _CALLABLES[method.spec.streams](method)
 
     def subscribe(self, callback: Subscriber, try_to_connect: bool | None = False) -> None:
         """Call `callback` with the state, and again after each change, on another thread."""
-        self._subscribers.append(_Subscription(callback, self._client.state(bool(try_to_connect))))
+        self._subscribers.append(_Subscription(callback, self.client.state(bool(try_to_connect))))
         self._report_soon()
 
     def unsubscribe(self, callback: Subscriber) -> None:
@@ -103,24 +104,24 @@ class Channel(ChannelBase, grpc.Channel):
         self._report_soon()
 
     def _report_soon(self) -> None:
-        if self._subscribers and not (thread := self._client.state_callbacks).waiting:
+        if self._subscribers and not (thread := self.client.state_callbacks).waiting:
             thread.run(self._report)
 
     def _report(self) -> None:
         """Report the state. Only this thread removes subscriptions, so they need no lock."""
-        self._client.watchers[self._report_soon] = None  # first, so that no change is missed
+        self.client.watchers[self._report_soon] = None  # first, so that no change is missed
         for each in list(self._subscribers):
-            each.report(self._client.state())
+            each.report(self.client.state())
             if not each.active:
                 self._subscribers.remove(each)
         if not self._subscribers:  # the connections must not keep a dropped channel open
-            del self._client.watchers[self._report_soon]
+            del self.client.watchers[self._report_soon]
 
     def close(self) -> None:
         """Close the connections; calls in flight end as CANCELLED. Any number of times."""
         for each in list(self._subscribers):
             each.active = False
-        self._client.close()
+        self.client.close()
 
     def __enter__(self) -> Self:
         return self
@@ -133,7 +134,8 @@ class _Subscription:
     """A callback of `Channel.subscribe`, which first gets the state in which it was added."""
 
     def __init__(self, callback: Subscriber, first: grpc.ChannelConnectivity) -> None:
-        self.callback, self.active = callback, True
+        self.callback = callback
+        self.active = True
         self._first = first
         self._reported: grpc.ChannelConnectivity | None = None
 
@@ -154,16 +156,19 @@ class _MultiCallable:
         self._method = method
 
     def _start(self, request: Any, arguments: Arguments) -> Call:
-        state, streams = CallState(self._method), self._method.spec.streams
+        state = CallState(self._method)
+        streams = self._method.spec.streams
         callbacks = self._method.client.call_callbacks
         try:
             state.start(request, arguments)
         except RpcError as error:
             state.end(None, error)
             raise Call(state, callbacks) from error.__cause__
-        if streams[0] and state.exchange is not None:
+        if streams.requests and state.exchange is not None:
             state.exchange.send_on_thread(_requests(request))
-        return (StreamCall if streams[1] else Call)(state, callbacks)
+        if streams.responses:
+            return StreamCall(state, callbacks)
+        return Call(state, callbacks)
 
 
 def _requests(source: Iterable[Any] | Iterator[Any]) -> Iterator[Any]:
@@ -195,7 +200,8 @@ class _UnaryUnary(_MultiCallable):
         return self._run(request, given, None, {})
 
     def with_call(self, request: Any, *given: Any, **named: Any) -> tuple[Any, Call]:
-        arguments, started_s = Arguments(*given, **named), monotonic_s()
+        arguments = Arguments(*given, **named)
+        started_s = monotonic_s()
         controller = ClientController()
         headers: dict[str, str] = {}
         response = self._run(request, arguments, controller, headers)
@@ -217,7 +223,8 @@ class _UnaryUnary(_MultiCallable):
         method = self._method
         try:
             options, plugins = method.options(*given, controller, True)
-            payload, options.on_headers = method.spec.encode(request), headers.update
+            payload = method.spec.encode(request)
+            options.on_headers = headers.update
             if plugins:
                 waited(method.authenticate(options, plugins))
             return run_blocking(options, payload)
@@ -242,7 +249,8 @@ class _UnaryStream(_MultiCallable):
 @grpc.StreamUnaryMultiCallable.register
 class _StreamUnary(_MultiCallable):
     def __call__(self, request_iterator: Any, *given: Any, **named: Any) -> Any:
-        return self.with_call(request_iterator, *given, **named)[0]
+        response, _ = self.with_call(request_iterator, *given, **named)
+        return response
 
     def with_call(self, request_iterator: Any, *given: Any, **named: Any) -> tuple[Any, Call]:
         call = self.future(request_iterator, *given, **named)

@@ -13,25 +13,24 @@ from typing import TYPE_CHECKING, Any
 import grpc
 from google.protobuf import descriptor_pool
 
-from libevrpc.client.client import ClientBase
+from libevrpc.client.client import ClientBase, ClientProfile
 from libevrpc.client.connectivity import Connectivity, State
 from libevrpc.client.method import BytesProtocol, MethodSpec, is_idempotent
-from libevrpc.client.options import CallSettings
 from libevrpc.client.router import Router
 from libevrpc.config import rules
-from libevrpc.config.settings import ClientSettings
+from libevrpc.config.settings import ClientSettings, tls_mode
 from libevrpc.encoding.compress import compress_type_of
 from libevrpc.errors import ConfigError, RpcError, StatusCode, UsageError
 from libevrpc.grpc.calling.credentials import ChannelCredentials, require_ours
 from libevrpc.grpc.calling.options import ChannelOptions, our_target
 from libevrpc.grpc.options import RECEIVE_BYTES_MAX, Options, too_long
-from libevrpc.net.dialer import Secure
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import is_loopback
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.events import Streams
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
+from libevrpc.registry.targets import parse_target
 
 if TYPE_CHECKING:
     import ssl
@@ -89,8 +88,6 @@ class ChannelClient(ClientBase):
             callback that it has added, and one for all changes of the state.
     """
 
-    _settings_class: type[ChannelSettings] = ChannelSettings
-
     def __init__(
         self,
         target: str,
@@ -99,34 +96,42 @@ class ChannelClient(ClientBase):
         compression: grpc.Compression | None,
         settings: dict[str, Any],
     ) -> None:
-        if credentials is not None:
-            require_ours(credentials, ChannelCredentials)
-        self._credentials = None if credentials is None or credentials.local else credentials
-        self.options = read = ChannelOptions(options, self._credentials is not None)
+        make_ssl_context = None
+        if credentials is not None and not require_ours(credentials, ChannelCredentials).local:
+            make_ssl_context = credentials.ssl_context
+        read = ChannelOptions(options, make_ssl_context is not None)
+        self.options = read
+        self.closed = False
         self.compression = read.compression if compression is None else compression
         compress_type_of(self.compression or 0)  # a wrong one is refused here, and not in each call
-        self._authority, self._silence_s_max = read.authority, read.silence_s_max
         given = {name: value for name, value in settings.items() if value is not None}
         settings = read.settings | self._read_limits(given) | given
+        settings_class: type[ChannelSettings] = ChannelSettings
         if isinstance(target, str):
             target = our_target(target, settings.get("balancer") is not None)
-            self._settings_class = ChannelSettings if "://" in target else OneServerSettings
+            if "://" not in target:
+                settings_class = OneServerSettings
+        self.client_profile = ClientProfile(
+            settings_class, read.authority, read.silence_s_max, make_ssl_context, like_grpcio=True
+        )
         super().__init__(target, **settings)
+        self.target = parse_target(target)
         if credentials is not None and credentials.local:
             self._require_local()
-        self.secure = credentials is not None or self._secure is not None
+        self.secure = credentials is not None or tls_mode(self.settings) != "off"
         self.call_credentials = None if credentials is None else credentials.call
         self.watchers: dict[Callable[[], object], None] = {}
         self._services: dict[str, None] = {}  # what the methods made so far are looked up by
-        self._one_lookup = self._target.service
-        if self._target.scheme in _SAME_FOR_ALL:
-            self._one_lookup = self._target.text
+        self._one_lookup = self.target.service
+        if self.target.scheme in _SAME_FOR_ALL:
+            self._one_lookup = self.target.text
         if read.ignored:
             log.warning("channel options that have no effect: %s", "; ".join(read.ignored))
 
     def _read_limits(self, settings: dict[str, Any]) -> dict[str, int]:
         """Note the limits of messages, and return the settings that let such messages pass."""
-        send, receive = self.options.send_bytes_max, self.options.receive_bytes_max
+        send = self.options.send_bytes_max
+        receive = self.options.receive_bytes_max
         if receive is None:
             receive = settings.get("body_bytes_max") or RECEIVE_BYTES_MAX
         self._send_bytes_max = rules.FRAME_BYTES_MAX if send is None else send
@@ -136,28 +141,15 @@ class ChannelClient(ClientBase):
             return {}
         return {"body_bytes_max": body_bytes, "inflated_bytes_max": body_bytes}
 
-    def _open_tls(self) -> Secure | None:
-        if self._credentials is not None:
-            if self._ssl_context is not None or self.settings.tls == "off":
-                raise ConfigError("credentials ask for TLS: leave out ssl_context and tls = off")
-            self._ssl_context = self._credentials.ssl_context(self.settings.wire)
-        return super()._open_tls()
-
     def _require_local(self) -> None:
-        hosts = [each.host for each in self._target.endpoints if each.host != "localhost"]
+        hosts = [each.host for each in self.target.endpoints if each.host != "localhost"]
         with contextlib.suppress(ValueError):  # a name
-            if self._target.scheme in ("direct", "list") and all(map(is_loopback, hosts)):
+            if self.target.scheme in ("direct", "list") and all(map(is_loopback, hosts)):
                 return
         raise ConfigError(
-            f"target {self._target.text}: local credentials need a loopback address or a unix"
+            f"target {self.target.text}: local credentials need a loopback address or a unix"
             " socket; use ssl_channel_credentials"
         )
-
-    def _call_settings(self, loop: EventLoop, resources: object) -> CallSettings:
-        made = super()._call_settings(loop, resources)
-        made.timeout_s_max, made.server_wait_s = NO_DEADLINE_S, self.settings.resolve_timeout_s
-        made.fails_fast = True
-        return made
 
     def after_fork(self) -> None:
         """See `ClientBase`."""
@@ -168,14 +160,10 @@ class ChannelClient(ClientBase):
         self.call_callbacks = SerialThread("libevrpc-callbacks")
         self.state_callbacks = SerialThread("libevrpc-state")
 
-    @property
-    def closed(self) -> bool:
-        """True after `close`."""
-        return self._closed
-
     def close(self) -> None:
         """Close the connections; calls in flight fail."""
-        self._close()
+        self.closed = True
+        self.close_routes()
         _call_all(self.watchers)  # without a router, nothing else would call them
 
     # -- methods ------------------------------------------------------------------------
@@ -190,7 +178,8 @@ class ChannelClient(ClientBase):
         """
         assert isinstance(self.client_protocol, BytesProtocol)
         spec = self.client_protocol.bytes_spec(path.removeprefix("/"), self.options.user_agent)
-        self._services[lookup := self._one_lookup or spec.lookup] = None
+        lookup = self._one_lookup or spec.lookup
+        self._services[lookup] = None
         idempotent = False
         with contextlib.suppress(KeyError):  # the messages need not be protobuf's
             idempotent = is_idempotent(descriptor_pool.Default().FindMethodByName(spec.label))
@@ -205,8 +194,8 @@ class ChannelClient(ClientBase):
 
     def service_url(self, service: str) -> str:
         """Return the URL of a service, as `grpc.AuthMetadataContext.service_url` has it."""
-        endpoints = self._target.endpoints
-        host = self._authority or (endpoints[0].address if endpoints else "")
+        endpoints = self.target.endpoints
+        host = self.options.authority or (endpoints[0].address if endpoints else "")
         return f"https://{host.removesuffix(':443')}/{service}"
 
     # -- the state ----------------------------------------------------------------------
@@ -226,22 +215,23 @@ class ChannelClient(ClientBase):
             UsageError: there is nothing to connect to, since no service is known.
         """
         services = [self._one_lookup] if self._one_lookup else list(self._services)
-        if connect and not services and not self._closed:
+        if connect and not services and not self.closed:
             raise UsageError(
-                f"target {self._target.text} has servers for each service: make the stub before"
+                f"target {self.target.text} has servers for each service: make the stub before"
                 " you wait for the channel"
             )
         try:
             routes = [self.route(each) for each in services]
         except UsageError:
-            if not self._closed:
+            if not self.closed:
                 raise
-        if self._closed:
+        if self.closed:
             return grpc.ChannelConnectivity.SHUTDOWN
         watched = [self.connectivity(router, settings.loop) for router, settings in routes]
         best = min((each.state() for each in watched), default=State.IDLE)
-        for each in watched if connect else ():
-            each.connect()
+        if connect:
+            for each in watched:
+                each.connect()
         return grpc.ChannelConnectivity[best.name]
 
 

@@ -34,7 +34,8 @@ class CallCredentials(grpc.CallCredentials):
     def __init__(
         self, pairs: tuple[tuple[str, str], ...] = (), plugins: tuple[Plugin, ...] = ()
     ) -> None:
-        self.pairs, self.plugins = pairs, plugins
+        self.pairs = pairs
+        self.plugins = plugins
 
 
 @dataclass(frozen=True)

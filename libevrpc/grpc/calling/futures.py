@@ -32,7 +32,8 @@ class Call(grpc.RpcError, grpc.Call, _Future):
 
     def __init__(self, state: CallState, callbacks: SerialThread) -> None:
         super().__init__()
-        self._state, self._callbacks = state, callbacks
+        self._state = state
+        self._callbacks = callbacks
 
     def is_active(self) -> bool:
         """Return True until the call is done."""

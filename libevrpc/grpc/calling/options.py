@@ -159,7 +159,8 @@ class ChannelOptions(OptionReader):
 
 def _method_config(entry: dict[str, Any], retries: bool) -> MethodConfig:
     """Return an entry of `methodConfig`, and remove the keys that are honoured."""
-    timeout, policy = entry.pop("timeout", None), entry.pop("retryPolicy", None)
+    timeout = entry.pop("timeout", None)
+    policy = entry.pop("retryPolicy", None)
     return MethodConfig(
         None if timeout is None else _duration_s(timeout),
         bool(entry.pop("waitForReady", False)),

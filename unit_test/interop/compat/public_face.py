@@ -77,7 +77,7 @@ INTERNAL = {
     " share update",
     "libevrpc.HttpRegistry": "answer",
     "libevrpc.RpcClient": "after_fork call_options client_protocol new_call new_future"
-    " new_oneway route default_options typed_spec",
+    " new_oneway route default_options typed_spec client_profile close_routes options_and_request",
     "libevrpc.RpcError": "grpc_code over_grpc",
     "libevrpc.HttpReply": "sent_body sent_headers",
     "libevrpc.RpcServer": "after_fork",
@@ -91,7 +91,11 @@ INTERNAL = {
         for kind in ("Stub", "BidiStreaming", "ClientStreaming", "ServerStreaming")
     },
     "libevrpc.aio.RpcClient": "after_fork call_options client_protocol route"
-    " default_options typed_spec",
+    " default_options typed_spec client_profile close_routes options_and_request",
+    "libevrpc.StreamCall": "exchange",
+    "libevrpc.Stub": "METHOD_CLASSES",
+    "libevrpc.aio.StreamCall": "exchange",
+    "libevrpc.aio.Stub": "METHOD_CLASSES",
     "libevrpc.core.gob.GobReader": "table",
     "libevrpc.core.gob.EncodedValue": "data inner",
     "libevrpc.core.gob.RawValue": "data pos table type_id",
