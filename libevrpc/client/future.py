@@ -1,8 +1,7 @@
 """The results of calls that were started without waiting.
 
-The library passes them on in a `Completion`. Only a program gets a `CallFuture`, because the lock
-and the condition of a `concurrent.futures.Future` cost several times as much, and one stream needs
-three or four completions.
+The library passes them on in a `Completion`. A program gets a `CallFuture`, which is also a
+`concurrent.futures.Future`.
 """
 
 from __future__ import annotations
@@ -86,7 +85,7 @@ class Completion(Generic[Response]):
     def add_done_callback(self, fn: Callable[[Self], object]) -> None:
         """Call `fn` with this future once it is done. Exceptions of `fn` are logged."""
         self._callbacks.append(fn)
-        if self.done():
+        if self._done:
             self._run_callbacks()
 
     def remove_done_callback(self, fn: Callable[[Self], object]) -> int:
@@ -110,7 +109,7 @@ class Completion(Generic[Response]):
 
     def cancelled(self) -> bool:
         """Return True if the call ended by `cancel`."""
-        return hasattr(self._error, _BY_CALLER) and self.done()
+        return hasattr(self._error, _BY_CALLER)
 
     def settle(self, value: Response | None, error: Any) -> None:
         """Set the result or the error; the first call counts. Not for users."""
@@ -121,7 +120,6 @@ class Completion(Generic[Response]):
         self._value = value
         self._error = error
         self.on_cancel = None
-        self._publish()
         self._done = True
         if self._callbacks:
             self._run_callbacks()
@@ -132,9 +130,6 @@ class Completion(Generic[Response]):
         No thread drives the call there, and those that did may have left its locks held.
         """
         return self._process != background_loop.process or sys.is_finalizing()
-
-    def _publish(self) -> None:
-        """Let a subclass pass the outcome on, before any callback runs."""
 
     def _run_callbacks(self) -> None:
         # `settle` sets `_done` before it reads the list, and `add_done_callback` appends before it
@@ -150,8 +145,6 @@ class Completion(Generic[Response]):
                 log.exception("callback of a call failed callback=%r", callback)
 
     def _wait_done(self, timeout_s: float | None) -> None:
-        if self.done():
-            return
         if self.is_orphaned():
             raise UsageError(
                 "this call belongs to the parent process, or the interpreter is exiting"
@@ -185,30 +178,34 @@ class CallFuture(Completion[Response], Future[Response]):
     already done. They must not block, but they may start further calls.
     """
 
-    # `Future` gets the outcome as it would from an executor, for asyncio and `concurrent.futures`.
-    # Until then it stays pending, because a running `Future` cannot be cancelled.
+    # `Future` gets the outcome through its public methods, as it would from an executor. Until then
+    # it stays pending, because a running `Future` cannot be cancelled. Its constructor and
+    # `set_result` would make each call 30 % dearer for the client, so they run only once asyncio or
+    # `concurrent.futures` uses this future.
 
-    def __init__(self) -> None:
-        Completion.__init__(self)
-        Future.__init__(self)
+    _constructed = False
 
-    def done(self) -> bool:
-        """Return True once there is a result or an error."""
-        if self._done:
-            return True
-        if self._unsettled or self.is_orphaned():
-            return False
-        return Future.done(self)  # `_publish` wakes `concurrent.futures.wait` before `_done` is set
+    if not TYPE_CHECKING:  # type checkers would accept any attribute
+
+        def __getattr__(self, name: str) -> object:
+            """Look for a missing attribute again, after the constructor of `Future` has run."""
+            if not name.startswith("__"):  # `copy` asks an empty object for such names
+                self._construct()
+            return object.__getattribute__(self, name)
 
     def running(self) -> bool:
         """Return True until there is a result or an error."""
-        return not self.done()
+        return not self._done
 
     def add_done_callback(self, fn: Callable[[Self], object]) -> None:
         """Call `fn` with this future once it is done. Exceptions of `fn` are logged."""
-        # asyncio.wait() accepts any future, and expects its callbacks on the loop that runs it.
-        if getattr(fn, "__module__", None) == "asyncio.tasks":
+        module = getattr(fn, "__module__", None)
+        if module == "asyncio.tasks":
+            # asyncio.wait() accepts any future, and expects its callbacks on the loop that runs it.
             fn = _AsyncioCallback(fn)
+        elif module == "asyncio.futures":
+            # wrap_future() reads `Future` once, and must not find another thread constructing it.
+            self._construct()
         Completion.add_done_callback(self, fn)
 
     def __await__(self) -> Generator[Any, None, Response]:
@@ -218,7 +215,7 @@ class CallFuture(Completion[Response], Future[Response]):
         return asyncio.wrap_future(self).__await__()
 
     def __repr__(self) -> str:
-        if not self.done():
+        if not self._done:
             state = "pending"
         elif self._error is None:
             state = "finished"
@@ -234,14 +231,29 @@ class CallFuture(Completion[Response], Future[Response]):
         """Raise: only the call itself sets its error. Not for users."""
         raise InvalidStateError("only the call itself ends its future")
 
-    def _publish(self) -> None:
+    def _construct(self) -> None:
+        """Run the constructor of `Future`, unless that is done. Any thread."""
+        with vars(self).setdefault("_construction_lock", threading.Lock()):
+            if self._constructed:
+                return
+            Future.__init__(self)
+            self._cancel_notice = threading.Lock()  # taken by the one thread that gives the notice
+            self._constructed = True
+        Completion.add_done_callback(self, lambda _: None)  # so that `_run_callbacks` is called
+
+    def _run_callbacks(self) -> None:
+        if self._constructed:
+            with contextlib.suppress(InvalidStateError):  # `Future` has the outcome already
+                self._pass_outcome()
+        super()._run_callbacks()
+
+    def _pass_outcome(self) -> None:
         if self._error is None:
             Future.set_result(self, self._value)
-        elif hasattr(self._error, _BY_CALLER):
-            Future.cancel(self)
-            Future.set_running_or_notify_cancel(self)  # this wakes `wait` and `as_completed`
-        else:
+        elif not self.cancelled():
             Future.set_exception(self, self._error)
+        elif Future.cancel(self) and self._cancel_notice.acquire(False):
+            Future.set_running_or_notify_cancel(self)  # this wakes `wait` and `as_completed`
 
 
 class _AsyncioCallback:
