@@ -57,7 +57,7 @@ class RoundRobinBalancer(Balancer):
     _turn = -1
 
     def choose(self, ready: Sequence[EndpointState], now_s: float) -> EndpointState:
-        """Return the next one."""
+        """Return the next endpoint."""
         self._turn = (self._turn + 1) % len(ready)
         return ready[self._turn]
 
@@ -116,6 +116,7 @@ class LarsBalancer(Balancer):
         super().__init__(rng, policy=policy, probe_by_calls=probe_by_calls)
         self._queues: HostQueues[str] = HostQueues(AgentSettings())
         self._by_address: dict[str, EndpointState] = {}
+        self.__prepared: Sequence[EndpointState] = ()
 
     def suggestion(self, now_s: float) -> str:
         """Return an address that takes precedence over the queues; empty: none."""
@@ -123,16 +124,17 @@ class LarsBalancer(Balancer):
 
     def refreshed(self, ready: Sequence[EndpointState], endpoints: EndpointSet) -> None:
         """Queue the new endpoints."""
+        self.__prepared = ready
         self._by_address = {state.address: state for state in ready}
         self._queues.update(self._by_address)
 
     def choose(self, ready: Sequence[EndpointState], now_s: float) -> EndpointState:
         """Return the next idle endpoint, or an overloaded one as a probe."""
         self._queues.expire(now_s)
-        if ready is not self._ready:  # a retry, which is no time for a probe
+        if ready is not self.__prepared:  # A retry must not serve as a probe.
             idle = self.__idle_of(_sample(ready, self.rng))
             if not idle and len(self._queues.overloaded) < len(self._by_address):
-                idle = self.__idle_of(ready)  # the few idle ones are worth a search
+                idle = self.__idle_of(ready)  # The sample has missed the few idle endpoints.
             return super().choose(idle or ready, now_s)
         find = self._by_address.get
         state = find(self.suggestion(now_s)) or find(self._queues.choose() or "")

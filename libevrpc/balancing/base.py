@@ -34,11 +34,13 @@ MEAN_WEIGHT = 1 / 64
 ASIDE_SHARE_MAX = 0.5
 """Largest share of the endpoints that failed calls set aside, so that a general overload does not
 end up on one server. A failed connection always sets its endpoint aside."""
-ASIDE_FACTOR, PEERS_MAX = 3, 8
-"""Failed calls set an endpoint aside only if it fails ASIDE_FACTOR times as often as another one,
-of PEERS_MAX from each tier. Where all fail alike, fewer servers would only be overloaded."""
+ASIDE_FACTOR = 3
+"""Failed calls set an endpoint aside only if it fails this many times as often as a peer. Where all
+endpoints fail alike, fewer servers would only be overloaded."""
 ASIDE_MARGIN = 0.5
-"""It is also enough that the endpoint's share of failed calls is higher by this much."""
+"""An endpoint is also set aside if its share of failed calls exceeds a peer's by this much."""
+PEERS_MAX = 8
+"""Most endpoints of each tier that a failing endpoint is compared with."""
 
 HANDLER_FAULTS = (StatusCode.UNKNOWN, StatusCode.INTERNAL, StatusCode.DATA_LOSS)
 """Statuses that may be caused by the server or by the request."""
@@ -94,8 +96,8 @@ class Balancer:
         self._slots: SlotTable[Endpoint] | None = None
         self.__even_keys = False
         self._states: dict[str, EndpointState] = {}
-        self._ready: list[EndpointState] = []
-        self._later: list[list[EndpointState]] = []
+        self._ready: list[EndpointState] = []  # the candidates for a first try
+        self._later: list[list[EndpointState]] = []  # the further tiers, for retries
         self._sharing: list[EndpointState] = []  # drawn by their shares; not in `_ready`
         self._share_sums: list[float] = []
         self.__peers: list[EndpointState] = []  # see PEERS_MAX
@@ -103,7 +105,7 @@ class Balancer:
         self._probe_due_s = NEVER_S
         self.__listed_limits: list[int] = []  # the distinct limits above 0, sorted
         self.__full_count = 0  # how many endpoints are at their limit
-        # These three are built when a call first needs them, and dropped by `_refresh`.
+        # Pools and orders are built when a call first needs them, and dropped by `_refresh`.
         self.__tier_pools: list[Pool] = []  # of `_ready` and `_later`
         self.__spare_pools: list[Pool] = []  # of the other endpoints that are not set aside
         self.__key_orders: dict[int | None, SlotOrder | EvenOrder] = {}  # by tier; see `__order_of`
@@ -150,19 +152,19 @@ class Balancer:
         known = self._states
         self._states = {}
         self.__listed_limits = sorted({endpoint.limit for endpoint in endpoints.endpoints} - {0})
+        has_choice = len(endpoints.endpoints) > 1
+        client_counts_calls = has_choice or self.__listed_limits or self.counts_every_call
         for endpoint in endpoints.endpoints:
             state = known.get(endpoint.address) or EndpointState(endpoint, self._policy)
-            state.update(endpoint, self._weight_of(endpoint))
+            state.update(endpoint, self.balancing_weight_of(endpoint))
             if self.prefer_tags:
                 state.tier = self._tier_of(endpoint)
-            if len(endpoints.endpoints) == 1 and not (
-                self.__listed_limits or self.counts_every_call
-            ):
-                state.in_flight = 0  # the client does not count calls where there is no choice
+            if not client_counts_calls:
+                state.in_flight = 0
             self._states[endpoint.address] = state
-        self.__full_count = (
-            sum(state.full for state in self._states.values()) if self.__listed_limits else 0
-        )
+        self.__full_count = 0
+        if self.__listed_limits:
+            self.__full_count = sum(state.full for state in self._states.values())
         self._set = endpoints
         self._slots = slots
         self._refresh()
@@ -185,11 +187,15 @@ class Balancer:
         Returns:
             None if there is no endpoint that is neither excluded nor at its limit.
         """
-        tried = self.__states_of(excluded) if excluded else ()
         ready: Sequence[EndpointState] = self._ready
-        pool, failed = None, excluded
+        tried: Collection[EndpointState] = ()  # the states of all excluded endpoints
+        failed = excluded  # the endpoints on which a try has failed; empty on a first try
+        pool = None
         if excluded or self.__full_count:
-            failed = excluded.tried if isinstance(excluded, Exclusions) else excluded
+            if excluded:
+                tried = self.__states_of(excluded)
+            if isinstance(excluded, Exclusions):
+                failed = excluded.tried
             pool = self.__best_pool(tried, failed)
             ready = pool.states if pool else ()
         if key is not None:
@@ -202,19 +208,27 @@ class Balancer:
                 return probe.endpoint
         elif self._outliers is not None and now_s >= self._outliers.due_s and not failed:
             return self._check_outliers(self._outliers, now_s, excluded)
-        if self._sharing and not failed and (state := self.__draw_by_share(tried)):
-            return state.endpoint
+        if self._sharing and not failed:
+            state = self.__draw_by_share(tried)
+            if state is not None:
+                return state.endpoint
         if pool:
             ready = pool.candidates(tried)
-            ready = Providers(ready) if excluded and not failed else ready
-        return self.choose(ready, now_s).endpoint if ready else self._last_resort(now_s, tried)
+            if excluded and not failed:  # The excluded endpoints only lack the service.
+                ready = Providers(ready)
+        if not ready:
+            return self._last_resort(now_s, tried)
+        return self.choose(ready, now_s).endpoint
 
     def __draw_by_share(self, excluded: Collection[EndpointState]) -> EndpointState | None:
+        """Return an endpoint with the chance of its share, or None to leave the call to others."""
         drawn = bisect(self._share_sums, self.rng.random())
         if drawn == len(self._sharing):
             return None
         state = self._sharing[drawn]
-        return None if state.full or state in excluded else state
+        if state.full or state in excluded:
+            return None
+        return state
 
     def eject_outliers(self) -> None:
         """Keep servers out of `ready` that fail more often or are much slower than the others.
@@ -256,10 +270,12 @@ class Balancer:
 
         Not for users.
         """
-        states, limits = self._states, self.__listed_limits
+        states = self._states
         if not states or self.__full_count < len(states):
             return ""
-        allowed = f"{limits[0]}" if len(limits) == 1 else f"{limits[0]}..{limits[-1]}"
+        lowest = self.__listed_limits[0]
+        highest = self.__listed_limits[-1]
+        allowed = f"{lowest}" if lowest == highest else f"{lowest}..{highest}"
         return (
             f"all {len(states)} servers have as many calls of this client as they allow ({allowed})"
         )
@@ -293,14 +309,20 @@ class Balancer:
                 self.__set_free(state, True)
             state.in_flight -= 1
             if not state.in_flight:
-                self._note_last_call_ended(state)
+                self.note_last_call_ended(state)
         if ok:
             state.error_share *= 1.0 - ERROR_WEIGHT
         if ok and latency_s > 0.0:
             mean_s = self.mean_s
-            self.mean_s = mean_s + (latency_s - mean_s) * MEAN_WEIGHT if mean_s else latency_s
+            if mean_s:
+                self.mean_s = mean_s + (latency_s - mean_s) * MEAN_WEIGHT
+            else:
+                self.mean_s = latency_s
             state.add_latency(latency_s, now_s)
-            state.slow_calls = state.slow_calls + 1 if latency_s > mean_s else 0
+            if latency_s > mean_s:
+                state.slow_calls += 1
+            else:
+                state.slow_calls = 0
         elif not ok:
             state.add_wait(latency_s, now_s, self.mean_s)
             if ok is None:
@@ -316,7 +338,8 @@ class Balancer:
     def finished_as_declined(self, endpoint: Endpoint, now_s: float, latency_s: float) -> None:
         """Count a started call as answered with an error that is no fault. Not for users.
 
-        It shows that the server works. It may show that it is slow, but never that it is fast.
+        The answer shows that the server works. Its latency may show that the server is slow, but
+        never that the server is fast.
         """
         state = self._states.get(endpoint.address)
         if state is None:
@@ -325,7 +348,7 @@ class Balancer:
         self.compare(endpoint, now_s, max(latency_s, self.mean_s))
         error_share = state.error_share
         self.finished(endpoint, now_s, 0.0, True)
-        state.error_share = error_share  # it was a success only for the breaker
+        state.error_share = error_share  # The call counts as a success only for the breaker.
         state.add_error(is_fault=False)
 
     def set_aside(self, endpoint: Endpoint, now_s: float) -> None:
@@ -374,16 +397,17 @@ class Balancer:
         """
         own = self._states.get(leaving.address)
         own_share = own.error_share if own and own.last_error_is_fault else 0.0
-        errors_max = own_share + ERROR_WEIGHT  # one recent fault reaches it
+        errors_max = own_share + ERROR_WEIGHT  # One recent fault reaches this share.
         others = (each for each in self._states.values() if each is not own)
         usable = [each for each in others if each.breaker.closed and each.weight > 0.0]
-        return [
-            each.endpoint
-            for each in self._tiers(usable)[0]
-            if not each.breaker.failing
-            and each.results.probe_s == NEVER_S
-            and not (each.last_error_is_fault and each.error_share >= errors_max)
-        ]
+        best_tier = self._tiers(usable)[0]
+        sound = []
+        for state in best_tier:
+            is_ejected = state.results.probe_s < NEVER_S
+            has_more_faults = state.last_error_is_fault and state.error_share >= errors_max
+            if not (state.breaker.failing or is_ejected or has_more_faults):
+                sound.append(state.endpoint)
+        return sound
 
     def all_fail(self) -> bool:
         """Return whether the last call to every endpoint failed. Not for users."""
@@ -398,16 +422,22 @@ class Balancer:
         """Return the states of the endpoints, in the registry's order. Not for users."""
         return list(self._states.values())
 
-    # -- inside -----------------------------------------------------------------------
+    # -- for the built-in balancers ---------------------------------------------------
 
-    def _weight_of(self, endpoint: Endpoint) -> float:
-        """Return the weight of an endpoint in this balancer: above 0 if the endpoint's own is."""
+    def balancing_weight_of(self, endpoint: Endpoint) -> float:
+        """Return the weight to balance by: above 0 if the endpoint's own is. Not for users."""
         return endpoint.weight
+
+    def note_last_call_ended(self, state: EndpointState) -> None:
+        """Note that the last call in flight on an endpoint has ended. Not for users."""
+
+    # -- inside -----------------------------------------------------------------------
 
     def _may_set_aside(self, state: EndpointState) -> bool:
         """Return whether the calls of an endpoint that fails would fare better elsewhere."""
         if len(self._aside) >= len(self._states) * self.aside_share_max:
             return False
+        # The error rate of a peer that has not failed since this instant is stale; see STALE_S.
         since_s = min(state.failed_at_s[0], state.failed_at_s[-1] - STALE_S)
         rates = (
             each.breaker.error_rate if each.failed_at_s[-1] >= since_s else 0.0
@@ -416,9 +446,6 @@ class Balancer:
         )
         best = min(rates, default=0.0)
         return state.breaker.error_rate >= min(ASIDE_FACTOR * best, best + ASIDE_MARGIN)
-
-    def _note_last_call_ended(self, state: EndpointState) -> None:
-        """Note that the last call in flight on an endpoint has ended."""
 
     def _tier_of(self, endpoint: Endpoint) -> int:
         """Return a bit for each preferred tag that the endpoint lacks, the first tag's highest."""
@@ -435,12 +462,12 @@ class Balancer:
         return [[state for state in states if state.tier == tier] for tier in tiers] or [[]]
 
     def _refresh(self) -> None:
+        """Sort the endpoints into their groups again, and pass the ready ones to `refreshed`."""
         states = self._states.values()
         usable = [state for state in states if state.breaker.closed and state.weight > 0.0]
         self._compared, *self._later = self._tiers(usable)
-        self._ready = [
-            each for each in self._compared if each.results.probe_s == NEVER_S
-        ] or self._compared
+        not_ejected = [each for each in self._compared if each.results.probe_s == NEVER_S]
+        self._ready = not_ejected or self._compared
         if self._outliers is not None:
             self._outliers.update(self._compared)
         self.__peers = [
@@ -449,7 +476,9 @@ class Balancer:
             for each in tier[:: len(tier) // PEERS_MAX + 1]
         ]
         self._separate_shares()
-        self.__tier_pools, self.__spare_pools, self.__key_orders = [], [], {}
+        self.__tier_pools = []
+        self.__spare_pools = []
+        self.__key_orders = {}
         self._aside = [state for state in states if not state.breaker.closed]
         self._plan_probe()
         try:
@@ -469,10 +498,12 @@ class Balancer:
             return
         rest = [each for each in self._ready if not each.share]
         sums = list(accumulate(each.share for each in self._sharing))
-        whole = max(1.0, sums[-1]) if rest else sums[-1]
-        self._share_sums = [each / whole for each in sums]
+        whole = sums[-1]
         if rest:
-            self._ready, self._later = rest, [self._sharing, *self._later]
+            whole = max(1.0, whole)
+            self._ready = rest
+            self._later = [self._sharing, *self._later]
+        self._share_sums = [each / whole for each in sums]
 
     def _plan_probe(self) -> None:
         """Set the time of the next probe."""
@@ -535,25 +566,26 @@ class Balancer:
 
         An endpoint whose probe is due counts too. `tier` is None if no tier has a usable endpoint.
         """
-        probes = self.probe_by_calls and now_s >= self._probe_due_s
-        if tier is None and not probes:
+        may_probe = self.probe_by_calls and now_s >= self._probe_due_s
+        if tier is None and not may_probe:
             return None
         slots = self._slots
         if slots is None and not self.__even_keys:
-            slots = self._slots = SlotTable(self._set.endpoints)
+            slots = SlotTable(self._set.endpoints)
+            self._slots = slots
         if slots is not None:  # most calls go to the owner, and need no order
             state = self._states[slots.owner(slots.slot_of(key)).address]
-            if _takes_keys(state, tier) and not (
-                state in tried or (self.__full_count and state.full)
-            ):
+            is_full = self.__full_count and state.full
+            if _takes_keys(state, tier) and state not in tried and not is_full:
                 return state
-        for address in self.__order_of(None if probes else tier).addresses(key):
+        order = self.__order_of(None if may_probe else tier)
+        for address in order.addresses(key):
             state = self._states[address]
             if state in tried or state.full:
                 continue
             if _takes_keys(state, tier):
                 return state
-            if probes and state.breaker.probe_due_s <= now_s:
+            if may_probe and state.breaker.probe_due_s <= now_s:
                 return self._probe(state, now_s)
         return None
 

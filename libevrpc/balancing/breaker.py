@@ -67,7 +67,7 @@ class Breaker:
         self._policy = policy
         self._isolation_s = 0.0
         self._closed_at_s = -NEVER_S
-        self._on_trial = False  # failed calls opened it, and none has succeeded since
+        self._on_trial = False  # Failed calls opened the breaker, and no call has succeeded since.
         self.error_rate = 0.0
         self._close()
 
@@ -76,8 +76,10 @@ class Breaker:
         self.probing = False
         self.probe_due_s = NEVER_S
         self._calls = 0
-        self._failures = self._policy.failures_max - 1 if self._on_trial else 0
-        if not self._on_trial:
+        if self._on_trial:
+            self._failures = self._policy.failures_max - 1  # The next failure opens the breaker.
+        else:
+            self._failures = 0
             self.error_rate = 0.0
 
     def result(self, ok: bool, now_s: float, may_open: bool = True) -> bool:
@@ -129,8 +131,8 @@ class Breaker:
     def _is_failing(self) -> bool:
         if self._failures >= self._policy.failures_max:
             return True
-        enough = self._calls >= self._policy.rate_calls_min
-        return enough and self.error_rate > self._policy.error_rate_max
+        has_enough_calls = self._calls >= self._policy.rate_calls_min
+        return has_enough_calls and self.error_rate > self._policy.error_rate_max
 
     def trip(self, now_s: float) -> bool:
         """Open the breaker because the connection failed; return False if it was open already.
@@ -142,7 +144,8 @@ class Breaker:
                 self._isolate(now_s)
             return False
         self.closed = False
-        if now_s - self._closed_at_s > self._policy.memory_s and not self._on_trial:
+        was_closed_long = now_s - self._closed_at_s > self._policy.memory_s
+        if was_closed_long and not self._on_trial:
             self._isolation_s = 0.0
         self._isolate(now_s)
         return True
@@ -151,7 +154,7 @@ class Breaker:
         policy = self._policy
         doubled_s = max(policy.isolation_min_s, 2.0 * self._isolation_s)
         longest_s = policy.isolation_max_s
-        if self._on_trial:  # after its return, such a server needs time to win back its weight
+        if self._on_trial:  # A server whose calls failed needs further time to win back its weight.
             longest_s = min(longest_s, max(policy.isolation_min_s, longest_s / 2))
         self._isolation_s = min(longest_s, doubled_s)
         self.probing = False

@@ -11,13 +11,17 @@ from math import inf
 
 NEARLY_ALL = 0.9
 """A call that has had this share of its own time-out counts as if it had had all of it."""
-SLOW_FACTOR, SLOW_SLACK_S = 1.5, 0.003
-"""A wait is evidence if it was longer than its method's usual latency and the slack. It is strong
-evidence beyond this factor."""
-SILENCE_S, WEAK_SILENCE_S = 1.0, 10.0
+SLOW_SLACK_S = 0.003
+"""A wait is evidence of a hang if it exceeds its method's usual latency by more than this."""
+SLOW_FACTOR = 1.5
+"""The evidence is strong if the wait exceeds the usual latency by this factor."""
+SILENCE_S = 1.0
 """A server hangs once such waits cover this time, or the call's own time-out, without an answer."""
-RISE, FALL = 1 / 4, 1 / 16
-"""Weights of a higher and of a lower latency: the usual one is that of the slower calls."""
+WEAK_SILENCE_S = 10.0
+"""Replaces SILENCE_S where the evidence is not strong."""
+RISE = 1 / 4
+FALL = 1 / 16
+"""Weights of a higher and of a lower latency. The usual latency thus follows the slower calls."""
 METHODS_MAX = 1024
 
 
@@ -26,7 +30,8 @@ class HangDetector:
 
     def __init__(self) -> None:
         self._usual_s: dict[str, float] = {}  # by method, over all servers
-        self._silences: dict[str, tuple[float, float]] = {}  # by address: its length and its end
+        # By address: how long calls have waited since the last answer, and until when.
+        self._silences: dict[str, tuple[float, float]] = {}
 
     def answered(
         self, address: str, now_s: float, method: str = "", latency_s: float = 0.0
@@ -53,8 +58,9 @@ class HangDetector:
         silent_s, until_s = self._silences.get(address, (0.0, -inf))
         silent_s += min(waited_s, now_s - until_s)  # waits that overlap count once
         self._silences[address] = silent_s, now_s
-        strong = 0.0 < SLOW_FACTOR * usual_s < waited_s
-        return silent_s >= min(own_timeout_s, SILENCE_S if strong else WEAK_SILENCE_S)
+        evidence_is_strong = 0.0 < SLOW_FACTOR * usual_s < waited_s
+        needed_s = SILENCE_S if evidence_is_strong else WEAK_SILENCE_S
+        return silent_s >= min(own_timeout_s, needed_s)
 
     def keep_only(self, addresses: Container[str]) -> None:
         """Forget the servers that are no longer listed."""

@@ -21,6 +21,8 @@ BAND_FACTOR = 16
 """The weights in one band of `EvenOrder` differ by less than this factor."""
 _KEY_HASH = Struct(f">{KEY_POINTS}Q")
 _RING_SIZE = 1 << 64
+_LOWEST_SCORE = 0
+"""The first field of a search in `EvenOrder`. Each call makes many searches, so they are tuples."""
 
 
 class _Marks:
@@ -58,10 +60,12 @@ class SlotOrder:
 
     def addresses(self, key: bytes) -> Iterator[str]:
         """Yield the key's owner, usable or not, then its usable backups, with repetitions."""
-        slots, ring = self._slots, self._ring
+        slots = self._slots
+        ring = self._ring
         slot = slots.slot_of(key)
         yield slots.owner(slot).address
-        first = place = self._marks.next_from(ring.start_of(slot))
+        first = self._marks.next_from(ring.start_of(slot))
+        place = first
         while place >= 0:
             yield ring.name_at(place)
             place = self._marks.next_from(place + 1)
@@ -124,5 +128,9 @@ class EvenOrder:
             further = (points[place] - origin) % _RING_SIZE
             if further > distance:  # otherwise this search has gone around the whole ring
                 heappush(searches, (further / bound, further, place, origin, bound))
-            while found and (not searches or found[0][0] <= searches[0][0]):
-                yield heappop(found)[1]
+            while found:
+                score, address = found[0]
+                if searches and searches[0][_LOWEST_SCORE] < score:
+                    break
+                heappop(found)
+                yield address

@@ -12,25 +12,37 @@ from math import inf
 from typing import Generic, Protocol, TypeVar
 
 FAILED = -1.0
-"""In place of a latency."""
+"""Stands for the latency of a failed call."""
 CHECK_S = 0.2
+"""Least time between two searches for outliers."""
 SAMPLE_MAX = 16
-"""Among more servers, those of the latest calls stand for all, so a check costs no more."""
-RESULTS_KEPT, RESULTS_MIN = 32, 5
+"""Most servers that a check measures. Among more, it takes the servers of the latest calls."""
+RESULTS_KEPT = 32
+RESULTS_MIN = 5
+"""A server with fewer results is not judged."""
 SERVERS_MIN = 3
 """Of two servers, none is ejected for being slow, and one only for twice FAILURE_RATE: the other
 gets twice the load, and is a poor measure of what is usual."""
-FAILURE_RATE, FAILURE_FACTOR = 0.25, 4
-"""An outlier fails at least this share of its calls, and so many times that of the median."""
+FAILURE_RATE = 0.25
+FAILURE_FACTOR = 4
+"""A server is an outlier if it fails at least FAILURE_RATE of its calls, and FAILURE_FACTOR times
+as many as the median server."""
 RARE_FAILURES = 0.03
-"""Or it has failed its last RESULTS_MIN calls, and the median server fails less than this share."""
-SLOW_FACTOR, SLOW_SLACK_S = 5, 0.003
-"""Or its last RESULTS_MIN calls took so many times the median server's third quartile, and more."""
-PAUSE_MIN_S, PAUSE_MAX_S = 1.0, 4.0
-CALLS_PER_PROBE, QUIET_PAUSE_MAX_S = 40, 16.0
-"""A client with fewer calls between two probes pauses longer, or probes would fail many of them."""
+"""While the median server fails less than this share, RESULTS_MIN failures in a row are enough."""
+SLOW_FACTOR = 5
+SLOW_SLACK_S = 0.003
+"""A server is also an outlier if each of its last RESULTS_MIN calls took longer than SLOW_FACTOR
+times the median server's third quartile, plus SLOW_SLACK_S."""
+PAUSE_MIN_S = 1.0
+PAUSE_MAX_S = 4.0
+"""The pause between an ejected server's attempts to return doubles up to this length."""
+CALLS_PER_PROBE = 40
+QUIET_PAUSE_MAX_S = 16.0
+"""A client with fewer than CALLS_PER_PROBE calls between two probes pauses for up to this long.
+Otherwise, probes would fail a large share of its calls."""
 GOOD_PROBES = 12
-"""In a row, to return: a server that fails half its calls has that luck once in 4096 rounds."""
+"""An ejected server returns after so many good probes in a row. A server that fails half its calls
+passes once in 4096 attempts."""
 
 
 class Results:
@@ -38,8 +50,8 @@ class Results:
 
     Attributes:
         latest: latencies and FAILED, the newest last.
-        probe_s: of an ejected one, when it gets the next probe; else infinity.
-        probes, failed_probes: of its present attempt to return.
+        probe_s: when the server gets its next probe; infinity unless it is ejected.
+        probes, failed_probes: the counts of its present attempt to return.
         probed_at_call: how many calls the client had counted when that attempt began.
     """
 
@@ -69,14 +81,16 @@ class Outliers(Generic[_Server]):
     """
 
     def __init__(self) -> None:
-        self.due_s = self._check_s = 0.0
-        self._slow_s = inf
-        self._failure_rate = 0.0
+        self.due_s = 0.0
+        self._check_s = 0.0  # when the next check is due
+        self._slow_s = inf  # A call that takes longer is slow.
+        self._failure_rate = 0.0  # the median server's share of failed calls
         self._calls = 0
         self._servers: set[_Server] = set()
         self._recent: deque[_Server] = deque(maxlen=SAMPLE_MAX)
         self._ejected: list[_Server] = []
-        # Servers with a bad result since the last check, or with the results that it suspected.
+        # The servers that the next check judges. If the last check suspected a server, the value
+        # has its results of that time. If it has only had a bad result since, the value is empty.
         self._suspects: dict[_Server, tuple[float, ...]] = {}
 
     def update(self, servers: Sequence[_Server]) -> None:
@@ -106,44 +120,54 @@ class Outliers(Generic[_Server]):
         results.failed_probes += latency_s == FAILED
         failures_allowed = GOOD_PROBES * FAILURE_FACTOR * self._failure_rate
         if latency_s > self._slow_s or results.failed_probes > failures_allowed:
-            results.probes = results.failed_probes = 0
+            results.probes = 0
+            results.failed_probes = 0
             results.probe_s = now_s + results.pause_s
         elif results.probes < GOOD_PROBES:
-            results.probe_s = self.due_s = now_s
+            results.probe_s = now_s
+            self.due_s = now_s
         else:
             results.probe_s = inf
         return results.probe_s == inf
 
     def check(self, now_s: float) -> bool:
-        """Eject those that two checks in a row find, up to half of all; return True if any is."""
+        """Eject the servers that two checks in a row suspect; return True if there are any.
+
+        Ejection stops at half of the servers, since the others have to take their calls.
+        """
         if now_s < self._check_s:
             return False
         self._check_s = now_s + CHECK_S
         if self._measure_usual() < 2:
             return False
-        room = before = len(self._servers) // 2 - len(self._ejected)
-        suspects, self._suspects = self._suspects, {}
+        ejections_max = len(self._servers) // 2 - len(self._ejected)
+        ejections = 0
+        suspects = self._suspects
+        self._suspects = {}
         for server, earlier in suspects.items():
             latest = tuple(server.results.latest or ())
             if len(latest) < RESULTS_MIN:
                 continue
             fails = self._fails(latest)
-            if not fails and min(latest[-RESULTS_MIN:]) <= self._slow_s:
+            is_slow = min(latest[-RESULTS_MIN:]) > self._slow_s
+            if not (fails or is_slow):
                 continue
-            # One pause of a server makes all calls of that moment slow: a later one must be, too.
-            if earlier and (fails or latest != earlier) and room > 0:
-                room -= 1
+            # A pause of a server slows all calls of that moment, so a later call must be slow too.
+            is_confirmed = bool(earlier) and (fails or latest != earlier)
+            if is_confirmed and ejections < ejections_max:
+                ejections += 1
                 server.results = Results()
                 server.results.probe_s = now_s + PAUSE_MIN_S
                 server.results.probed_at_call = self._calls
             else:
                 self._suspects[server] = latest
-        return room < before
+        return ejections > 0
 
     def _measure_usual(self) -> int:
         """Update the figures of the median server; return how many servers they are based on."""
-        servers = self._servers
-        sample = servers if len(servers) <= SAMPLE_MAX else servers.intersection(self._recent)
+        sample = self._servers
+        if len(sample) > SAMPLE_MAX:
+            sample = sample.intersection(self._recent)
         all_latest = (each.results.latest for each in sample)
         judged = [each for each in all_latest if each and len(each) >= RESULTS_MIN]
         if not judged:
@@ -151,11 +175,16 @@ class Outliers(Generic[_Server]):
         self._failure_rate = _median([each.count(FAILED) / len(each) for each in judged])
         quartiles = [sorted(each)[len(each) * 3 // 4] for each in judged]
         usual_s = _median([each for each in quartiles if each > 0] or [inf])
-        self._slow_s = SLOW_FACTOR * usual_s + SLOW_SLACK_S if len(servers) >= SERVERS_MIN else inf
+        if len(self._servers) >= SERVERS_MIN:
+            self._slow_s = SLOW_FACTOR * usual_s + SLOW_SLACK_S
+        else:
+            self._slow_s = inf
         return len(judged)
 
     def _fails(self, latest: tuple[float, ...]) -> bool:
-        if self._failure_rate < RARE_FAILURES and max(latest[-RESULTS_MIN:]) == FAILED:
+        """Return whether a server with these results fails much more often than the median one."""
+        last_calls_failed = max(latest[-RESULTS_MIN:]) == FAILED
+        if last_calls_failed and self._failure_rate < RARE_FAILURES:
             return True
         rate_min = FAILURE_RATE if len(self._servers) >= SERVERS_MIN else 2 * FAILURE_RATE
         allowed = len(latest) * max(rate_min, FAILURE_FACTOR * self._failure_rate)

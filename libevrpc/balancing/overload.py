@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Hashable, Iterable
 from heapq import heappop, heappush
 from math import inf
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from libevrpc.config.settings import AgentSettings
 
@@ -18,7 +18,7 @@ class HostState:
 
     Attributes:
         streak: results in a row that contradict `overloaded`.
-        ends_s: when the window ends. That of an idle host begins with its first result.
+        ends_s: when the window ends. The window of an idle host begins with its first result.
     """
 
     __slots__ = ("ends_s", "errors", "overloaded", "streak", "successes")
@@ -26,7 +26,15 @@ class HostState:
     def __init__(self, overloaded: bool = False, ends_s: float = inf) -> None:
         self.overloaded = overloaded
         self.ends_s = ends_s
-        self.successes = self.errors = self.streak = 0
+        self.successes = 0
+        self.errors = 0
+        self.streak = 0
+
+
+class _WindowEnd(NamedTuple, Generic[Key]):
+    at_s: float
+    number: int  # It decides a tie, since hosts cannot be compared.
+    host: Key
 
 
 class HostQueues(Generic[Key]):
@@ -56,13 +64,14 @@ class HostQueues(Generic[Key]):
         self._policy = policy
         self._idle: deque[Key] = deque()
         self._since_probe = 0
-        self._ends: list[tuple[float, int, Key]] = []  # a heap; some windows have ended early
-        self._windows = 0  # numbers the entries of the heap, since hosts cannot be compared
+        self._ends: list[_WindowEnd[Key]] = []  # a heap; some windows have ended early
+        self._windows = 0  # the number of the latest `_WindowEnd`
 
     def update(self, hosts: Iterable[Key]) -> None:
         """Replace the hosts; those that stay keep their state and their turn."""
         known = self.states
-        self.states = states = {host: known.get(host) or HostState() for host in hosts}
+        states = {host: known.get(host) or HostState() for host in hosts}
+        self.states = states
         self.overloaded = deque(host for host in self.overloaded if host in states)
         self._idle = deque(host for host in self._idle if host in states)
         self._idle.extend(host for host in states if host not in known)
@@ -73,7 +82,8 @@ class HostQueues(Generic[Key]):
         if self.overloaded:
             self._since_probe += 1
             if self._since_probe > self._policy.probe_num:
-                self._since_probe, queue = 0, self.overloaded
+                self._since_probe = 0
+                queue = self.overloaded
         if not queue:
             return None
         queue.rotate(-1)
@@ -85,7 +95,8 @@ class HostQueues(Generic[Key]):
 
     def report(self, host: Key, ok: bool, now_s: float) -> None:
         """Count the result of a call; ignore it if the host has left."""
-        state, policy = self.states.get(host), self._policy
+        policy = self._policy
+        state = self.states.get(host)
         if state is None:
             return
         if state.ends_s == inf:
@@ -95,7 +106,8 @@ class HostQueues(Generic[Key]):
             state.successes += 1
         else:
             state.errors += 1
-        if ok != state.overloaded:
+        result_fits_queue = ok != state.overloaded
+        if result_fits_queue:
             state.streak = 0
             return
         state.streak += 1
@@ -114,8 +126,8 @@ class HostQueues(Generic[Key]):
         if now_s < self.due_s:
             return []
         moved = []
-        while self._ends and self._ends[0][0] <= now_s:
-            host = heappop(self._ends)[2]
+        while self._ends and self._ends[0].at_s <= now_s:
+            host = heappop(self._ends).host
             state = self.states.get(host)
             if state is not None and state.ends_s <= now_s:
                 calls = state.successes + state.errors
@@ -124,17 +136,19 @@ class HostQueues(Generic[Key]):
                     moved.append(host)
                 else:
                     self.states[host] = HostState()
-        self.due_s = self._ends[0][0] if self._ends else inf
+        self.due_s = self._ends[0].at_s if self._ends else inf
         return moved
 
     def _plan_end(self, host: Key, ends_s: float) -> None:
         """Make `expire` look at a host when its new window ends."""
         self._windows += 1
-        heappush(self._ends, (ends_s, self._windows, host))
-        self.due_s = self._ends[0][0]
+        heappush(self._ends, _WindowEnd(ends_s, self._windows, host))
+        self.due_s = self._ends[0].at_s
         if len(self._ends) > 2 * len(self.states):  # drop the windows that have ended early
-            ends = ((state.ends_s, each) for each, state in self.states.items())
-            self._ends = sorted((at_s, -n, each) for n, (at_s, each) in enumerate(ends))
+            self._ends = sorted(
+                _WindowEnd(state.ends_s, -index, each)  # Later entries have positive numbers.
+                for index, (each, state) in enumerate(self.states.items())
+            )
 
     def _move(self, host: Key, now_s: float) -> None:
         """Put a host at the end of the other queue, with a new window."""
@@ -145,5 +159,6 @@ class HostQueues(Generic[Key]):
         else:
             self._idle.remove(host)
             self.overloaded.append(host)
-            self.states[host] = state = HostState(True, now_s + self._policy.overload_timeout_s)
-            self._plan_end(host, state.ends_s)
+            ends_s = now_s + self._policy.overload_timeout_s
+            self.states[host] = HostState(overloaded=True, ends_s=ends_s)
+            self._plan_end(host, ends_s)

@@ -43,23 +43,27 @@ class P2cBalancer(Balancer):
 
     _drawn_from: Sequence[EndpointState] = ()
     _prepared: Sequence[EndpointState] = ()
-    _sums: Sequence[float] = ()
-    __places: Mapping[EndpointState, int] = MappingProxyType({})  # in `_drawn_from`
+    _sums: Sequence[float] = ()  # the running sums of the weights; empty if those are equal
+    __places: Mapping[EndpointState, int] = MappingProxyType({})  # the indexes in `_drawn_from`
     # All idle endpoints of `_drawn_from`, and some that are busy again; `refreshed` replaces it.
     __idle: OrderedDict[EndpointState, None] = OrderedDict()  # noqa: RUF012
 
     def refreshed(self, ready: Sequence[EndpointState], endpoints: EndpointSet) -> None:
         """Prepare to draw by weight."""
         self._prepared = ready
-        self._drawn_from = drawn_from = self.drawn_from(ready, endpoints)
-        equal = len({state.weight for state in drawn_from}) <= 1
-        self._sums = () if equal else list(accumulate(state.weight for state in drawn_from))
+        drawn_from = self.drawn_from(ready, endpoints)
+        self._drawn_from = drawn_from
+        self._sums = ()
+        weights_differ = len({state.weight for state in drawn_from}) > 1
+        if weights_differ:
+            self._sums = list(accumulate(state.weight for state in drawn_from))
         self.__places = {state: place for place, state in enumerate(drawn_from)}
         # Each client begins elsewhere, or all would turn to the same endpoint after a new list.
         first = int(self.rng.random() * len(drawn_from))
         self.__idle = OrderedDict.fromkeys([*drawn_from[first:], *drawn_from[:first]])
 
-    def _note_last_call_ended(self, state: EndpointState) -> None:
+    def note_last_call_ended(self, state: EndpointState) -> None:
+        """Remember the endpoint as idle. Not for users."""
         if state in self.__places:
             self.__idle[state] = None
 
@@ -73,24 +77,32 @@ class P2cBalancer(Balancer):
         """Draw two, return the better one."""
         sums: Sequence[float] = ()
         if ready is self._prepared:
-            ready, sums = self._drawn_from, self._sums
+            ready = self._drawn_from
+            sums = self._sums
         elif isinstance(ready, Providers):
             sums = list(accumulate(state.weight for state in ready))
-        last, random = len(ready) - 1, self.rng.random
+        last = len(ready) - 1
         if not last:
             return ready[0]
-        first = bisect(sums, random() * sums[-1], 0, last) if sums else int(random() * (last + 1))
-        one = ready[first]
-        if not one.in_flight and one.peak_s <= LATENCY_SLACK_S >= self.mean_s:
-            return one  # it is idle and quick, so no other one is better
         if sums:
-            second = bisect(sums, random() * sums[-1], 0, last)
-            second -= second == first
+            first = bisect(sums, self.rng.random() * sums[-1], 0, last)
         else:
-            second = int(random() * last)
-            second += second >= first
+            first = int(self.rng.random() * (last + 1))
+        one = ready[first]
+        if not one.in_flight and one.peak_s <= LATENCY_SLACK_S and self.mean_s <= LATENCY_SLACK_S:
+            return one  # No endpoint is better than one that is idle and quick.
+        if sums:
+            second = bisect(sums, self.rng.random() * sums[-1], 0, last)
+            if second == first:
+                second -= 1  # The index -1 is the last endpoint.
+        else:
+            second = int(self.rng.random() * last)
+            if second >= first:
+                second += 1
         best = self.better(one, ready[second], now_s)
-        return self.__idle_or(best, ready, now_s) if best.in_flight and self.__idle else best
+        if best.in_flight and self.__idle:
+            return self.__idle_or(best, ready, now_s)
+        return best
 
     def __idle_or(
         self, busy: EndpointState, ready: Sequence[EndpointState], now_s: float
@@ -120,7 +132,8 @@ class P2cBalancer(Balancer):
         """Return `two` if it will probably answer sooner, and otherwise `one`."""
         if two.error_share > one.error_share + ERROR_TOLERANCE:
             return one
-        one_weight, two_weight = one.weight or 1.0, two.weight or 1.0
+        one_weight = one.weight or 1.0
+        two_weight = two.weight or 1.0
         one_load = (one.in_flight + 1) / one_weight
         two_load = (two.in_flight + 1) / two_weight
         mean_s = self.mean_s
@@ -129,9 +142,11 @@ class P2cBalancer(Balancer):
             two_s = two.latency_s(now_s, mean_s)
             if _is_slower(one, one_s, two, two_s) or _is_slower(two, two_s, one, one_s):
                 return one if one_load * one_s <= two_load * two_s else two
-        # Without the second condition, an endpoint of small weight would win whenever it is idle.
         is_less_busy = two.in_flight * one_weight < one.in_flight * two_weight
-        return two if is_less_busy and two_load <= one_load else one
+        # Without the loads, an endpoint of small weight would win whenever it is idle.
+        if is_less_busy and two_load <= one_load:
+            return two
+        return one
 
 
 def _is_slower(one: EndpointState, one_s: float, other: EndpointState, other_s: float) -> bool:
@@ -154,8 +169,8 @@ class VnodeBalancer(P2cBalancer):
     map to map; for c = 1 they grow as soon as the servers are more than half busy.
     """
 
-    def _weight_of(self, endpoint: Endpoint) -> float:
-        """Return the weight, reduced by the server's load."""
+    def balancing_weight_of(self, endpoint: Endpoint) -> float:
+        """Return the weight, reduced by the server's load. Not for users."""
         return endpoint.weight * (1.0 - LOAD_DISCOUNT * endpoint.load)
 
     def drawn_from(

@@ -25,7 +25,7 @@ class Pool:
     """Holds endpoints that are equally preferred, so that a call need not filter them.
 
     Attributes:
-        states: all of them, whether full or not.
+        states: all its endpoints, whether full or not.
     """
 
     __slots__ = ("_free", "_places", "states")

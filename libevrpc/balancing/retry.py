@@ -130,7 +130,7 @@ class RetryBudget:
         for step in range(1, min(passed, BUDGET_WINDOW_S) + 1):
             self._sums[(self._second + step) % BUDGET_WINDOW_S] = 0.0
         self._second = second
-        # a new sum, so that rounding errors do not accumulate
+        # The total is summed anew, so that rounding errors do not accumulate.
         self._total = sum(self._sums)
 
 
@@ -183,6 +183,7 @@ class RetryPolicy:
             delay_s = self.backoff.delay_s(retries + 1, rng)
         if now_s + delay_s >= deadline_s:
             return GiveUp("no time left before the deadline")
-        if not budget.try_draw(now_s) and kind is not FailureKind.NEVER_EXECUTED:
+        has_credit = budget.try_draw(now_s)
+        if not has_credit and kind is not FailureKind.NEVER_EXECUTED:
             return GiveUp("retry budget used up")
         return Retry(delay_s)

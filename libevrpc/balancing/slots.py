@@ -111,11 +111,13 @@ class SlotRing:
         """Build the ring of distinct `names`, with `counts[i]` points for `names[i]`."""
         self._names = names
         self._places: dict[str, array[int]] | None = None
-        points, owners = array("Q"), array("H")
+        points = array("Q")
+        owners = array("H")
         for index, (name, count) in enumerate(zip(names, counts, strict=True)):
             points.frombytes(_points_of(name, count))
             owners.extend(repeat(index, count))
-        self.points, self._owners = array("Q"), array("H")
+        self.points = array("Q")
+        self._owners = array("H")
         parts = len(points) // SORTED_AT_ONCE_MAX + 1
         for part in range(parts):
             pairs = sorted(
@@ -147,7 +149,8 @@ class SlotRing:
 
     def walk(self, slot: int) -> Iterator[int]:
         """Yield the indexes of all members, the best for `slot` first."""
-        start, left = self.start_of(slot), len(self._names)
+        start = self.start_of(slot)
+        left = len(self._names)
         seen = bytearray(left)
         for owner in chain(self._owners[start:], self._owners[:start]):
             if not seen[owner]:
@@ -168,7 +171,10 @@ class SlotRing:
         for place in self.places()[self._names[member]]:
             start = bisect_left(points, self.points[place - 1])
             end = bisect_left(points, self.points[place])
-            found += order[start:end] if place else order[start:] + order[:end]
+            if place:
+                found += order[start:end]
+            else:  # The arc before the first point wraps around the ring.
+                found += order[start:] + order[:end]
         return found
 
 
@@ -233,7 +239,7 @@ class Member(Protocol):
 
     @property
     def address(self) -> str:
-        """Distinct in its table."""
+        """The member's name, which no other member of its table has."""
 
     @property
     def weight(self) -> float:
@@ -266,7 +272,8 @@ class SlotTable(Generic[_Member]):
         if owners is None:
             owners = self._owners_by_ring()
         slots, odd = divmod(len(owners), 2)
-        if odd or not 0 < slots <= SLOTS_MAX or slots & (slots - 1):
+        is_power_of_two = slots.bit_count() == 1
+        if odd or not is_power_of_two or slots > SLOTS_MAX:
             raise ValueError(f"{len(owners)} bytes of owners are not a power of two of slots")
         self._owners = array("H", owners)
         if sys.byteorder == "big":  # pragma: no cover

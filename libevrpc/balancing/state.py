@@ -13,10 +13,11 @@ LATENCY_TAU_S = 2.0
 """Time constant with which a latency peak fades."""
 ERROR_WEIGHT = 1 / 4
 """Weight of the newest call in the share of errors."""
-STALE_S, STALE_FAILURES = 2.0, 10
+STALE_S = 2.0
+STALE_FAILURES = 10
 """An error rate does not fall without calls. So it is ignored once the endpoint has not failed for
-this long, while another has failed this often. Time alone would not suit a client with few calls.
-"""
+STALE_S, while another endpoint has failed STALE_FAILURES times. Time alone would not suit a client
+with few calls."""
 _NO_FAILURES = (-NEVER_S,) * STALE_FAILURES
 
 
@@ -123,8 +124,9 @@ class EndpointState:
         self.last_error_is_fault = is_fault
 
     def forget_latency(self) -> None:
-        """Count as average again. Not for users."""
-        self.peak_s, self._measured_s = 0.0, -NEVER_S
+        """Let the endpoint's latency count as average again. Not for users."""
+        self.peak_s = 0.0
+        self._measured_s = -NEVER_S
 
     def add_wait(self, latency_s: float, now_s: float, mean_s: float) -> None:
         """Add the time that a call waited in vain: the latency is at least as high.

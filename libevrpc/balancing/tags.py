@@ -9,13 +9,13 @@ import re
 from collections.abc import Iterable
 
 LIMIT = "evrpc-limit="
-"""Before the most calls that one client may have in flight at the server."""
+"""Precedes the most calls that one client may have in flight at the server."""
 SHARE = "evrpc-share="
-"""Before the percentage of the calls without a key that the server gets."""
+"""Precedes the percentage of the calls without a key that the server gets."""
 FIXED_WEIGHT = "evrpc-fixed-weight"
 """The leader of the centers publishes the server's weight as it is announced."""
 NOT_READY = "evrpc-not-ready="
-"""Before the name of each service that the server withholds until it is ready."""
+"""Precedes the name of each service that the server withholds until it is ready."""
 
 _PERCENT = re.compile(r"[0-9]{1,3}(\.[0-9]{1,9})?")
 
