@@ -12,6 +12,7 @@ pytest_plugins = [
     "unit_test.support.loopback",
     "unit_test.support.net",
     "unit_test.support.parallel",
+    "unit_test.support.pausing_at_random",
     "unit_test.support.rpc",
     "unit_test.support.channel",  # uses support.rpc
     "unit_test.support.services",

@@ -33,7 +33,7 @@ def never() -> bool:
 
 
 @dataclass(eq=False)
-class _Waiter:
+class Waiter:
     """A thread that waits for a condition. `turn` is released when the thread may run."""
 
     thread: threading.Thread
@@ -66,8 +66,8 @@ class Scheduler:
         self.threads: set[threading.Thread] = set()
         self.closed = False
         self._limit_s = now_s + DURATION_MAX_S
-        self._test_thread = threading.current_thread()
-        self._waiters: list[_Waiter] = []
+        self.test_thread = threading.current_thread()
+        self.waiters: list[Waiter] = []
         self._ending: threading.Thread | None = None
         _local.scheduler = self
 
@@ -79,8 +79,8 @@ class Scheduler:
         With `runs_last`, return only once no other thread can run at that time.
         """
         self.now_s += STEP_S
-        waiter = _Waiter(threading.current_thread(), is_ready, self.now_s + timeout_s, runs_last)
-        self._waiters.append(waiter)
+        waiter = Waiter(threading.current_thread(), is_ready, self.now_s + timeout_s, runs_last)
+        self.waiters.append(waiter)
         try:
             self._pass_turn()
             self._take_turn(waiter)
@@ -93,7 +93,7 @@ class Scheduler:
 
     def start(self, thread: threading.Thread) -> None:
         """Start a thread, which first runs when the calling thread waits."""
-        waiter = _Waiter(thread, never, self.now_s)
+        waiter = Waiter(thread, never, self.now_s)
 
         def run() -> None:
             del thread.run
@@ -115,28 +115,28 @@ class Scheduler:
         finally:
             _local.scheduler = self
         self.threads.add(thread)
-        self._waiters.append(waiter)
+        self.waiters.append(waiter)
 
     def close(self) -> None:
         """Return the remaining threads to real time. Their waits end as if they had timed out."""
         self.closed = True
-        while self._waiters:
-            self._waiters.pop().turn.release()
+        while self.waiters:
+            self.waiters.pop().turn.release()
 
-    def _take_turn(self, waiter: _Waiter) -> None:
+    def _take_turn(self, waiter: Waiter) -> None:
         waiter.turn.acquire()
-        if waiter.thread is not self._test_thread:
+        if waiter.thread is not self.test_thread:
             self.wakeups[waiter.thread.name] += 1
         if (ending := self._ending) is not None:  # its last steps must not run beside this thread
             self._ending = None
             _join_thread(ending)
 
     def _pass_turn(self) -> None:
-        waiter = self._next_waiter()
-        self._waiters.remove(waiter)
+        waiter = self.next_waiter()
+        self.waiters.remove(waiter)
         waiter.turn.release()
 
-    def _next_waiter(self) -> _Waiter:
+    def next_waiter(self) -> Waiter:
         """Return the thread that runs next, after advancing the clock as far as it needs."""
         while True:
             if waiter := self._first_ready(runs_last=False):
@@ -146,16 +146,16 @@ class Scheduler:
                 continue
             if waiter := self._first_ready(runs_last=True):
                 return waiter
-            next_s = min(network_s, *(each.until_s for each in self._waiters))
+            next_s = min(network_s, *(each.until_s for each in self.waiters))
             if next_s > self._limit_s:
                 self._limit_s += DURATION_MAX_S  # the test's fixtures still have to end
-                [waiter] = [each for each in self._waiters if each.thread is self._test_thread]
+                [waiter] = [each for each in self.waiters if each.thread is self.test_thread]
                 waiter.hangs = True
                 return waiter
             self.now_s = next_s
 
-    def _first_ready(self, runs_last: bool) -> _Waiter | None:
-        for each in self._waiters:
+    def _first_ready(self, runs_last: bool) -> Waiter | None:
+        for each in self.waiters:
             if each.runs_last == runs_last and (each.until_s <= self.now_s or each.is_ready()):
                 return each
         return None
