@@ -5,9 +5,8 @@
 import random
 
 from libevrpc.balancing.balancers import Balancer
-from libevrpc.balancing.endpoints import EndpointSet
+from libevrpc.balancing.endpoints import Endpoint, EndpointSet
 from libevrpc.balancing.slots import SlotTable
-from libevrpc.net.addresses import Endpoint
 
 
 class Printing(Balancer):
