@@ -23,7 +23,7 @@ from math import inf
 from typing import Any, Protocol
 
 from libevrpc.call.deadlines import Deadlines
-from libevrpc.channel.stream import ClientStream
+from libevrpc.call.stream import ClientStream
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.native import replaceable

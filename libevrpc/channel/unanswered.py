@@ -7,11 +7,11 @@ from collections.abc import Callable
 from math import inf
 
 from libevrpc.call.binding import Binding
+from libevrpc.call.stream import ClientStream
 from libevrpc.channel import closing
 from libevrpc.channel.heartbeats import IDLE_S
 from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import ClientCall, PendingCalls
-from libevrpc.channel.stream import ClientStream
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.protocols.engine import ClientEngine, Oneway

@@ -24,9 +24,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from libevrpc.balancing.retry import FailureKind, Retry, kind_of
+from libevrpc.call.stream import ClientStream
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
-from libevrpc.channel.stream import ClientStream
 from libevrpc.client.connectivity import Connectivity
 from libevrpc.client.missing_service import reports_missing
 from libevrpc.client.options import CallOptions

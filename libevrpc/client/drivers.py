@@ -14,10 +14,10 @@ from functools import partial
 from typing import Any
 
 from libevrpc.balancing.retry import Retry
+from libevrpc.call.stream import ClientStream
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import CallLoop, ClientCall
-from libevrpc.channel.stream import ClientStream
 from libevrpc.client.attempts import Attempts, Step, Wait
 from libevrpc.client.future import Completion, cancel_error, waited
 from libevrpc.client.options import CallOptions

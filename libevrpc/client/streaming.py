@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, Generic, Self
 
-from libevrpc.channel.stream import ClientStream
+from libevrpc.call.stream import ClientStream
 from libevrpc.client.drivers import start_future
 from libevrpc.client.future import (
     CallFuture,
