@@ -389,7 +389,9 @@ class ClientStream(Stream):
 
     def __init__(self, streams: Streams, message_bytes_max: int) -> None:
         super().__init__(streams, message_bytes_max)
-        self.connected = self.takes_turns = self.aborted = False
+        self.connected = False
+        self.takes_turns = False
+        self.aborted = False
         self.on_headers: Callable[[Mapping[str, str]], object] | None = None
         self._headers: Mapping[str, str] | None = None
         self._has_sent = False
@@ -471,7 +473,8 @@ class ClientStream(Stream):
         if self._has_sent and self._binding is not None:  # the program may take it for complete
             text = "stream reset peer=%s: close a stream before its client to mark it as complete"
             log.warning(text, self._binding.transport.peer)
-        self._must_arrive = self._error_known = True
+        self._must_arrive = True
+        self._error_known = True
         self.end(error)
 
     def waited_s(self, started_s: float, now_s: float, succeeded: bool) -> float:
@@ -479,8 +482,11 @@ class ClientStream(Stream):
         if self._first_read_s and not succeeded:
             return 0.0  # a stream that falls silent later may just have nothing to send
         # The time that an upload waits for its own source is not the server's.
-        since_s = self._servers_turn_s if self.streams[0] else started_s
-        return max(0.0, (self._first_read_s or now_s) - since_s) if since_s else 0.0
+        since_s = self._servers_turn_s if self.streams.requests else started_s
+        if not since_s:
+            return 0.0
+        answered_s = self._first_read_s or now_s
+        return max(0.0, answered_s - since_s)
 
     # -- inside: under the lock ---------------------------------------------------------
 
@@ -507,5 +513,6 @@ class ClientStream(Stream):
 
     def _put(self, data: bytes) -> None:
         super()._put(data)
-        self.connected = self._has_sent = True
+        self.connected = True
+        self._has_sent = True
         self._servers_turn_s = 0.0

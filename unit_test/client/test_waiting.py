@@ -19,7 +19,8 @@ WATCHED_S = 60.0
 HEARTBEATS = 6
 """Within `WATCHED_S`. The loop wakes to send each one, and to read its answer."""
 CROWD = 5
-RARE_DIALS = [(f"grpc.{limit}_reconnect_backoff_ms", 1_000_000) for limit in ("initial", "max")]
+RARE_DIALS = [("grpc.initial_reconnect_backoff_ms", 86_400_000)]
+"""The pause after a failed dial is a random part of this time."""
 
 
 class Slow:
