@@ -141,7 +141,12 @@ class Journal:
         """Leave the last record in format 2, which earlier releases read."""
         record, self._record = self._record, None
         if record is not None:
-            self._replace(record_format.encode_snapshot(self._center_id, record))
+            self.write_snapshot(record)
+
+    def write_snapshot(self, record: Record) -> None:
+        """Replace the file by one of format 2, to which nothing can be appended."""
+        self._record = None
+        self._replace(record_format.encode_snapshot(self._center_id, record))
 
     def _append_change(self, stored: Record, record: Record) -> bool:
         """Append one frame; return False if a snapshot is needed."""

@@ -117,7 +117,7 @@ class Node:
         self._me = me
         self._timing = timing or Timing()
         self._began_s = now_s
-        self._incarnation = EXTENDED | rng.getrandbits(INCARNATION_BITS)
+        incarnation = EXTENDED | rng.getrandbits(INCARNATION_BITS)
         others = tuple(each for each in voters.ids if each != me)
         self._persistent = PersistentState(record, voters)
         self._voting_right = VotingRight(others, record, damaged=damaged, new_cluster=new_cluster)
@@ -129,7 +129,7 @@ class Node:
             self._timing,
             rng,
             planner,
-            self._incarnation,
+            incarnation,
             now_s,
         )
         self._message_handler = MessageHandler(self._role)
@@ -144,7 +144,12 @@ class Node:
     @property
     def incarnation(self) -> int:
         """A random number that is new at each start; it is part of every message."""
-        return self._incarnation
+        return self._role.incarnation
+
+    @property
+    def role(self) -> Role:
+        """The node's role, which the simulator changes to imitate an earlier release."""
+        return self._role
 
     @property
     def served(self) -> MapRecord | None:

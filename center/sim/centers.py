@@ -379,7 +379,7 @@ class CenterHost:
             self._step(node, event)
 
     def _step(self, node: Node, event: Event) -> None:
-        self._check_event(event)
+        _check_event(self._world, self, event)
         actions = node.step(event, self.local_s())
         if self.step_crashes and actions:
             crash = self._next_crash(Moment.STEP)
@@ -403,43 +403,6 @@ class CenterHost:
                     return fault, apply
                 self.step_crashes[index] = (replace(fault, nth=fault.nth - 1), apply)
         return None
-
-    def _check_event(self, event: Event) -> None:
-        """Inform the checkers of what the center learns by an event."""
-        checkers = self._world.checkers
-        match event:
-            case Message(sender, incarnation, body):
-                for check in checkers.message_received:
-                    check(self.id, sender, incarnation)
-                if isinstance(body, Pong):
-                    for check in checkers.pong_received:
-                        check(self.id, sender, body.epoch, body.sequence)
-                elif isinstance(body, Acceptance):
-                    for check in checkers.promise_received:
-                        check(self.id, sender, body.epoch)
-                elif isinstance(body, Forward) and self.state is State.LEADING:
-                    for report in body.reports:
-                        self._check_report(report)
-                elif isinstance(body, Alive) and self.state is State.LEADING:
-                    for address, *_ in servers_in(body):
-                        for check in checkers.server_alive:
-                            check(address, self.epoch, self._world.now_s)
-            case Tick():
-                pass
-            case ServerReport(report) if self.state is State.LEADING:
-                self._check_report(report)
-            case ServerGoodbye(address, session):
-                for check in checkers.server_ended:
-                    check(address, session, True)
-            case DialResult(address, DialOutcome.REFUSED, session):
-                for check in checkers.server_ended:
-                    check(address, session, False)
-            case _:
-                pass
-
-    def _check_report(self, report: Report) -> None:
-        for check in self._world.checkers.server_reported:
-            check(report.address, report.session, self.epoch, self._world.now_s)
 
     # Time -----------------------------------------------------------------------------------
 
@@ -607,3 +570,42 @@ class CenterHost:
             if len(leaders) > 1:
                 for check in world.checkers.leases_overlap:
                     check(leaders, world.now_s)
+
+
+def _check_event(world: World, host: CenterHost, event: Event) -> None:
+    """Inform the checkers of what the center learns by an event."""
+    checkers = world.checkers
+    match event:
+        case Message(sender, incarnation, body):
+            for check in checkers.message_received:
+                check(host.id, sender, incarnation)
+            if isinstance(body, Pong):
+                for check in checkers.pong_received:
+                    check(host.id, sender, body.epoch, body.sequence)
+            elif isinstance(body, Acceptance):
+                for check in checkers.promise_received:
+                    check(host.id, sender, body.epoch)
+            elif isinstance(body, Forward) and host.state is State.LEADING:
+                for report in body.reports:
+                    _check_report(world, host, report)
+            elif isinstance(body, Alive) and host.state is State.LEADING:
+                for address, *_ in servers_in(body):
+                    for check in checkers.server_alive:
+                        check(address, host.epoch, world.now_s)
+        case Tick():
+            pass
+        case ServerReport(report) if host.state is State.LEADING:
+            _check_report(world, host, report)
+        case ServerGoodbye(address, session):
+            for check in checkers.server_ended:
+                check(address, session, True)
+        case DialResult(address, DialOutcome.REFUSED, session):
+            for check in checkers.server_ended:
+                check(address, session, False)
+        case _:
+            pass
+
+
+def _check_report(world: World, host: CenterHost, report: Report) -> None:
+    for check in world.checkers.server_reported:
+        check(report.address, report.session, host.epoch, world.now_s)

@@ -280,4 +280,4 @@ class _OldJournal(Journal):
     """Writes as version 0.2.0 does."""
 
     def write(self, record: Record) -> None:
-        self._replace(record_format.encode_snapshot(OWNER, record))
+        self.write_snapshot(record)

@@ -44,9 +44,9 @@ OLD_FIELDS = {
 
 def make_old(node: Node) -> None:
     """Make a node that has not started neither advertise new kinds of messages nor send any."""
-    inner = vars(node)  # production code has no switch for this
-    inner["_incarnation"] = inner["_role"].incarnation = node.incarnation & ~EXTENDED
-    inner["_role"].peers.is_extended = lambda peer: False
+    node.role.incarnation &= ~EXTENDED
+    # Production code has no switch for this.
+    node.role.peers.is_extended = lambda peer: False  # type: ignore[method-assign]
 
 
 def is_old_message(value: object) -> bool:

@@ -293,6 +293,16 @@ class SessionResolver:
         return None
 
     @property
+    def last_error(self) -> str:
+        """Return why the registry cannot list the servers; empty: it can. Any thread."""
+        return self._machine.error
+
+    @property
+    def current(self) -> EndpointSet | None:
+        """Return the servers in use; None: they are not known yet. Any thread."""
+        return self._machine.current
+
+    @property
     def other_services(self) -> Collection[str]:
         """Return the registry's other services while this one has no server. Any thread."""
         return self._others

@@ -42,7 +42,8 @@ class LarsResolver(SessionResolver):
 
     def error_state(self) -> RpcError | None:
         """See `Resolver.error_state`: the agent has modules, not services."""
-        error, current = self._machine.error, self._machine.current
+        error = self.last_error
+        current = self.current
         module = "module {}.{}".format(*self._module)
         if error:
             return RpcError.from_errno(Errno.FAILED_SOCKET, f"{module}: {error}")
