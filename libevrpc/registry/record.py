@@ -157,6 +157,8 @@ def _validated(found: object, kind: type[_Parsed]) -> _Parsed:
         return msgspec.convert(found, kind)
     except msgspec.ValidationError as exc:
         raise RegistryError(f"record: {exc}") from None
+    except UnicodeEncodeError:  # msgspec encodes a string before it refuses its type.
+        raise RegistryError("record: a value contains half a surrogate pair") from None
 
 
 def _announcement(record: _Record) -> Announcement:

@@ -87,6 +87,9 @@ def test_half_a_surrogate_pair_is_refused() -> None:
     for key in ("services", "tags"):
         with pytest.raises(RegistryError, match=f'"{key}" contains half a surrogate pair'):
             decode_record(b'{"address":"h:1","%s":["\\ud800"]}' % key.encode())
+    for key in (b"services", b"weight", b"tags", b"limit"):
+        with pytest.raises(RegistryError):
+            decode_record(b'{"address":"h:1","%s":"\\ud800"}' % key)
     with pytest.raises(RegistryError):
         decode_record(b'{"address":"h\\ud800:1"}')
 
