@@ -92,6 +92,7 @@ def test_the_first_error_ends_the_others(foos: dict[str, Foo], wire: str) -> Non
     assert not first.release.is_set()
 
 
+@pytest.mark.virtual
 @wires
 def test_each_server_has_its_own_result(foos: dict[str, Foo], wire: str) -> None:
     addresses = list(foos)
@@ -99,11 +100,7 @@ def test_each_server_has_its_own_result(foos: dict[str, Foo], wire: str) -> None
     foos[addresses[2]].waits = True
     dead = dead_address()
     with RpcClient(target_of(foos, dead), wire=wire, retries_max=0) as client:
-        for timeout_s in (0.5, WAIT_S / 2):  # a busy machine may need longer for the others
-            found = client.broadcast("Foo.Sum", [1, 2], timeout_s=timeout_s, mode="all")
-            codes = [getattr(each, "code", None) for each in found.values()]
-            if codes.count(StatusCode.DEADLINE_EXCEEDED) == 1:
-                break
+        found = client.broadcast("Foo.Sum", [1, 2], timeout_s=2, mode="all")
     assert found[addresses[0]] == 3
     assert found[addresses[1]].code is StatusCode.UNKNOWN
     assert found[addresses[2]].code is StatusCode.DEADLINE_EXCEEDED

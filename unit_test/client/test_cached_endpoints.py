@@ -121,6 +121,7 @@ def test_a_cached_server_that_still_runs_is_called_without_the_center(
             assert way(client) == 3
 
 
+@pytest.mark.virtual
 @ways
 @pytest.mark.parametrize("ready", [True, False], ids=["silent", "leaderless"])
 def test_without_the_center_a_call_fails_at_its_deadline_with_its_last_error(
@@ -132,14 +133,11 @@ def test_without_the_center_a_call_fails_at_its_deadline_with_its_last_error(
     if ready:
         fake.holds = True
     controller = ClientController()
-    for timeout_s in (0.2, 2.0):  # a busy machine may need longer to try them
-        with client_at(tmp_path, address) as client, pytest.raises(RpcError) as failed:
-            way(client, timeout_s=timeout_s, controller=controller)
-        if controller.retries == len(dead):
-            break
+    with client_at(tmp_path, address) as client, pytest.raises(RpcError) as failed:
+        way(client, timeout_s=2, controller=controller)
     assert "Connection refused" in failed.value.text
     assert failed.value.code is StatusCode.UNAVAILABLE
-    assert controller.latency_s >= timeout_s
+    assert controller.latency_s == pytest.approx(2, abs=0.005)
     assert controller.retries == len(dead), "each of them once"
 
 

@@ -192,18 +192,15 @@ def test_controller_shows_the_call_and_shapes_the_reply() -> None:
                 client.call(f"Inside.{method}")
 
 
+@pytest.mark.virtual
 def test_cancel_hooks_run_once_whenever_they_were_set() -> None:
     inside = Inside()
     server = RpcServer("127.0.0.1:0")
     server.add_object(inside)
     with server, RpcClient(server.address) as client:
-        while not inside.entered.is_set():  # its time may be over before a worker has it
-            future = client.future("Inside.late", timeout_s=0.1)
-            assert isinstance(future.exception(WAIT_S), RpcError)
-        # two calls may have entered, each with its three hooks
-        wait_until(lambda: len(inside.hooks) == 3 * inside.calls)
-        assert sorted(inside.hooks) == sorted(["first", "second", "late"] * inside.calls)
-        assert inside.hooks[:2] == ["first", "second"]
+        future = client.future("Inside.late", timeout_s=0.1)
+        assert isinstance(future.exception(WAIT_S), RpcError)
+    assert inside.hooks == ["first", "second", "late"]
 
 
 class Odd:

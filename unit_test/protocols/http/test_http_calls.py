@@ -144,13 +144,13 @@ def test_the_error_of_a_handler_is_sent(serve: Serve, peer: Peer) -> None:
     assert (answer.status, error_of(answer)["errno"]) == (500, Errno.BAD_RESPONSE)
 
 
+@pytest.mark.virtual
 def test_deadlines_come_by_either_header(serve: Serve, peer: Peer) -> None:
     serving = serve()
     http = peer(serving)
     for header in ("X-Timeout-Ms: 30", "grpc-timeout: 30m"):
-        while not serving.handler.entered.is_set():  # its time may be over before a worker has it
-            answer = http.ask(ECHO_PATH, '{"request":"until cancelled"}', JSON + header + "\r\n")
-            assert (answer.status, error_of(answer)["code"]) == (504, "DEADLINE_EXCEEDED")
+        answer = http.ask(ECHO_PATH, '{"request":"until cancelled"}', JSON + header + "\r\n")
+        assert (answer.status, error_of(answer)["code"]) == (504, "DEADLINE_EXCEEDED")
         assert serving.handler.cancelled.wait(WAIT_S)
         serving.handler.entered.clear()
         serving.handler.cancelled.clear()

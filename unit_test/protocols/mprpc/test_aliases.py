@@ -245,6 +245,13 @@ def asked(target: str, channel: Make, request: Any = None, **settings: Any) -> M
     return controller
 
 
+@pytest.mark.virtual
+def test_a_deadline_counts_as_a_failure_to_receive(channel: Make) -> None:
+    with Peers(read_to_end) as silent:
+        late = asked(silent.address, channel, timeout_s=2)
+    assert late.ErrorText().startswith("recv error! errno:1008 deadline reached")
+
+
 def test_a_controller_names_the_step_that_failed(tmp_path: Path, channel: Make) -> None:
     refused = asked(dead_address(), channel)
     assert refused.ErrorText().startswith("connect error! errno:111 127.")
@@ -261,13 +268,6 @@ def test_a_controller_names_the_step_that_failed(tmp_path: Path, channel: Make) 
     garbage = Peer(answering(b"\xff\xff\xff"))
     assert asked(garbage.address, channel).ErrorText().startswith("parse error! reply is not a ")
     garbage.close()
-
-    with Peers(read_to_end) as silent:
-        for timeout_s in (0.1, WAIT_S / 2):  # a busy machine may need longer to connect
-            late = asked(silent.address, channel, timeout_s=timeout_s)
-            if not late.ErrorText().startswith("connect error!"):
-                break
-    assert late.ErrorText().startswith("recv error! errno:1008 deadline reached")
 
     configured(tmp_path, *LOCAL)
     with providing(Users()) as provider:
