@@ -21,7 +21,7 @@ MYPY_PATHS = $(wildcard libevrpc center tools)
 RUFF_PATHS = $(wildcard libevrpc center samples tools unit_test)
 
 # The first usable interpreter, unless PYTHON names one; looked for once, when first needed.
-PYTHON ?= $(eval PYTHON := $$(shell for name in python3 python3.14 python3.13 python3.12 python3.11; do \
+PYTHON ?= $(eval PYTHON := $$(shell for name in python3 python3.15 python3.14 python3.13 python3.12 python3.11; do \
 	"$$$$name" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && \
 	echo "$$$$name" && break; done))$(PYTHON)
 

@@ -13,9 +13,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 OLDEST = (3, 11)
-NEWEST = (3, 14)
-INSTALLED = Path(__file__).resolve().parents[2] / ".services" / "python" / "bin"
-"""Where `make services` puts the newest version."""
+NEWEST = (3, 15)
+INSTALLED = Path(__file__).resolve().parents[2] / ".services"
+"""Where `make services` puts the versions that Debian lacks."""
 PROBE = "import ensurepip, sys, venv; print(*sys.version_info[:2])"
 
 
@@ -25,7 +25,7 @@ def candidates() -> Iterator[str]:
         found = shutil.which(f"python3.{minor}")
         if found:
             yield found
-    yield from map(str, INSTALLED.glob("python3"))
+    yield from map(str, sorted(INSTALLED.glob("python*/bin/python3")))
     pyenv = shutil.which("pyenv")
     if pyenv:
         answer = subprocess.run([pyenv, "root"], capture_output=True, text=True, check=False)

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Run the tests of the data plane in C, and those of client, server and protocols on it, with the
-# oldest supported Python if this machine has it. Then run those of its frames and threads with the
-# Python of .venv, on a build with AddressSanitizer and UndefinedBehaviorSanitizer, in a copy of the tree.
+# oldest supported Python, and a selection with the newest, if this machine has them. Then run those of
+# its frames and threads with the Python of .venv, on a build with AddressSanitizer and
+# UndefinedBehaviorSanitizer, in a copy of the tree.
 # Usage: tools/checks/test_plane.sh [PYTHON ARGUMENTS]   (with arguments: only these, on that build)
 set -euo pipefail
 python=$PWD/.venv/bin/python
@@ -9,13 +10,24 @@ pytest=(-m pytest -q -n 4 --dist loadgroup --no-loadscope-reorder)
 unset LIBEVRPC_PURE
 require_plane() { "$1" --version; "$1" -m libevrpc.cli --version 2>&1 | grep -x 'data plane: C'; }
 
+# Print the python of a venv for that version, or that of .venv if no other interpreter has it.
+python_for() {
+  local found
+  found=$("$python" tools/checks/find_pythons.py "$1")
+  if [ -n "$found" ]; then tools/checks/venv_for.sh "$found"; else echo "$python"; fi
+}
+
 if [ $# = 0 ]; then
-  oldest=$("$python" tools/checks/find_pythons.py 3.11)
-  if [ -n "$oldest" ]; then oldest=$(tools/checks/venv_for.sh "$oldest"); else oldest=$python; fi
+  oldest=$(python_for 3.11)
   require_plane "$oldest"
   "$oldest" "${pytest[@]}" -m 'live or virtual' unit_test/{call,channel,client,contract,net,protocols,server} \
     --ignore unit_test/contract/test_run.py
   "$oldest" "${pytest[@]}" unit_test/native
+  # These depend most on the interpreter: on its C API, its futures, asyncio and its bytecode.
+  newest=$(python_for 3.15)
+  require_plane "$newest"
+  "$newest" "${pytest[@]}" -m 'live and not slow' unit_test/native \
+    unit_test/{client/test_futures,call/test_async,call/test_intercepted_replies,contract/test_clients}.py
   set -- "${pytest[@]}" unit_test/native \
     unit_test/{client/test_stress,net/test_tls,server/test_plain_requests,server/test_workers,tools/test_fuzz_wires}.py
 fi

@@ -14,7 +14,9 @@ if [ ! -e "$venv/.installed" ] || [ -n "$(find setup.cfg libevrpc/native/*.[ch] 
   if [ "$releases" = oldest ]; then
     .venv/bin/python tools/checks/oldest_releases.py "$version" >"$venv/constraints.txt"
   fi
+  # If the newest grpcio has no wheel for this Python, an older one must do: a build takes too long.
   .venv/bin/uv pip install --quiet --python "$venv" --constraint "$venv/constraints.txt" \
+    --only-binary grpcio --only-binary grpcio-tools \
     --editable '.[dev,cli,crc,http,metrics,otel,snappy,sql,zk]' >&2
   touch "$venv/.installed"
 fi

@@ -56,12 +56,12 @@ install_consul() {
     echo "make services: Consul needs micromamba and conda-forge; its tests will be skipped" >&2
 }
 
-# Debian has no Python 3.14 either, on which .ci/run measures coverage.
+# Debian lacks the newest versions of Python too.
 install_python() {
-  local prefix=$services/python  # tools/checks/find_pythons.py looks here
-  if [ -x "$prefix/bin/python3" ] || python3.14 -c 'import ensurepip' 2>/dev/null; then return; fi
-  from_conda_forge "$prefix" python=3.14 ||
-    echo "make services: Python 3.14 needs micromamba and conda-forge; no test will run on it" >&2
+  local prefix=$services/python$1  # tools/checks/find_pythons.py looks here
+  if [ -x "$prefix/bin/python3" ] || "python$1" -c 'import ensurepip' 2>/dev/null; then return; fi
+  from_conda_forge "$prefix" "python=$1" ||
+    echo "make services: Python $1 needs micromamba and conda-forge; no test will run on it" >&2
 }
 
 # The messages of xDS are the tests' oracle. They stay out of the venv, where their folder `google`
@@ -84,7 +84,8 @@ for package in "${packages[@]}"; do
 done
 if [ "${1-}" = --missing ]; then echo "${missing[@]}"; exit; fi
 install_consul
-install_python
+install_python 3.14
+install_python 3.15
 if [ ${#missing[@]} = 0 ]; then install_xds; echo "installed already: ${packages[*]}"; exit; fi
 command -v apt-get >/dev/null || fail "no apt-get here: install these yourself: ${missing[*]}"
 [ "$(id -u)" = 0 ] || fail "only root can install ${missing[*]}: run sudo make services"
