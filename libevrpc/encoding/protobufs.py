@@ -156,7 +156,9 @@ def _parse_json(cls: type[Message], body: bytes, rules: JsonRules) -> Message:
     json_format, message = _formats()[0], cls()
     value = _json_reader()(body)
     try:
-        json_format.ParseDict(value, message, not rules.refuse_unknown)
+        json_format.ParseDict(
+            with_url_safe_bytes(value, cls.DESCRIPTOR), message, not rules.refuse_unknown
+        )
     except json_format.ParseError:
         raise
     except Exception as exc:  # it does not check all types; `Parse` catches the same
@@ -201,6 +203,34 @@ def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
+def with_url_safe_bytes(value: Any, descriptor: Any) -> Any:
+    """Return a message's decoded JSON with its bytes in the URL-safe alphabet of base64.
+
+    `json_format` reads both alphabets with `urlsafe_b64decode`, which warns of `+` and `/` from
+    Python 3.15 on, and announces that it will drop them. Bytes in an `Any` or in an extension stay
+    as they are, and so does a value of the wrong type.
+    """
+    if isinstance(value, list):
+        return [with_url_safe_bytes(each, descriptor) for each in value]
+    if _is_bytes(descriptor):
+        return value.replace("+", "-").replace("/", "_") if isinstance(value, str) else value
+    if not isinstance(value, dict) or descriptor.file.name in _WELL_KNOWN_FILES:
+        return value
+    changed = dict(value)
+    for name, inner, is_map in _checked_fields(descriptor):
+        found = value.get(name)
+        if is_map and isinstance(found, dict):
+            changed[name] = {key: with_url_safe_bytes(each, inner) for key, each in found.items()}
+        elif found:
+            changed[name] = with_url_safe_bytes(found, inner)
+    return changed
+
+
+def _is_bytes(descriptor: Any) -> bool:
+    """Return True if JSON has base64 for this type, where None stands for plain bytes."""
+    return descriptor is None or descriptor.full_name == "google.protobuf.BytesValue"
+
+
 def check_parsed(value: Any, descriptor: Any) -> None:
     """Raise ValueError where `json_format` has ignored a part of the JSON that it parsed.
 
@@ -208,7 +238,7 @@ def check_parsed(value: Any, descriptor: Any) -> None:
     message, it takes the characters or items for the names of unknown fields.
     Empty ones lose nothing and stay accepted: PHP and Lua write an empty object as [].
     """
-    if descriptor is None or descriptor.full_name == "google.protobuf.BytesValue":
+    if _is_bytes(descriptor):
         if isinstance(value, str) and not _BASE64.fullmatch(value):
             raise ValueError(f"{value[:60]!r} is not base64")
         return

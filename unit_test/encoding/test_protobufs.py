@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import json
 from contextlib import suppress
 
 import pytest
@@ -140,3 +142,26 @@ def test_a_string_or_array_is_no_message_with_unknown_fields(place: bytes) -> No
             parse_text(nested, place % wrong, JSON)
         assert refused.value.errno == Errno.BAD_REQUEST
     assert parse_text(timestamp_pb2.Timestamp, b'"1970-01-01T00:00:05Z"', JSON).seconds == 5
+
+
+@pytest.mark.parametrize("written", ["+/8=", "-_8"])
+def test_protobuf_gets_bytes_only_in_the_alphabet_that_it_decodes(written, monkeypatch) -> None:
+    file = text_format.Parse(
+        """name: "nested.proto" syntax: "proto3" message_type { name: "Nested"
+        field { name: "text" number: 1 type: TYPE_STRING }
+        field { name: "parts" number: 2 type: TYPE_BYTES label: LABEL_REPEATED }
+        field { name: "by_name" number: 3 type_name: "ByNameEntry" label: LABEL_REPEATED }
+        nested_type { name: "ByNameEntry" options { map_entry: true }
+          field { name: "key" number: 1 type: TYPE_STRING }
+          field { name: "value" number: 2 type_name: ".Nested" } } }""",
+        descriptor_pb2.FileDescriptorProto(),
+    )
+    pool = descriptor_pool.DescriptorPool()
+    pool.Add(file)
+    nested = message_class(pool.FindMessageTypeByName("Nested"))
+    decode = base64.urlsafe_b64decode
+    # A later Python will drop the characters of the other alphabet like this.
+    monkeypatch.setattr(base64, "urlsafe_b64decode", lambda x: decode(x.translate(None, b"+/")))
+    body = json.dumps({"byName": {"+/": {"text": "+/", "parts": [written]}}}).encode()
+    inner = parse_text(nested, body, JSON).by_name["+/"]
+    assert inner == nested(text="+/", parts=[b"\xfb\xff"])

@@ -36,7 +36,12 @@ from libevrpc.client.options import CallOptions
 from libevrpc.client.streaming import Exchange
 from libevrpc.config.textfile import decode_text, read_text
 from libevrpc.encoding.objects import BASE64_KEY
-from libevrpc.encoding.protobufs import ContentType, check_parsed, message_class
+from libevrpc.encoding.protobufs import (
+    ContentType,
+    check_parsed,
+    message_class,
+    with_url_safe_bytes,
+)
 from libevrpc.errors import Errno, RpcError, UsageError, with_article
 from libevrpc.gen.internal_pb2 import DescribeResponse, MethodDescription, ServiceDescription
 from libevrpc.protocols.events import Streams
@@ -244,7 +249,8 @@ def _protobuf_call(method: MethodDescriptor, data: Any) -> ProtobufCall:
     name = method.input_type.full_name
     pool = method.containing_service.file.pool
     try:
-        json_format.ParseDict({} if data is None else data, request, descriptor_pool=pool)
+        fields = with_url_safe_bytes({} if data is None else data, request.DESCRIPTOR)
+        json_format.ParseDict(fields, request, descriptor_pool=pool)
         check_parsed(data, method.input_type)
     except (json_format.ParseError, ValueError, TypeError, AttributeError) as exc:
         raise UsageError(f"-d is not {with_article(name)}: {exc}") from None

@@ -60,7 +60,9 @@ def definition(kind: type, lines: list[str], base: str = "") -> str:
 
 def own_doc(kind: type) -> str:
     """Return the docstring that was written for a class; dataclasses and tuples make one up."""
-    doc = inspect.cleandoc(vars(kind).get("__doc__") or "")
+    # From Python 3.15 on, a dataclass without a docstring holds a descriptor that makes one up.
+    stored = vars(kind).get("__doc__")
+    doc = inspect.cleandoc(stored) if isinstance(stored, str) else ""
     made_up = dataclasses.is_dataclass(kind) or issubclass(kind, tuple)
     return "" if made_up and doc.startswith(f"{kind.__name__}(") else doc
 
