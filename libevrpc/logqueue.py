@@ -152,7 +152,7 @@ class LogQueue(logging.Handler):
         self._sink: LogSink = StreamSink() if sink is None else sink
         self._lines_max = lines_max
         self._close_s = close_s
-        self._closed = False
+        self._is_closed = False
         self._start()
         _queues.add(self)
 
@@ -176,7 +176,7 @@ class LogQueue(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Queue a record without blocking."""
-        if self._closed or self._lines.qsize() >= self._lines_max:
+        if self._is_closed or self._lines.qsize() >= self._lines_max:
             self.lost += 1  # without a lock: two threads at once may count one line
             return
         try:
@@ -191,8 +191,8 @@ class LogQueue(logging.Handler):
 
         Repeated calls are harmless, even from a signal handler that interrupts this method.
         """
-        if not self._closed:
-            self._closed = True
+        if not self._is_closed:
+            self._is_closed = True
             self._lines.put(None)
         if threading.current_thread() is not self._thread:
             self._thread.join(self._close_s)
@@ -237,7 +237,7 @@ class LogQueue(logging.Handler):
 
         Not for users.
         """
-        if not self._closed:
+        if not self._is_closed:
             self._start()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import importlib.util
 import re
 import sys
 from collections.abc import Iterator
@@ -10,6 +11,8 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+
+from unit_test.support.private_names import Module, foreign_uses
 
 pytestmark = pytest.mark.untraced
 
@@ -20,6 +23,7 @@ GENERATED = re.compile(r"libevrpc/gen/|_pb2\.pyi?$")
 
 FILE_LINES_MAX = 900
 FUNCTION_LINES_MAX = 60
+CLASS_METHODS_MAX = 40
 
 BANNED_CALLS = {
     "time.sleep": "arm a timer, wait on an Event with a deadline, or advance the fake clock",
@@ -96,6 +100,7 @@ def _free_syntax_trees() -> Iterator[None]:
     yield
     tree_of.cache_clear()
     nodes_of.cache_clear()
+    find_module.cache_clear()
 
 
 def sources(*folders: str) -> list[Path]:
@@ -223,6 +228,91 @@ def test_functions_stay_short() -> None:
             and (lines := (node.end_lineno or 0) - node.lineno + 1) > FUNCTION_LINES_MAX
         ]
     )
+
+
+def test_classes_stay_small() -> None:
+    functions = ast.FunctionDef | ast.AsyncFunctionDef
+    require_none(
+        [
+            f"{named(path)}: {node.name}: {count} methods, at most {CLASS_METHODS_MAX}: split it"
+            for path in sources(*SHIPPED)
+            for node in nodes_of(path)
+            if isinstance(node, ast.ClassDef)
+            and (count := sum(isinstance(each, functions) for each in node.body))
+            > CLASS_METHODS_MAX
+        ]
+    )
+
+
+@cache
+def find_module(name: str) -> Module | None:
+    """Return a module of the project, of Python or of a library; None if it has no source."""
+    path = ROOT / f"{name.replace('.', '/')}.py"
+    if not path.exists():
+        try:
+            path = Path(importlib.util.find_spec(name).origin)
+        except (ImportError, AttributeError):
+            return None
+    return Module(name, nodes_of(path)) if path.suffix == ".py" else None
+
+
+def listed_internals() -> list[tuple[list[str], ...]]:
+    """Return the names, the files and the tests in each row of the architecture's table."""
+    section = (ROOT / "ARCHITECTURE.md").read_text().partition("## Dependencies on internals")[2]
+    lines = section.partition("\n## ")[0].splitlines()
+    rows = [line.split("|")[1:-1] for line in lines if line.startswith("|")][2:]
+    return [
+        tuple(re.findall(r"`([^`]+)`", cell) for cell in (names, files, tests))
+        for names, files, _, tests in rows
+    ]
+
+
+def test_private_names_stay_in_their_module() -> None:
+    listed = {
+        (file, name.rpartition(".")[2])
+        for names, files, _ in listed_internals()
+        for file in files
+        for name in names
+    }
+    faults = []
+    for path in sources(*SHIPPED):
+        module = find_module(named(path).removesuffix(".py").replace("/", "."))
+        faults += [
+            f"{named(path)}:{line}: {name} is private to another module: give it a public name"
+            for line, name in sorted(foreign_uses(module, find_module))
+            if (named(path), name) not in listed
+        ]
+    require_none(faults)
+
+
+def test_each_listed_internal_is_used_and_tested() -> None:
+    for names, files, tests in listed_internals():
+        source = "".join((ROOT / file).read_text() for file in files)
+        assert [name for name in names if name.rpartition(".")[2] not in source] == []
+        (test,) = tests
+        assert f"def {test}(" in (ROOT / "unit_test/test_internals.py").read_text()
+
+
+@pytest.mark.parametrize(
+    ("source", "is_fault"),
+    [
+        ("import other\nother.thing._init", True),
+        ("from other import _init", True),
+        ("from other._init import thing", True),
+        ("getattr(thing, '_init', None)", True),
+        ("vars(thing)['_init']", True),
+        ("thing.__dict__.get('_init')", True),
+        ("import queue\nclass Own(queue.Queue[int]):\n def _init(self): ...", True),
+        ("from queue import Queue as Q\nclass Own(Q):\n def f(self): self._init = 1", True),
+        ("import queue\nclass A(queue.Queue): ...\nclass B(A):\n _init = 1", True),
+        ("class A:\n _init = 1\nclass B(A):\n _init = 2\nA()._init", False),
+        ("name.endswith('_init'), row._replace()", False),
+    ],
+)
+def test_the_search_for_private_names(source: str, is_fault: bool) -> None:
+    module = Module("sample", tuple(ast.walk(ast.parse(source))))
+    uses = foreign_uses(module, lambda name: module if name == "sample" else find_module(name))
+    assert [name for _, name in uses] == ["_init"] * is_fault
 
 
 def test_names_are_nouns_of_the_domain() -> None:

@@ -183,6 +183,7 @@ class CallFuture(Completion[Response], Future[Response]):
     # `set_result` would make each call 30 % dearer for the client, so they run only once asyncio or
     # `concurrent.futures` uses this future.
 
+    _construction_lock: threading.Lock  # `_construct` creates it.
     _constructed = False
 
     if not TYPE_CHECKING:  # type checkers would accept any attribute

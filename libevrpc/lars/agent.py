@@ -122,7 +122,8 @@ class Agent(Service):
         shuffled = random.sample(servers, len(servers))  # agents with one configuration spread out
         return TcpClient(shuffled, on_open=on_open, role=role, counters=self.counters)
 
-    def _open(self, resources: ExitStack) -> None:
+    def open_resources(self, resources: ExitStack) -> None:
+        """See `Service`. Not for users."""
         if self._reporter is not None:
             resources.callback(self._reporter.stop)  # last, after the final reports
         with self.settings.located("listen"):

@@ -303,7 +303,9 @@ class TcpServer(_Reactor[Connection]):
         count = sum(len(each.connections) for each in self._pool)
         return super().statistics() + Counter(connections=count)
 
-    def _open(self, resources: ExitStack) -> None:
+    def open_resources(self, resources: ExitStack) -> None:
+        """See `Service`. Not for users."""
+
         def check(sock: socket.socket, endpoint: Endpoint) -> None:
             check_security(endpoint.address, sock.getsockname()[0], self._security)
 
@@ -356,7 +358,8 @@ class TcpClient(_Reactor[Connection]):
         connection = self.connection
         return connection is not None and connection.send(message_id, body)
 
-    def _open(self, resources: ExitStack) -> None:
+    def open_resources(self, resources: ExitStack) -> None:
+        """See `Service`. Not for users."""
         self._start_loops(resources)
         resources.callback(self.loops[0].post, self._end)
         self.loops[0].post(self._dial)
@@ -367,7 +370,7 @@ class TcpClient(_Reactor[Connection]):
         self._tcp_loop.close_all()
 
     def _dial(self) -> None:
-        if not self._stopping.is_set():
+        if not self.stop_requested.is_set():
             self._dialer = LoopDialer(self._endpoints[0], DIAL_TIMES, self.loops[0])
             self._dialer.connect(self._dialled)
 
@@ -388,7 +391,7 @@ class TcpClient(_Reactor[Connection]):
 
     def _closed(self, connection: Connection) -> None:
         self.connection = None
-        if not self._stopping.is_set():
+        if not self.stop_requested.is_set():
             self._try_next(connection.close_reason)
         if self._on_close is not None:
             self._on_close(connection)
@@ -424,7 +427,8 @@ class UdpServer(_Reactor[Peer]):
         self._endpoint = Endpoint(*udp_address(listen, ports, listening=True))
         check_security(listen, self._endpoint.host, security)
 
-    def _open(self, resources: ExitStack) -> None:
+    def open_resources(self, resources: ExitStack) -> None:
+        """See `Service`. Not for users."""
         tries = 1 if self._endpoint.port else FREE_PORTS_TRIED_MAX
         for _ in range(tries - 1):
             with contextlib.suppress(ConfigError):  # a port after the free one is taken

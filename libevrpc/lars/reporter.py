@@ -109,7 +109,8 @@ class Reporter(Service):
         """Return the counters by name. A missing counter reads as 0. It is thread-safe."""
         return self._server.statistics() + Counter(queued_rows=sum(map(len, self._queues)))
 
-    def _open(self, resources: ExitStack) -> None:
+    def open_resources(self, resources: ExitStack) -> None:
+        """See `Service`. Not for users."""
         resources.callback(self._database.close)
         resources.callback(self._count_unwritten)
         for queue in self._queues:

@@ -61,7 +61,7 @@ class Service(ABC):
     def __init__(self, counters: Counters | None = None) -> None:
         self.counters = counters or Counters()
         self._resources: ExitStack | None = None
-        self._stopping = InterruptibleEvent()
+        self.stop_requested = InterruptibleEvent()
 
     def start(self) -> Self:
         """Start on background threads, unless already running.
@@ -70,12 +70,12 @@ class Service(ABC):
             ConfigError: the address cannot be used.
             UsageError: this object has been stopped and cannot be restarted.
         """
-        if self._stopping.is_set():
+        if self.stop_requested.is_set():
             raise UsageError(f"this {type(self).__name__} was stopped; make a new one")
         if self._resources is None:
             self._resources = ExitStack()
             try:
-                self._open(self._resources)
+                self.open_resources(self._resources)
             except BaseException:
                 self.stop()
                 raise
@@ -89,7 +89,7 @@ class Service(ABC):
         """
         if on_any_loop():
             raise UsageError("stop() waits for the loops: call it on another thread")
-        self._stopping.set()
+        self.stop_requested.set()
         if self._resources is not None:
             self._resources.close()
 
@@ -100,7 +100,7 @@ class Service(ABC):
         """
         with StopSignals(lambda: None) as signals, self:
             on_start()
-            signals.wait(self._stopping)
+            signals.wait(self.stop_requested)
 
     def statistics(self) -> Counter[str]:
         """Return the counters by name; one that is missing reads as 0. Any thread."""
@@ -113,8 +113,8 @@ class Service(ABC):
         self.stop()
 
     @abstractmethod
-    def _open(self, resources: ExitStack) -> None:
-        """Open sockets and start threads; `stop` closes `resources`."""
+    def open_resources(self, resources: ExitStack) -> None:
+        """Open sockets and start threads; `stop` closes `resources`. Not for users."""
 
 
 def start_thread(resources: ExitStack, name: str, work: Callable[[], object]) -> None:

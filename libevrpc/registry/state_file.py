@@ -72,7 +72,7 @@ class StateFile:
         if folder is None:
             log.warning("no state folder to store the state of %s in; set state_dir", identity)
             folder = Path(os.devnull)  # nothing can be read or written below it
-        self._path = folder / f"{kind}-{digest}"
+        self.path = folder / f"{kind}-{digest}"
         self._may_replace = may_replace
         self._warned = folder == Path(os.devnull)
         self._newest: deque[bytes] = deque(maxlen=1)
@@ -102,7 +102,7 @@ class StateFile:
     def read(self) -> bytes | None:
         """Return the record; None if there is none or it cannot be read."""
         try:
-            with self._path.open("rb") as file:
+            with self.path.open("rb") as file:
                 record = file.read(RECORD_BYTES_MAX + 1)
         except FileNotFoundError:
             return None
@@ -163,8 +163,8 @@ class StateFile:
     def write(self, record: bytes) -> bool:
         """Replace the record atomically; return False if that fails. Blocks for the disk."""
         try:
-            self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with _locked(self._path):
+            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            with _locked(self.path):
                 self._replace(record)
         except OSError as exc:
             self._warn("write", exc)
@@ -175,14 +175,14 @@ class StateFile:
         stored = self.read()
         if stored is not None and self._may_replace and not self._may_replace(stored, record):
             return
-        scratch = self._path.with_name(f"{self._path.name}.new")
+        scratch = self.path.with_name(f"{self.path.name}.new")
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
         try:
             with os.fdopen(os.open(scratch, flags, 0o600), "wb") as file:
                 file.write(record)
             self._sync(scratch)
-            scratch.replace(self._path)
-            self._sync(self._path.parent)
+            scratch.replace(self.path)
+            self._sync(self.path.parent)
         except OSError:
             with contextlib.suppress(OSError):
                 scratch.unlink()
@@ -200,8 +200,8 @@ class StateFile:
 
     def _remove_oldest(self) -> None:
         """Remove the records of this kind with the oldest change, beyond RECORDS_MAX."""
-        kind = self._path.name.partition("-")[0]
-        records = [each for each in self._path.parent.glob(f"{kind}-*") if not each.suffix]
+        kind = self.path.name.partition("-")[0]
+        records = [each for each in self.path.parent.glob(f"{kind}-*") if not each.suffix]
         written: dict[Path, float] = {}
         for record in records if len(records) > RECORDS_MAX else ():
             with contextlib.suppress(FileNotFoundError):  # another process removed it
@@ -216,7 +216,7 @@ class StateFile:
         """Warn of the first failure."""
         if not self._warned:
             self._warned = True
-            log.warning("cannot %s %s: %s; continuing without it", what, self._path, exc.strerror)
+            log.warning("cannot %s %s: %s; continuing without it", what, self.path, exc.strerror)
 
 
 def _lock_of(record: Path) -> Path:

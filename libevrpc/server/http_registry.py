@@ -332,4 +332,4 @@ class _File(StateFile):
 
     def __init__(self, path: Path) -> None:
         super().__init__(path.parent, "registry", str(path))
-        self._path = self.path = path
+        self.path = path

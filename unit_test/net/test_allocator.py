@@ -150,3 +150,26 @@ def test_the_command_owns_its_process(options):
     with testing.serve(Store()) as served:
         assert main(["call", served.address, "Store.get", "--json"]) == 0
     assert options[TRIM_THRESHOLD] == 64 * MIB
+
+
+FORKING = """
+import ctypes, types
+from libevrpc import RpcClient, RpcServer
+
+taken = {}
+ctypes.CDLL = lambda _: types.SimpleNamespace(mallopt=taken.setdefault)
+
+class Child:
+    def is_tuned(self, data):
+        return bool(taken)
+
+server = RpcServer("127.0.0.1:0", processes=2)
+server.add_object(Child())
+with server, RpcClient(server.address, timeout_s=20) as client:
+    print(client.call("Child.is_tuned", bytes(300_000)), bool(taken))
+"""
+
+
+@pytest.mark.live
+def test_a_server_owns_its_children_but_not_their_parent():
+    assert subprocess.check_output([sys.executable, "-c", FORKING]) == b"True False\n"

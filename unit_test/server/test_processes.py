@@ -23,6 +23,7 @@ from libevrpc.net.addresses import parse_endpoint
 from libevrpc.net.listener import bind_endpoints
 from libevrpc.server import dispatch_thread
 from libevrpc.server.dispatch_thread import DispatchThread, SharedPort
+from libevrpc.server.server import parts_of
 from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live
@@ -329,3 +330,22 @@ def test_another_thread_forbids_the_fork():
         over.set()
         thread.join()
     assert refuses(PORT)
+
+
+def test_a_process_publishes_the_end_of_its_connections(monkeypatch):
+    monkeypatch.setattr(dispatch_thread, "_PUBLISH_S", 0.0)
+    port = SharedPort(
+        bind_endpoints([parse_endpoint("127.0.0.1:0", listening=True)], lambda *_: None), 1
+    )
+    published = []
+    port.publish = published.append
+    server = RpcServer()
+    parts_of(server).lifecycle.serve([], port)
+    try:
+        for _ in range(2):
+            with socket.create_connection(port.sockets[0][0].getsockname()):
+                wait_until(lambda: published[-1:] == [1])
+            wait_until(lambda: published[-1] == 0)
+    finally:
+        server.stop()
+        port.close()

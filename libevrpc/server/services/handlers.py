@@ -33,7 +33,7 @@ _METHOD_MAKERS = (classmethod, functools.partialmethod, functools.singledispatch
 """Descriptors that give a method and are not callable themselves."""
 _UNIMPLEMENTED = frozenset({"NotImplementedError", "UNIMPLEMENTED", "NO_METHOD"})
 _BRANCH_OR_YIELD = re.compile("_IF_|FOR_ITER|YIELD_VALUE")
-_CONSTANT_LOADS = ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT")
+_CONSTANT_LOADS = ("LOAD_CONST", "RETURN_CONST", "LOAD_SMALL_INT", "LOAD_COMMON_CONSTANT")
 
 
 # -- protobuf services -----------------------------------------------------------------------
@@ -121,7 +121,7 @@ def has_no_body(function: Function) -> bool:
             _BRANCH_OR_YIELD.search(each.opname) for each in dis.get_instructions(function)
         )
     for each in dis.get_instructions(function):
-        is_value = each.opname in _CONSTANT_LOADS and each.argval is not None
+        is_value = each.opname in _CONSTANT_LOADS and each.argrepr != "None"
         if is_value or each.opname.startswith("BUILD_"):
             return False
     try:  # `return None` compiles to the same instructions as `...`

@@ -1,0 +1,118 @@
+"""The internals of Python and of libraries still behave as ARCHITECTURE.md says that we need."""
+
+import contextvars
+import decimal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from typing import Protocol
+
+import grpc
+import pytest
+
+from libevrpc import native, testing
+from libevrpc.grpc.serving.options import translate
+from libevrpc.server.connection.session import Session
+from libevrpc.server.services.handlers import has_no_body
+
+needs_c = pytest.mark.skipif(not native.IN_USE, reason="the C extension is not in use")
+
+EXITING = """
+import atexit, os
+atexit.register(print, "parent")
+atexit._clear()
+atexit.register(print, "child")
+atexit._run_exitfuncs()
+os._exit(0)
+"""
+
+
+def test_exit_functions():
+    assert subprocess.check_output([sys.executable, "-Suc", EXITING]) == b"child\n"
+
+
+@pytest.mark.parametrize("initializer", [None, int])
+def test_thread_pool(initializer):
+    with ThreadPoolExecutor(7, initializer=initializer) as pool:
+        calls, settings = translate(pool, None, None, on_loop=False)
+    assert settings["workers"] == 7
+    assert calls.pool is (pool if initializer else None)
+
+
+def test_generic_handler():
+    handler = grpc.unary_unary_rpc_method_handler(print)
+    generic = grpc.method_handlers_generic_handler("shop.Stock", {"Count": handler})
+    assert generic._method_handlers == {"/shop.Stock/Count": handler}  # noqa: SLF001
+
+
+def test_protocol_mark():
+    class Declared(Protocol):
+        pass
+
+    class Implemented(Declared):
+        pass
+
+    assert [each._is_protocol for each in (Declared, Implemented)] == [True, False]  # noqa: SLF001
+
+
+@pytest.mark.skipif(sys.version_info < (3, 13), reason="earlier versions always have the GIL")
+def test_gil_query():
+    assert sys._is_gil_enabled() or "t" in sys.abiflags  # noqa: SLF001
+
+
+@pytest.mark.parametrize("keyword", ["def", "async def"])
+def test_bytecode(keyword):
+    def is_declaration(body):
+        names = {}
+        exec(f"{keyword} method(self):\n {body}", names)
+        return has_no_body(names["method"])
+
+    empty = [
+        "...",
+        "pass",
+        "'Text.'",
+        "raise NotImplementedError",
+        "raise NotImplementedError; yield",
+    ]
+    results = ["[]", "{}", "()", "0", "-1", "''", "True", "False", "self"]
+    working = [f"return {each}" for each in results] + ["yield 1; raise NotImplementedError"]
+    assert list(filter(is_declaration, empty + working)) == empty
+
+
+def test_decimal_variable():
+    context = contextvars.Context()
+    context.run(decimal.getcontext)
+    assert [variable.name for variable in context] == ["decimal_context"]
+
+
+class Mirror:
+    def back(self, text, controller):
+        return [text, controller.method, dict(controller.metadata)]
+
+
+@needs_c
+@pytest.mark.live
+def test_slot_offsets():
+    """C fills the slots of a request, which the controller reads as attributes."""
+    with testing.serve(Mirror()) as served:
+        for text in ("first", "with cached offsets"):
+            assert served.client.call("Mirror.back", text) == [text, "back", {}]
+
+
+@needs_c
+@pytest.mark.live
+def test_version_tag(monkeypatch):
+    """C notices that a method is replaced after C has cached it."""
+
+    def on_bytes(session, data):
+        received.append(data)
+        original(session, data)
+
+    received = []
+    original = Session.on_bytes
+    assert type(original) is type(str.join)  # Only methods in C are cached.
+    with testing.serve(Mirror()) as served:
+        served.client.call("Mirror.back", "before")
+        monkeypatch.setattr(Session, "on_bytes", on_bytes)
+        served.client.call("Mirror.back", "after")
+    assert b"after" in b"".join(received)
