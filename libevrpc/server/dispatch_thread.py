@@ -10,7 +10,7 @@ import logging
 import mmap
 import socket
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Protocol
 
@@ -31,8 +31,6 @@ process causes; many connections in a second spread evenly by chance."""
 
 class PoolMember(Protocol):
     """A thread that serves connections."""
-
-    on_closed: Callable[[], None]
 
     @property
     def closed(self) -> int:
@@ -119,8 +117,6 @@ class DispatchThread:
                 for each in common.sockets
             ]
             self._loop.post(partial(self._publish, common))
-            for thread in pool:
-                thread.on_closed = partial(self._publish_soon, common)
 
     def start(self) -> None:
         """Start accepting. Once."""
@@ -160,11 +156,11 @@ class DispatchThread:
     def _may_accept(self, common: SharedPort) -> bool:
         return common.may_accept(sum(self._loads()), self._loop.now_s)
 
-    def _publish_soon(self, common: SharedPort) -> None:
-        """Plan to publish the number of connections, unless that is planned. Any thread."""
-        if not self._will_publish:
+    def note_closed(self) -> None:
+        """Show the other processes soon that a connection has ended. Any thread."""
+        if self._common is not None and not self._will_publish:
             self._will_publish = True
-            publish = partial(self._publish, common)
+            publish = partial(self._publish, self._common)
             self._loop.post(partial(self._loop.call_at, monotonic_s() + _PUBLISH_S, publish))
 
     def _publish(self, common: SharedPort) -> None:

@@ -99,6 +99,8 @@ class ServerThreads:
             thread.loop.start()
         connections_max = _connections_max(settings)
         self._dispatch_thread = DispatchThread(sockets, self.pool, connections_max, common)
+        for thread in self.pool:
+            thread.on_closed = self._dispatch_thread.note_closed
         self._dispatch_thread.start()
         # The process is changed last, so that a start that fails has nothing to restore.
         if settings.switch_interval_s:
