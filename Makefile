@@ -148,6 +148,7 @@ check: $(STAMP) $(VENV)/.for-docs
 	$(BIN)/python tools/generate/settings.py --check
 	$(BIN)/python tools/checks/docs.py
 	$(BIN)/python tools/checks/api.py
+	$(BIN)/python tools/checks/native_names.py
 
 fmt: $(STAMP)
 	$(BIN)/ruff format $(RUFF_PATHS)
