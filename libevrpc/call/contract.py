@@ -244,7 +244,8 @@ class MethodContract:
         """Read and validate a message of a stream of requests: `Arguments`, or an item."""
         if _is_array(payload, content_type):
             return self.item.decode(payload, content_type)[0]
-        return Arguments((), self.decode_request(payload, content_type)[1])
+        _, keywords = self.decode_request(payload, content_type)
+        return Arguments((), keywords)
 
     def _by_name(self, payload: bytes, content_type: int) -> bytes:
         """Return a request with positional arguments as a map, without decoding their values."""
@@ -285,7 +286,11 @@ def _is_array(payload: bytes, content_type: int) -> bool:
 def stream_kind(hint: Any) -> Literal["", "plain", "async"]:
     """Return which kind of iterator a hint names; empty: none."""
     kind = get_origin(bare(hint)) or bare(hint)
-    return "async" if kind in _ASYNC_STREAMS else "plain" if kind in _PLAIN_STREAMS else ""
+    if kind in _ASYNC_STREAMS:
+        return "async"
+    if kind in _PLAIN_STREAMS:
+        return "plain"
+    return ""
 
 
 class Contract:

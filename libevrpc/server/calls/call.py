@@ -663,4 +663,6 @@ def _sendable(error: RpcError, fields: Mapping[Any, object]) -> RpcError:
         if isinstance(key, str) and isinstance(value, str)
     }
     sendable = RpcError(code, str(error.text), errno=errno, details=details)
-    return sendable if error.grpc_code is None else sendable.over_grpc(error.grpc_code)
+    if error.grpc_code is None:
+        return sendable
+    return sendable.over_grpc(error.grpc_code)

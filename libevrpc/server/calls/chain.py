@@ -86,7 +86,10 @@ def _goes_on(call: ServerCall, seen: Call) -> bool:
 def _cause(call: ServerCall, seen: Call, exc: BaseException) -> BaseException:
     """Return the error that is sent for a declared exception, or for an abort of grpcio's."""
     hides_abort = seen.controller.aborted and not isinstance(exc, RpcError)
-    return seen.controller.failure if hides_abort else call.entry.sent_for(exc)
+    if hides_abort:
+        failure: RpcError = seen.controller.failure
+        return failure
+    return call.entry.sent_for(exc)
 
 
 def _leave_deferred(chain: Chain, call: ServerCall, seen: Call) -> None:
@@ -186,7 +189,9 @@ def send_all(call: ServerCall, responses: Iterable[Any], dump: _Dump = None) -> 
     assert call.stream is not None
     try:
         for message in responses:
-            call.stream.send(call.encode_message(dump(message) if dump else message))
+            if dump:
+                message = dump(message)
+            call.stream.send(call.encode_message(message))
     finally:
         if inspect.isgenerator(responses):
             responses.close()
@@ -201,7 +206,9 @@ async def send_all_async(
         responses = _one_by_one(responses)
     try:
         async for message in responses:
-            await call.stream.send_async(call.encode_message(dump(message) if dump else message))
+            if dump:
+                message = dump(message)
+            await call.stream.send_async(call.encode_message(message))
     finally:
         if inspect.isasyncgen(responses):
             await responses.aclose()

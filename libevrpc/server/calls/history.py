@@ -17,13 +17,24 @@ Ending = Literal["failed", "refused", "expired", "cancelled"]
 """The counters of `ServerStatistics` for calls without a result."""
 
 
+class Stages(NamedTuple):
+    """How long a call took before its run, in it, and from then to its end."""
+
+    queue_s: float
+    run_s: float
+    reply_s: float
+
+
+_NO_STAGES = Stages(0.0, 0.0, 0.0)
+
+
 class PastCall(NamedTuple):
     """A call that has ended; `stages_s` are its times in the queue, the handler and the reply."""
 
     ended_s: float
     method: str
     peer: str
-    stages_s: tuple[float, float, float]
+    stages_s: Stages
     code: str
     text: str
 
@@ -32,7 +43,7 @@ class CallHistory:
     """See the module. Thread-safe.
 
     Attributes:
-        endings: how many calls had each.
+        endings: how many calls had each ending.
         errors: the same calls by service, method and status.
         refusals: the refused ones by service.
         faults: how many of the errors count against the server.
@@ -47,7 +58,7 @@ class CallHistory:
         self.faults = 0
         self._lock = threading.Lock()
 
-    def add_slow(self, entry: MethodEntry, peer: str, stages_s: tuple[float, float, float]) -> None:
+    def add_slow(self, entry: MethodEntry, peer: str, stages_s: Stages) -> None:
         """Keep a call that has succeeded after a long time."""
         name = f"{entry.service}/{entry.method}"
         self.slow.append(PastCall(monotonic_s(), name, peer, stages_s, "OK", ""))
@@ -58,22 +69,26 @@ class CallHistory:
         entry: object,
         peer: str,
         error: RpcError,
-        stages_s: tuple[float, float, float] = (0.0, 0.0, 0.0),
+        stages_s: Stages = _NO_STAGES,
         *,
         fault: bool = False,
     ) -> None:
         """Count and keep a call. Unknown methods have no name, or callers could add metrics."""
-        names = (entry.service, entry.method) if isinstance(entry, MethodEntry) else ("", "")
+        service = ""
+        method = ""
+        if isinstance(entry, MethodEntry):
+            service = entry.service
+            method = entry.method
         code = error.code.name
         text = error.text[:TEXT_CHARS_MAX]
-        call = PastCall(monotonic_s(), "/".join(names).strip("/"), peer, stages_s, code, text)
+        call = PastCall(monotonic_s(), f"{service}/{method}".strip("/"), peer, stages_s, code, text)
         with self._lock:
             self.failed.append(call)
             self.endings[ending] += 1
-            self.errors[*names, code] += 1
+            self.errors[service, method, code] += 1
             self.faults += fault
             if ending == "refused":
-                self.refusals[names[0]] += 1
+                self.refusals[service] += 1
 
     def after_fork(self) -> None:
         """Replace the lock in a forked child: its holder may be in the parent."""

@@ -138,7 +138,10 @@ class CallPolicy:
             if not each.internal and taken & set(patterns_of(each.service, each.method))
         ]
         # A call in flight must release the limiter that has admitted it.
-        for entry in entries if running else (*entries, *namesakes):
+        limited = list(entries)
+        if not running:
+            limited += namesakes
+        for entry in limited:
             self._set_limiter(entry)
         for entry in (*entries, *namesakes):
             entry.callers = self._callers_of(entry)

@@ -33,7 +33,7 @@ from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import EndHooks
-from libevrpc.server.calls.history import CallHistory, Ending
+from libevrpc.server.calls.history import CallHistory, Ending, Stages
 from libevrpc.server.calls.internal import check_internal
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.stop_notice import StopNotice
@@ -434,7 +434,7 @@ class CallTable(TableCore):
         now_s = monotonic_s()
         started_s = call.started_s or now_s
         returned_s = call.returned_s or now_s
-        stages_s = started_s - call.arrived_s, returned_s - started_s, now_s - returned_s
+        stages_s = Stages(started_s - call.arrived_s, returned_s - started_s, now_s - returned_s)
         outcome = call.within_limit(outcome)
         if isinstance(outcome, Interruption):
             outcome.on_ended()
