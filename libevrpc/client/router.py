@@ -24,8 +24,9 @@ from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.observe.failures import Throttle, get_logger
+from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
+from libevrpc.observe.throttle import Throttle
 
 log = get_logger(__name__)
 

@@ -22,8 +22,8 @@ from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated
 from libevrpc.net.addresses import Endpoint
-from libevrpc.observe.failures import Throttle
 from libevrpc.observe.oneline import one_line
+from libevrpc.observe.throttle import Throttle
 
 log = logging.getLogger(__name__)
 

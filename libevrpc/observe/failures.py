@@ -1,4 +1,4 @@
-"""Log failures safely: without raising, without floods, and without a peer's control characters."""
+"""Log failures safely: without raising, and without a peer's control characters."""
 
 from __future__ import annotations
 
@@ -9,9 +9,6 @@ from typing import Any
 from unicodedata import category
 
 from libevrpc.observe.oneline import visible
-from libevrpc.observe.throttle import Throttle
-
-__all__ = ["Throttle", "escape_traceback", "get_logger", "log_failure"]
 
 
 def log_failure(

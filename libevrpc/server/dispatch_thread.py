@@ -18,7 +18,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener
-from libevrpc.observe.failures import Throttle
+from libevrpc.observe.throttle import Throttle
 
 log = logging.getLogger(__name__)
 

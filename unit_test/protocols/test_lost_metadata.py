@@ -7,7 +7,7 @@ import pytest
 
 from libevrpc import ClientController, RpcClient
 from libevrpc.observe import lost_metadata
-from libevrpc.observe.failures import Throttle
+from libevrpc.observe.throttle import Throttle
 from unit_test.support.rpc import WAIT_S
 
 pytestmark = pytest.mark.live

@@ -8,8 +8,8 @@ from typing import Final, Literal
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import ProtocolError, RpcError
 from libevrpc.gen.mprpc_pb2 import MprpcHeader
-from libevrpc.observe.failures import Throttle
 from libevrpc.observe.oneline import one_line
+from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import Outcome, ServerEngine
 from libevrpc.protocols.events import (

@@ -9,7 +9,7 @@ from math import inf
 
 from libevrpc.config.credentials import Tokens
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.observe.failures import Throttle
+from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.engine import TokenPlace
 from libevrpc.protocols.events import Request
 from libevrpc.protocols.prpc.extensions import INTERNAL_SERVICE

@@ -16,7 +16,8 @@ from libevrpc.net.listener import port_of
 from libevrpc.net.pieces import LONG_BYTES
 from libevrpc.net.poller import Poller
 from libevrpc.net.transport import Transport
-from libevrpc.observe.failures import Throttle, get_logger
+from libevrpc.observe.failures import get_logger
+from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.detection import NotAcceptingError, ProtocolAdapter
 from libevrpc.protocols.engine import IDLE, Outcome, PlainFrames, ServerEngine
 from libevrpc.protocols.events import (

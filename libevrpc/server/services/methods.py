@@ -9,8 +9,8 @@ from typing import Any
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, UsageError
-from libevrpc.observe.failures import Throttle
 from libevrpc.observe.metrics import Histogram
+from libevrpc.observe.throttle import Throttle
 from libevrpc.protocols.engine import ANY_METHOD, MissingMethod, ObjectShape
 from libevrpc.protocols.events import BOTH_STREAMS, UNARY, Streams
 from libevrpc.server.calls.limiter import Limiter
