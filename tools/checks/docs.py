@@ -110,8 +110,9 @@ def flags() -> set[str]:
 
 @cache
 def names() -> set[str]:
-    """Return every word of the shipped source."""
-    files = (path for folder in SHIPPED for path in (ROOT / folder).rglob("*.p[yr]*"))
+    """Return every word of the shipped source, and of the tests that ARCHITECTURE.md names."""
+    files = [path for folder in SHIPPED for path in (ROOT / folder).rglob("*.p[yr]*")]
+    files += [*ROOT.glob("libevrpc/native/*.c"), ROOT / "unit_test/test_internals.py"]
     return {word for path in files for word in re.findall(r"\w+", path.read_text(errors="ignore"))}
 
 

@@ -17,6 +17,7 @@ from launch.process import wait_until
 
 from libevrpc import RpcClient, RpcError, RpcServer
 from libevrpc.cli.main import main
+from libevrpc.server.server import parts_of
 from unit_test.cli.served_program import Work
 from unit_test.support.pages import get, report, samples
 from unit_test.support.rpc import WAIT_S
@@ -107,7 +108,10 @@ HERE = "unit_test.cli.served_program"
     [("Plain", ["Plain"]), ("plain Worker", ["Plain", "Work"]), ("both", ["Work", "Plain"])],
 )
 def test_a_class_an_object_or_a_factory_is_served(serve, names, services):
-    assert list(serve(*(f"{HERE}:{each}" for each in names.split()))._offers) == services  # noqa: SLF001
+    assert (
+        list(parts_of(serve(*(f"{HERE}:{each}" for each in names.split()))).services.offers)
+        == services
+    )
 
 
 def test_flags_are_settings(serve, tmp_path, monkeypatch):
@@ -119,7 +123,7 @@ def test_flags_are_settings(serve, tmp_path, monkeypatch):
     assert (found.workers, found.weight, found.threads, found.body_bytes_max) == (3, 4, 5, 2**20)
     assert (found.monitor_pages, found.log_calls, found.tags) == (False, True, ("a", "b", "c"))
     assert (found.drain_s, found.json_names) == (0.5, "camel")
-    assert list(serve(f"{HERE}:whole_server")._offers) == ["Whole"]  # noqa: SLF001
+    assert list(parts_of(serve(f"{HERE}:whole_server")).services.offers) == ["Whole"]
 
 
 @pytest.mark.parametrize(
