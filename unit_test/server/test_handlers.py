@@ -120,7 +120,6 @@ class Inside:
 
     def __init__(self) -> None:
         self.entered = threading.Event()
-        self.calls = 0
         self.hooks: list[str] = []
 
     def look(self, controller: ServerController) -> list[Any]:
@@ -155,7 +154,6 @@ class Inside:
         return ""
 
     def late(self, controller: ServerController) -> None:
-        self.calls += 1
         controller.on_cancel(lambda: self.hooks.append("first"))
         controller.on_cancel(lambda: self.hooks.append("second"))
         self.entered.set()
