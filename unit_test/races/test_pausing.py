@@ -83,11 +83,14 @@ def test_random_pauses_follow_their_seed_and_spare_other_code():
     assert not pauses_of("1", "unit_test")
 
 
-@pytest.mark.parametrize("seed", [None, 0])
-def test_only_the_option_turns_random_pauses_on(seed):
+@pytest.mark.parametrize(
+    ("seed", "fixtures", "pauses"), [(None, [], False), (0, [], True), (0, ["world"], False)]
+)
+def test_the_option_turns_random_pauses_on_in_real_time(seed, fixtures, pauses):
     before = sys.gettrace(), threading.gettrace()
-    item = SimpleNamespace(nodeid="a", config=SimpleNamespace(getoption={"pause_seed": seed}.get))
+    config = SimpleNamespace(getoption={"pause_seed": seed}.get)
+    item = SimpleNamespace(nodeid="a", config=config, fixturenames=fixtures)
     with closing(pausing_at_random.pytest_runtest_protocol(item)) as protocol:
         next(protocol)
-        assert (threading.gettrace() is before[1]) == (seed is None)
+        assert (threading.gettrace() is not before[1]) == pauses
     assert (sys.gettrace(), threading.gettrace()) == before

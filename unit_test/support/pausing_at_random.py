@@ -74,9 +74,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Run a test and its fixtures with pauses, if there is a seed."""
+    """Run a test in real time and its fixtures with pauses, if there is a seed."""
     seed = item.config.getoption("pause_seed")
-    if seed is None:
+    in_virtual_time = not {"world", "race"}.isdisjoint(item.fixturenames)
+    if seed is None or in_virtual_time:
         return (yield)
     with random_pauses(f"{seed} {item.nodeid}"):
         return (yield)
