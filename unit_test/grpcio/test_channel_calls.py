@@ -304,7 +304,7 @@ def test_methods_are_kept_up_to_a_limit(ours, monkeypatch):
         __call__ = staticmethod(bytes.upper)
 
     monkeypatch.setattr(channel_calls, "_METHODS_KEPT_MAX", 2)
-    methods = vars(ours)["_methods"]
+    methods = ours.methods
     first = methods.get(ONE, (False, False), None, None)
     assert methods.get(ONE.encode(), (False, False), None, None) is first
     ours.unary_stream(DOWN), ours.stream_unary(UP)
