@@ -110,9 +110,10 @@ def flags() -> set[str]:
 
 @cache
 def names() -> set[str]:
-    """Return every word of the shipped source, and of the tests that ARCHITECTURE.md names."""
+    """Return every word of the shipped source, and of the tests that contributors' pages name."""
     files = [path for folder in SHIPPED for path in (ROOT / folder).rglob("*.p[yr]*")]
     files += [*ROOT.glob("libevrpc/native/*.c"), ROOT / "unit_test/test_internals.py"]
+    files += ROOT.glob("unit_test/support/virtual/*.py")
     return {word for path in files for word in re.findall(r"\w+", path.read_text(errors="ignore"))}
 
 

@@ -1,7 +1,7 @@
 """Reads and writes HTTP/1.1 (RFC 9112). The parser is httptools (llhttp); no other file uses it.
 
 A server uses `HttpConnection`, which reads one request at a time: what follows is read after the
-answer. A client that sends one request uses `HttpAnswerReader`.
+answer.
 
 httptools limits no length, and does not say where a message ends, though another protocol may
 follow. So `_Reader` cuts the stream, and gives it one head or one part of a chunk at a time.
@@ -15,11 +15,8 @@ from typing import Final
 
 from httptools import HttpParserError, HttpResponseParser
 
-from libevrpc.errors import ProtocolError
 from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe
 from libevrpc.protocols.http.messages import (
-    BARE_STATUSES,
-    HttpAnswer,
     HttpFault,
     HttpHead,
     HttpLimits,
@@ -48,7 +45,6 @@ _HEAD_END = re.compile(rb"\n\r?\n")
 # The first lines are not left to llhttp: it refuses methods that it does not know, and the path
 # behind TinyRPC's CONNECT, and it accepts RTSP.
 _REQUEST_LINE = re.compile(r"([-!#$%&'*+.^_`|~0-9A-Za-z]+) ([!-~]+) HTTP/([0-9]\.[0-9])")
-_STATUS_LINE = re.compile(r"HTTP/1\.[0-9] ([1-9][0-9][0-9])(?: .*)?")
 _NEUTRAL_LINE = b"HTTP/1.1 200 OK\r\n"
 """What llhttp gets in their place. In a request, httptools would stop at an `Upgrade` header."""
 _STATUS_LINES = {each.value: f"HTTP/1.1 {each.value} {each.phrase}".encode() for each in HTTPStatus}
@@ -171,7 +167,7 @@ class _Reader:
         _parse(HttpResponseParser(headers), _NEUTRAL_LINE + lines.replace(b"\n", b"\r\n"))
         return first.decode("latin-1"), headers.found
 
-    def expect_body(self, headers: dict[str, str], unannounced_bytes: int = 0) -> None:
+    def expect_body(self, headers: dict[str, str]) -> None:
         """Find how the body ends. llhttp has refused two lengths, and a length beside chunks."""
         if (coding := headers.get("transfer-encoding")) is not None:
             if not coding.isascii() or coding.lower() != "chunked":  # U+212A becomes k too
@@ -180,7 +176,7 @@ class _Reader:
             self._chunked = HttpResponseParser(chunks), chunks
             _parse(self._chunked[0], _NEUTRAL_LINE + b"Transfer-Encoding: chunked\r\n\r\n")
         elif (length := headers.get("content-length")) is None:
-            self._left = unannounced_bytes
+            self._left = 0
         elif len(length) > _LENGTH_DIGITS_MAX:  # llhttp allows any number of leading zeros
             raise _UnreadableError(400, "Content-Length has too many digits")
         else:
@@ -199,11 +195,10 @@ class _Reader:
         else:
             self.unread = self.unread[len(self._read_data(0)) :]
             ended = not self._left
-        return self.take_body() if ended else None
-
-    def take_body(self) -> bytes:
-        """Return the body so far, and forget it."""
-        body, self._body = b"".join(self._body), []
+        if not ended:
+            return None
+        body = b"".join(self._body)
+        self._body = []
         return body
 
     def _read_data(self, start: int) -> bytes:
@@ -242,9 +237,6 @@ def _lists(headers: dict[str, str], name: str, item: str) -> bool:
     return name in headers and any(
         each.strip(" \t") == item for each in headers[name].lower().split(",")
     )
-
-
-# -- a server's end -------------------------------------------------------------------------
 
 
 class HttpConnection:
@@ -374,57 +366,3 @@ def _head_of(line: str, headers: dict[str, str]) -> HttpHead:
     follows = is_chunked or "content-length" in headers
     waits = not is_old and _lists(headers, "expect", "100-continue")
     return HttpHead(method, path, query, version, headers, follows, waits)
-
-
-# -- a client's end -------------------------------------------------------------------------
-
-
-class HttpAnswerReader:
-    """Reads the answer to one request. One thread.
-
-    Args:
-        method: of the request.
-        limits: longest parts of the answer.
-    """
-
-    __slots__ = ("_head", "_limits", "_method", "_reader", "_to_end")
-
-    def __init__(self, method: str, limits: HttpLimits) -> None:
-        self._method, self._limits = method, limits
-        self._reader = _Reader(limits)
-        self._head: tuple[int, dict[str, str]] | None = None
-        self._to_end = False  # the body ends with the connection
-
-    def receive(self, data: bytes) -> HttpAnswer | None:
-        """Read what arrived, b"" at the end of the stream; returns the answer once it is whole.
-
-        Raises:
-            ProtocolError: it is no HTTP answer, cut short, or over a limit.
-        """
-        reader, limit = self._reader, self._limits.body_bytes_max
-        if not data and not self._to_end:
-            raise ProtocolError("the server closed the connection before its answer was whole")
-        reader.unread += data
-        try:
-            while self._head is None:
-                if (found := reader.read_head()) is None:
-                    return None
-                self._on_head(*found)
-            body = reader.read_body() if data else reader.take_body()
-            if body is not None and len(body) > limit:
-                raise _UnreadableError(413, f"body of over {limit} bytes, the limit")
-        except _UnreadableError as exc:
-            problem = "the answer is too long" if exc.status == 413 else "this is no HTTP answer"
-            raise ProtocolError(f"{problem}: {exc}") from None
-        return None if body is None else HttpAnswer(*self._head, body)
-
-    def _on_head(self, line: str, headers: dict[str, str]) -> None:
-        """Find how the body ends, by RFC 9112, 6.3; an interim answer is skipped."""
-        if (parts := _STATUS_LINE.fullmatch(line)) is None:
-            raise _UnreadableError(400, "illegal status line")
-        if (status := int(parts[1])) < 200:
-            return
-        self._head = status, headers
-        if self._method != "HEAD" and status not in BARE_STATUSES:
-            self._to_end = "content-length" not in headers and "transfer-encoding" not in headers
-            self._reader.expect_body(headers, self._limits.body_bytes_max + 1)

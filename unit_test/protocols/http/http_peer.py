@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import socket
+from http.client import HTTPResponse
+from io import BytesIO
+from types import SimpleNamespace
 from typing import Any
 
-from libevrpc.protocols.http.http1 import HttpAnswerReader
-from libevrpc.protocols.http.messages import HttpAnswer, HttpLimits
+from libevrpc.protocols.http.messages import HttpAnswer
 from unit_test.support.rpc import WAIT_S
 
 ECHO_PATH = "/echo.EchoService/Echo"
@@ -43,9 +45,10 @@ class HttpPeer:
             rest = self.data.partition(b"\r\n\r\n")[2]
         whole = head + b"\r\n\r\n" + rest[:length]
         self.data = rest[length:]
-        answer = HttpAnswerReader(method, HttpLimits()).receive(whole)
-        assert answer is not None
-        return answer
+        response = HTTPResponse(SimpleNamespace(makefile=lambda _: BytesIO(whole)), method=method)
+        response.begin()
+        headers = {name.lower(): response.getheader(name) for name in response.headers}
+        return HttpAnswer(response.status, headers, response.read())
 
     def ask(
         self, path: str, body: bytes | str = b"", headers: str = JSON, method: str = "POST"

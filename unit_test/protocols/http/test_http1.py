@@ -8,19 +8,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libevrpc.errors import ProtocolError
 from libevrpc.protocols.detection import PROBE_BYTES_MAX, Probe
 from libevrpc.protocols.http.http1 import (
     BLANK_BYTES_MAX,
     CHUNK_BYTES_MIN,
     CHUNKS_FREE,
     HEADERS_MAX,
-    HttpAnswerReader,
     HttpConnection,
     probe_http,
 )
 from libevrpc.protocols.http.messages import (
-    HttpAnswer,
     HttpFault,
     HttpHead,
     HttpLimits,
@@ -393,58 +390,3 @@ def test_random_bytes_become_requests_or_faults(random_bytes: bytes, cut: int) -
             connection.receive(piece)
             while (item := connection.next()) is not None:
                 assert isinstance(item, HttpHead | HttpRequest | HttpFault)
-
-
-def answer_of(*pieces: bytes, method: str = "GET") -> HttpAnswer | None:
-    reader = HttpAnswerReader(method, LIMITS)
-    answer = None
-    for piece in pieces:
-        answer = reader.receive(piece)
-    return answer
-
-
-ANSWER = b"HTTP/1.1 200 OK\r\nX-Tinyrpc-Servers: a,b\r\nContent-Length: 2\r\n\r\nok"
-IN_CHUNKS = ANSWER.replace(
-    b"Content-Length: 2\r\n\r\nok", b"Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n\r\n"
-)
-
-
-@pytest.mark.parametrize("data", [ANSWER, IN_CHUNKS])
-def test_an_answer_is_the_same_at_every_cut(data: bytes) -> None:
-    whole = answer_of(data)
-    assert whole is not None
-    assert (whole.status, whole.body) == (200, b"ok")
-    assert whole.headers["x-tinyrpc-servers"] == "a,b"
-    for cut in range(1, len(data)):
-        assert answer_of(data[:cut], data[cut:]) == whole
-
-
-def test_an_answer_may_end_with_its_connection() -> None:
-    head = b"HTTP/1.0 200 OK\n\n"
-    assert answer_of(head, b"body") is None
-    answer = answer_of(head, b"body", b"")
-    assert answer is not None
-    assert answer.body == b"body"
-    word = b"HTTP/1.1 100 Continue\r\n\r\n"
-    assert answer_of(word + b"HTTP/1.1 204 No Content\r\n\r\n") == HttpAnswer(204, {}, b"")
-    length = b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n"
-    assert answer_of(length, method="HEAD") is not None
-
-
-@pytest.mark.parametrize(
-    "pieces",
-    [
-        (b"",),
-        (b"garbage\r\n\r\n",),
-        (b"SSH-2.0-OpenSSH\r\n", b""),
-        (ANSWER[:-1], b""),
-        (IN_CHUNKS[:-2], b""),
-        (ANSWER[:20], b""),
-        (b"HTTP/1.1 200 OK\r\nX: " + b"a" * 8192,),
-        (b"HTTP/1.1 200 OK\r\n\r\n" + bytes(10_001),),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: x\r\n\r\n",),
-    ],
-)
-def test_bytes_that_are_no_answer_are_an_error(pieces: tuple[bytes, ...]) -> None:
-    with pytest.raises(ProtocolError, match="answer"):
-        answer_of(*pieces)
