@@ -7,7 +7,6 @@ import threading
 from collections.abc import Callable, Sized
 from typing import Any, Generic, Protocol, TypeVar
 
-from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError
 from libevrpc.net.pieces import Frame
 from libevrpc.net.transport import Transport
@@ -16,12 +15,6 @@ from libevrpc.protocols.events import Event, Later, Request, StreamEvent, Writab
 
 CROWDED_BYTES = 2**20
 """While more bytes than this wait for the kernel, streams pause, so that calls get through."""
-CROWDED_CHECK_S = 0.002
-"""How soon a crowded transport is looked at again while its peer reads."""
-CROWDED_CHECK_S_MAX = 0.25
-"""The same for a peer that has long stopped reading."""
-_STALL_SHARE = 1 / 8
-"""Between these two, the checks prolong the peer's own pause by at most this share."""
 SPARE_BYTES = 8 * 2**20
 """How much of errors and notices may wait beyond `unsent_bytes_max`: as much as one read of the
 shortest requests can cause. Closing the connection instead would lose the replies of calls that
@@ -219,15 +212,8 @@ class Binding(Generic[AnyEngine]):
             return False
         if not self._watching:
             self._watching = True
-            self._call_later(self._check_delay_s(), self._check_crowded)
+            self.transport.post_when_sent(CROWDED_BYTES, self._check_crowded)
         return True
-
-    def _check_delay_s(self) -> float:
-        stalled_since_s = self.transport.stalled_since_s
-        if stalled_since_s is None:
-            return CROWDED_CHECK_S
-        delay_s = (monotonic_s() - stalled_since_s) * _STALL_SHARE
-        return min(max(delay_s, CROWDED_CHECK_S), CROWDED_CHECK_S_MAX)
 
     def _check_crowded(self) -> None:
         self._watching = False

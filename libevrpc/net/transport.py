@@ -16,7 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock, replaceable
@@ -81,6 +81,13 @@ class TransportOwner(Protocol):
 
     def on_shut(self, reason: str) -> None:
         """Call `Transport.release` once no thread reads any more. Called once, last."""
+
+
+class _SendWaiter(NamedTuple):
+    """Holds the arguments of `Transport.post_when_sent`."""
+
+    left_bytes: int
+    job: Callable[[], object]
 
 
 def tune_socket(sock: socket.socket) -> None:
@@ -256,6 +263,7 @@ class Transport(TransportCore):
         "_progress_s",
         "_reading",
         "_resets",
+        "_send_waiters",
         "_unsent",
         "_unsent_pause_bytes",
         "_wanted",
@@ -289,6 +297,7 @@ class Transport(TransportCore):
         self._resets = False
         self._paused = False
         self._progress_s = 0.0
+        self._send_waiters: tuple[_SendWaiter, ...] = ()
         self._wanted = 0  # what the loop watches the socket for
 
     # -- any thread ---------------------------------------------------------------------
@@ -304,6 +313,12 @@ class Transport(TransportCore):
     def cork(self) -> None:
         """Let short frames share their sends until `uncork`. Any thread."""
         self.corked = True
+
+    def post_when_sent(self, left_bytes: int, job: Callable[[], object]) -> None:
+        """Post `job` once at most `left_bytes` wait for the peer, or it has gone. Any thread."""
+        with self.send_lock:
+            self._send_waiters += (_SendWaiter(left_bytes, job),)
+            self._post_send_waiters()
 
     def took_from(self, offset: int) -> bool:
         """Return True if the kernel has taken any byte from `offset` on. Any thread.
@@ -486,6 +501,8 @@ class Transport(TransportCore):
                 if sent < len(piece):
                     self._unsent.appendleft(memoryview(piece)[sent:])
                     break
+            if self._send_waiters:
+                self._post_send_waiters()
             if self._finishing is not None and not self._unsent:
                 self._end_sending()
             self._rewatch()
@@ -545,6 +562,19 @@ class Transport(TransportCore):
         self._unsent.append(data)
         self.unsent_bytes += len(data)
 
+    def _waiting_bytes(self) -> int:
+        """Return the unsent bytes, unless they are only held: `uncork` does not notify the loop."""
+        return self.unsent_bytes if self._unsent else 0
+
+    def _post_send_waiters(self) -> None:
+        remaining = []
+        for waiter in self._send_waiters:
+            if self._waiting_bytes() <= waiter.left_bytes:
+                self.loop.post(waiter.job)
+            else:
+                remaining.append(waiter)
+        self._send_waiters = tuple(remaining)
+
     def _next_piece(self) -> bytes | memoryview:
         """Remove the first unsent pieces and join them for one send."""
         piece = self._unsent.popleft()
@@ -570,8 +600,7 @@ class Transport(TransportCore):
 
     def _rewatch(self) -> None:
         """Watch the socket for what is needed now. Loop thread."""
-        # Frames that are only held do not count, since `uncork` would not end a pause.
-        waiting_bytes = self.unsent_bytes if self._unsent else 0
+        waiting_bytes = self._waiting_bytes()
         if waiting_bytes > self._unsent_pause_bytes:
             self._paused = True
         elif waiting_bytes <= self._unsent_pause_bytes // 2:
@@ -604,6 +633,7 @@ class Transport(TransportCore):
                 self.sock.shutdown(socket.SHUT_RDWR)
         if not self.loop.post(lambda: self._report_shut(reason)):
             self.release()  # the loop has ended, and with it every reader
+        self._post_send_waiters()
 
     # -- inside: loop thread ------------------------------------------------------------
 

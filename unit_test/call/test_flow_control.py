@@ -1,6 +1,8 @@
 """A stream's sender is at most one window ahead of its reader, and uses the rate of its link."""
 
 import itertools
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
@@ -78,3 +80,20 @@ def test_a_stream_goes_on_after_a_cut_and_fails_at_a_disconnect(world, site, han
         with pytest.raises(RpcError, match="UNAVAILABLE"):
             list(call)
         assert handler.ended.get() == "down"
+
+
+def test_streams_sleep_on_a_crowded_connection_and_go_on_once_it_has_room(world, site, handler):
+    link = world.link(site.served.address)
+    stub = site.client().stub(KINDS)
+    with ExitStack() as stack:
+        calls = [stack.enter_context(stub.Both()) for _ in range(12)]
+        world.advance(1)
+        link.cut()
+        pool = stack.enter_context(ThreadPoolExecutor(len(calls)))
+        sends = [pool.submit(call.send, message(BLOCK * 3)) for call in calls]
+        world.advance(1)
+        assert world.wakeups_within(5) == {}
+        assert 5 <= sum(each.done() for each in sends) <= 8  # one MiB, and what the kernel takes
+        link.mend()
+        with world.takes(0):
+            assert all(next(call).value == BLOCK * 3 for call in calls)
