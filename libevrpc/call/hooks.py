@@ -45,6 +45,8 @@ def hook_kind(owner: object, name: str) -> str:
     classes = (owner if isinstance(owner, type) else type(owner)).__mro__
     for each in (owner, *classes):
         found = getattr(each, "__dict__", {}).get(name)
+        if found is None or each is object:  # neither can have a mark, and looking for one is slow
+            continue
         for marked in (found, _wrapped(found)):
             if kind := inspect.getattr_static(marked, _MARK, ""):
                 return str(kind)

@@ -14,6 +14,7 @@ import os
 import re
 import shlex
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cache
 from pathlib import Path
 from typing import TypeVar, get_type_hints
 
@@ -85,7 +86,7 @@ def parse_value(kind: type[Settings], name: str, text: str) -> object:
     Raises:
         ConfigError: the text is wrong; the caller adds the place to the message.
     """
-    wanted, rule = get_type_hints(kind)[name], rules_of(kind)[name]
+    wanted, rule = _types_of(kind)[name], rules_of(kind)[name]
     plain = plain_value(text)
     if name.endswith("_file") and "-----BEGIN" in text:
         raise ConfigError(f"{name}: must be the path of a file, not its content")
@@ -107,6 +108,12 @@ def parse_value(kind: type[Settings], name: str, text: str) -> object:
     complaint = rule.complaint(value)
     require(complaint is None, f"{name} = {text}: {complaint}")
     return value
+
+
+@cache
+def _types_of(kind: type) -> Mapping[str, object]:
+    """Return the type of each setting. Evaluating the annotations takes milliseconds."""
+    return get_type_hints(kind)
 
 
 def _in_home(name: str, value: str) -> str:
@@ -212,7 +219,7 @@ def _from_environ(kind: type[Settings], environ: Mapping[str, str]) -> dict[str,
 
 
 def _from_arguments(kind: type[Settings], arguments: Mapping[str, object]) -> dict[str, object]:
-    rules, types = rules_of(kind), get_type_hints(kind)
+    rules, types = rules_of(kind), _types_of(kind)
     found: dict[str, object] = {}
     for name, value in arguments.items():
         if name not in rules:
