@@ -322,11 +322,11 @@ def _by_record(column: list[Any], place: Place) -> dict[Record | None, list[Any]
     groups: dict[Record | None, list[Any]] = {}
     for value in column:
         fitting = [r for r in place.records_for_data(value if is_map else {}) if r in possible]
-        if len(fitting) > 1 or has_container:
-            missing = {each: _count_missing(value, each) for each in fitting}
+        if has_container and all(any(_lacks(value, each)) for each in fitting):
+            fitting = []
+        elif len(fitting) > 1:
+            missing = {each: sum(_lacks(value, each)) for each in fitting}
             fitting.sort(key=lambda each: (missing[each], -costs_of(each).most))
-            if has_container and all(missing.values()):
-                fitting = []
         groups.setdefault(next(iter(fitting), None), []).append(value)
     return groups
 
@@ -349,6 +349,9 @@ def _given(column: list[Any], record: Record, field: Field) -> tuple[list[Any], 
     return given, column
 
 
-def _count_missing(value: Any, record: Record) -> int:
-    required = (each for each in record.fields.values() if each.required)
-    return sum(len(_given([value], record, each)[1]) for each in required)
+def _lacks(value: Any, record: Record) -> Iterator[bool]:
+    """Yield for each required field whether a received map or array lacks it."""
+    for field in record.fields.values():
+        if field.required:
+            _, without = _given([value], record, field)
+            yield bool(without)
