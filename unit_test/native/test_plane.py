@@ -4,9 +4,9 @@ import _thread
 import gc
 import importlib.util
 import itertools
-import os
 import random
 import re
+import select
 import signal
 import socket
 import subprocess
@@ -85,7 +85,8 @@ def test_the_lock_excludes_other_threads_and_loses_no_waiter():
         for _ in range(300):
             with lock:
                 inside.append(None)
-                os.sched_yield()  # it gives up the GIL
+                # This gives up the GIL. `os.sched_yield` would also give a busy process its turn.
+                select.select([], [], [], 1e-6)
                 most.append(len(inside))
                 inside.pop()
 

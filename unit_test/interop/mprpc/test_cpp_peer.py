@@ -22,6 +22,7 @@ from unit_test.protocols.mprpc.fixbug import (
     fixbug_pb2,
     providing,
 )
+from unit_test.registry.zookeeper.tree import plain_client
 from unit_test.support.rpc import WAIT_S, wait_until
 from unit_test.support.services import require
 
@@ -98,11 +99,12 @@ def consume(peer: Path, registry: str) -> Consume:
     return run
 
 
-def test_our_server_is_called_by_the_cpp_consumer(consume: Consume) -> None:
+def test_our_server_is_called_by_the_cpp_consumer(consume: Consume, registry: str) -> None:
     user = "UserServiceRpc"
-    with providing(Users(), Friends()):
+    with providing(Users(), Friends()), plain_client(registry) as plain:
         login = ("zhang san", "123456")
-        wait_until(lambda: "is not exist!" not in consume(user, "Login", *login))
+        paths = (f"/{user}/Login", f"/{user}/Register", "/FriendServiceRpc/GetFriendsList")
+        wait_until(lambda: all(map(plain.exists, paths)))
         assert consume(user, "Login", *login) == "success: 1 errcode: 0 errmsg:"
         assert consume(user, "Login", "zhang san", "?") == "success: 0 errcode: 1 errmsg:"
         # an answer without a byte is a success, as it is among mprpc's own
@@ -115,14 +117,14 @@ def test_our_server_is_called_by_the_cpp_consumer(consume: Consume) -> None:
         # where the original provider leaves its caller waiting for ever
         assert consume(user, "Login", "raise") == "failed: recv error! errno:104"
         assert consume(user, "Logout") == "failed: /UserServiceRpc/Logout is not exist!"
-    wait_until(lambda: "is not exist!" in consume(user, "Login"))
+    with plain_client(registry) as plain:
+        wait_until(lambda: not plain.exists(f"/{user}/Login"))
+    assert "is not exist!" in consume(user, "Login")
 
 
 def test_a_method_that_has_gone_is_a_failed_recv(
     consume: Consume, registry: str, zookeeper: ZooKeeperCluster
 ) -> None:
-    from unit_test.registry.zookeeper.tree import plain_client
-
     with providing(Users()) as provider, plain_client(registry) as plain:
         plain.create(
             "/UserServiceRpc/Logout",
