@@ -78,10 +78,11 @@ def test_calls_need_no_other_thread(site, desk, run, monkeypatch):
 @BOTH
 def test_long_messages_pass_in_both_directions(site, desk, run):
     async def main():
-        return await asyncio.gather(*(client.call("Desk.echo", each) for each in values))
+        # The replies are not returned, since `asyncio.run` can spend long on a result's `repr`.
+        assert await asyncio.gather(*(client.call("Desk.echo", each) for each in values)) == values
 
     client, values = site.async_client(), [os.urandom(size) for size in (3 * 2**20, 1, 2**16)]
-    assert run(main()) == values
+    run(main())
 
 
 @BOTH

@@ -53,11 +53,14 @@ def test_a_page_works_as_it_stands(page, reader):
     follow(reader, page)
 
 
-def test_the_tutorial_works_and_its_programs_pass_strict_mypy(reader):
+def test_the_tutorial_works_and_its_programs_pass_strict_mypy(reader, cache):
     for page in TUTORIAL:
         follow(reader, page)
+    kept = cache.mkdir(
+        "tutorial-mypy"
+    )  # or each run would check all of libevrpc and protobuf again
     # mypy cannot follow the import hook of an editable install.
-    reader.run(f"PYTHONPATH={ROOT} mypy --strict .", "Success: ...")
+    reader.run(f"PYTHONPATH={ROOT} mypy --strict --cache-dir {kept} .", "Success: ...")
 
 
 def test_no_program_of_a_page_escapes_these_tests():

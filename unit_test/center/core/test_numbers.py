@@ -95,7 +95,7 @@ def nested(count: int) -> bytes:
     "junk",
     [
         lambda: b"\xdd" + (8_000_000).to_bytes(4, "big") + b"\x90" * 8_000_000,
-        lambda: bytes(msgpack.packb([1, 10, 2, 7, *([[[]] * 4000] * 2000)])),
+        lambda: b"\xdc\x07\xd4" + bytes([1, 10, 2, 7]) + msgpack.packb([[]] * 4000) * 2000,
         lambda: bytes(msgpack.packb([1, 10, 2, 7, [list(range(4000))] * 500])),
         lambda: bytes(msgpack.packb([1, 10, 2, 7, [[[]] * 4000] * 4])),
         lambda: bytes(msgpack.packb({number: number for number in range(1_000_000)})),
