@@ -29,7 +29,7 @@ def test_a_short_run_finds_no_fault(monkeypatch, capsys):
     ("owner", "name", "value"),
     [
         (HeaderDecoder, "_evict", lambda self: None),
-        (Http2Sender, "_unblock", lambda self, stream: None),
+        (Http2Sender, "unblock", lambda self, stream: None),
         (fields, "_check_cached", lambda *_: ("", [])),
     ],
 )
