@@ -54,6 +54,16 @@ def idle_loop(race):
     made.stop()
 
 
+def test_a_worker_that_runs_a_loop_notices_its_recall(race, idle_loop):
+    def recall():
+        recalled.append(True)
+        idle_loop.wake()
+
+    for _ in race.schedules():
+        recalled = []
+        assert race.run(partial(idle_loop.run_until, lambda: bool(recalled)), recall)[0]
+
+
 def test_one_thread_gets_a_ticket(race, idle_loop):
     poller = idle_loop.poller
 
