@@ -3,11 +3,11 @@
 An interceptor takes a `Call` and yields once, where the call happens::
 
     def timed(call):
-        began = monotonic_s()
+        began = time.monotonic()
         try:
             yield
         finally:
-            print(call.method, monotonic_s() - began)
+            print(call.method, time.monotonic() - began)
 
 It does not make the call itself, so the same function fits blocking calls, futures, coroutines and
 streams. One that does not yield only runs before; it may also return a context manager. On a

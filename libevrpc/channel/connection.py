@@ -86,6 +86,7 @@ class Connection(ConnectionState):
         self.run = self._reader.run
         self.pending.read_arrived = self._reader.read_arrived
         self._heartbeats = Heartbeats(self, loop, self.pending, self._reader)
+        self._reader.after_long_read = self._heartbeats.check_soon
         self._unanswered = Unanswered(self, self._engine, self.pending, options.on_stream_lost)
         # Guards `_binding`, `_queued`, `down` and `pending.transport`.
         self._state_lock = threading.RLock()
@@ -225,9 +226,10 @@ class Connection(ConnectionState):
             transport.corked = True
             self._loop.poller.corked.append(transport)
         self._reader.take(data)
-        # Callers that have waited since the last check would only give the reading back.
-        callers_are_active = not pending.futures and self._heartbeats.has_new_calls
-        if callers_are_active and self._reader.let_callers_read():
+        if pending.futures:
+            return
+        has_callers = pending.waiters or self._heartbeats.has_new_calls
+        if has_callers and self._reader.let_callers_read():
             self._heartbeats.check_soon()
 
     def receive(self, data: bytes) -> None:

@@ -157,7 +157,9 @@ class Heartbeats:
             return
         if step is HeartbeatStep.PING:
             self._connection.ping()
-        if not reader.loop_reads:
+        # Both of these readers cause a `check_soon` when they stop reading.
+        has_lasting_reader = reader.loop_reads or reader.reads_long
+        if not has_lasting_reader:
             self.check_soon()
         elif schedule is not None:
             self._check_at(schedule.due_s())

@@ -24,6 +24,7 @@ from typing import Any, Protocol
 
 from libevrpc.call.deadlines import Deadlines
 from libevrpc.call.stream import ClientStream
+from libevrpc.channel.sleeping import ReaderWakeup
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.native import replaceable
@@ -102,6 +103,9 @@ class CallLoop(Protocol):
     def call_at(self, deadline_s: float, callback: Callable[[], object]) -> object:
         """Run `callback` at a monotonic instant. On its thread."""
 
+    def cancel(self, timer: Any) -> None:
+        """Cancel a timer that `call_at` has returned, and drop its callback. On its thread."""
+
 
 @dataclass(slots=True, eq=False, repr=False)
 class ClientCall:
@@ -121,7 +125,7 @@ class ClientCall:
         failure: why there is none.
         done: set last, after `reply` or `failure`.
         offset: where the request begins in the bytes of its connection; see `HasOffset`.
-        wakeup: of a caller that waits: locked until `done` or `made_reader`.
+        wakeup: of a waiter or a long read: released after `done` or `made_reader` was set.
         made_reader: the waiting caller now has to read the connection.
         stage: what the caller's thread is doing.
         on_headers: gets the server's initial metadata, on the reader's thread.
@@ -144,7 +148,7 @@ class ClientCall:
     failure: CallFailure | None = None
     done: bool = False
     offset: int = UNSENT
-    wakeup: threading.Lock | None = None
+    wakeup: threading.Lock | ReaderWakeup | None = None
     made_reader: bool = False
     stage: CallStage = CallStage.RUNNING
     on_headers: Callable[[Mapping[str, str]], object] | None = None
@@ -226,7 +230,7 @@ class PendingCore:
         call = self.calls.pop(reply.correlation_id, None)
         if call is not None:
             call.reply = reply
-            call.done = True  # before `wakeup` is read: a reader may just become a waiter
+            call.done = True  # before `wakeup` is read: a long read may just begin
             if call.on_done is not None or call.wakeup is not None:
                 self.complete(call)
 
@@ -327,8 +331,10 @@ class PendingCalls(PendingCore):
                 call.on_done(call)
             else:
                 self.post_done(call)
-        elif call.wakeup is not None and self.waiters.pop(call, self) is None:
-            call.wake()
+        elif call.wakeup is not None:
+            was_waiter = self.waiters.pop(call, self) is None
+            if was_waiter or isinstance(call.wakeup, ReaderWakeup):
+                call.wake()
 
     def post_done(self, call: ClientCall) -> None:
         """Call `on_done` in a later turn of its loop."""

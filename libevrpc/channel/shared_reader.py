@@ -7,8 +7,9 @@ thread.
   hands the reading over.
 - A caller that finds a reader joins the waiters and sleeps. It is woken when its call is done, or
   when it is made the reader.
-- A caller that has read for `_TURN_S` makes the background loop the reader, and joins the waiters.
-  From then on no thread wakes, except for bytes, heartbeats and deadlines.
+- A caller that has read for `_TURN_S` goes on with a *long read*, from which other threads can wake
+  it. Meanwhile the background loop stops checking whether the connection is idle. The caller does
+  not leave the reading to that loop, which a program's callback may block.
 - The background loop is the reader while futures are pending: their `on_done` runs there. It is
   also the reader of an idle connection, so that a GOAWAY or the end is noticed.
 - An asyncio loop watches the socket, and is the reader only for one read at a time. If that loop is
@@ -31,7 +32,6 @@ may be half changed, so the connection ends and all sleeping callers are woken.
 from __future__ import annotations
 
 import select
-import sys
 import threading
 import weakref
 from collections.abc import Callable, Sized
@@ -48,6 +48,7 @@ from libevrpc.channel.pending import (
     ClientCall,
     PendingCalls,
 )
+from libevrpc.channel.sleeping import ReaderWakeup, next_step_s, sleep_until
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.native import Lock, replaceable
@@ -59,8 +60,8 @@ from libevrpc.protocols.events import Reply
 _FRESH_S = 0.001
 """A connection that was read this recently is not read again before a request is sent."""
 _TURN_S = 0.5
-"""How long a caller reads at most. Only the socket can wake a reader, so one whose call another
-thread has ended returns this much later at most. A waiter can be woken at any time."""
+"""How long a caller reads before it spends a descriptor on a long read. Until then only the socket
+wakes it, so a call that another thread ends returns at most this much later."""
 _READS_MAX = 16
 """The socket is read at most this often before calls expire: the loop has other connections too."""
 _INTERRUPTED = CallFailure(Errno.FAILED_SOCKET, "a caller or reader was interrupted", sent=True)
@@ -135,7 +136,7 @@ class ReaderCore:
 
     # What the subclass does for the other cases:
     run_as_waiter: Callable[[ClientCall, Sized], None]
-    wait_for_loop: Callable[[ClientCall], None]
+    read_long: Callable[[ClientCall], None]
     hand_over: Callable[[], None]
     expire: Callable[[ClientCall], None]
 
@@ -167,7 +168,7 @@ class ReaderCore:
             if not self.pending.launch(call, frame):
                 self.hand_over()
             elif not self.read_until_done(call):
-                self.wait_for_loop(call)
+                self.read_long(call)
         except BaseException:  # Ctrl-C, or another exception of a signal handler
             self.owner.abandon(call)
             raise
@@ -241,12 +242,17 @@ class SharedReader(ReaderCore):
 
     Attributes:
         loop_reads: the background loop is the reader.
+        reads_long: a caller is in a long read.
+        after_long_read: runs on the background loop after each long read.
     """
+
+    after_long_read: Callable[[], None]
 
     def __init__(self, owner: ReaderOwner, loop: EventLoop, pending: PendingCalls) -> None:
         super().__init__(pending, Lock(), _FRESH_S, _TURN_S)
         self.lock.acquire()
         self.loop_reads = False
+        self.reads_long = False
         self.owner = owner
         self._loop = loop
         self._reading_over = False  # no thread will read again
@@ -306,11 +312,43 @@ class SharedReader(ReaderCore):
             raise
         return waiter.stage is not CallStage.INTERRUPTED
 
+    # -- long reads ---------------------------------------------------------------------
+
+    def read_long(self, call: ClientCall) -> None:
+        """Go on with `read_until_done` after the caller's first turn."""
+        while True:
+            self._read_with_wakeup(call)
+            if self.read_until_done(call):
+                return
+
+    def _read_with_wakeup(self, call: ClientCall) -> None:
+        """Read until `call` is done or its deadline has come, if a descriptor is available."""
+        try:
+            wakeup = ReaderWakeup()
+        except OSError:
+            return
+        try:
+            self.reads_long = True
+            call.wakeup = wakeup  # before `done` is read; a thread that ends it does the reverse
+            poll = select.poll()
+            poll.register(self.fd, select.POLLIN)
+            poll.register(wakeup.fd, select.POLLIN)
+            while not call.done and monotonic_s() < call.deadline_s:
+                call.stage = READING
+                ready = poll.poll(next_step_s(call.deadline_s) * 1000.0)
+                call.stage = RUNNING
+                if ready and not call.done:
+                    self.read()
+        finally:
+            self.reads_long = False
+            wakeup.close()
+            self._loop.post(self.after_long_read)
+
     # -- callers that wait --------------------------------------------------------------
 
     def run_as_waiter(self, call: ClientCall, frame: Sized) -> None:
         """Do `run` while another thread is the reader."""
-        self._join_waiters(call)
+        wakeup = self._join_waiters(call)
         if not self.pending.launch(call, frame):
             self._leave_waiters(call)
             if call.made_reader:
@@ -319,38 +357,25 @@ class SharedReader(ReaderCore):
         if self.lock.acquire(False):  # the last reader had not seen this waiter
             self.reader = call
             self._leave_waiters(call)
-        elif not self._sleep(call):
+        elif not self._sleep(call, wakeup):
             return
         if not self.read_until_done(call):
-            self.wait_for_loop(call)
+            self.read_long(call)
 
-    def wait_for_loop(self, call: ClientCall) -> None:
-        """Make the loop the reader in place of this thread, and wait until `call` is done."""
-        while True:
-            self._join_waiters(call)
-            self.reader = None
-            loop_runs = not sys.is_finalizing() and self._loop.post(self._read_on_loop)
-            if not loop_runs:
-                self.hand_over()
-            reads_again = self._sleep(call)
-            if not reads_again or self.read_until_done(call):
-                return
-
-    def _join_waiters(self, call: ClientCall) -> None:
+    def _join_waiters(self, call: ClientCall) -> threading.Lock:
+        """Add the call to the waiters, and return the lock on which its thread sleeps."""
         wakeup = threading.Lock()
         wakeup.acquire()
         call.wakeup = wakeup
         self._sleepers[call] = None
         self.pending.waiters[call] = None
         self.wanted = True
+        return wakeup
 
-    def _sleep(self, call: ClientCall) -> bool:
+    def _sleep(self, call: ClientCall, wakeup: threading.Lock) -> bool:
         """Sleep until `call` is done; return True if this thread was made the reader first."""
-        assert call.wakeup is not None
-        left_s = min(max(0.0, call.deadline_s - monotonic_s()), threading.TIMEOUT_MAX)
         call.stage = WAITING
-        # No thread wakes a call that was done before it joined the waiters.
-        woken = not call.done and call.wakeup.acquire(timeout=left_s)
+        woken = sleep_until(wakeup.acquire, call.deadline_s)
         call.stage = RUNNING
         if woken:
             del self._sleepers[call]

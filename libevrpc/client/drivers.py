@@ -18,15 +18,16 @@ from libevrpc.call.stream import ClientStream
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ClientConnection
 from libevrpc.channel.pending import CallLoop, ClientCall
+from libevrpc.channel.sleeping import sleep_until
 from libevrpc.client.attempts import Attempts, Step, Wait
 from libevrpc.client.future import Completion, cancel_error, waited
 from libevrpc.client.options import CallOptions
+from libevrpc.client.router import Router
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import accelerated
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.serial_thread import SerialThread
-from libevrpc.net.timers import Timer
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.events import Reply
 
@@ -65,7 +66,7 @@ def run_blocking(
         if call is None:
             step = attempts.route(now_s)
             if not isinstance(step, tuple):
-                now_s = _pause_or_fail(attempts, step, now_s)
+                now_s = _pause_or_fail(attempts, step)
                 continue
             endpoint, channel = step
             connection = channel.connection()
@@ -87,12 +88,12 @@ def run_blocking(
         if isinstance(step, Reply):
             return attempts.finish(step, now_s)
         call = None
-        now_s = _pause_or_fail(attempts, step, now_s)
+        now_s = _pause_or_fail(attempts, step)
 
 
-def _pause_or_fail(attempts: Attempts, step: Retry | Wait | RpcError, now_s: float) -> float:
+def _pause_or_fail(attempts: Attempts, step: Retry | Wait | RpcError) -> float:
     """Block until the next try is due and return the time, or raise the call's error."""
-    if isinstance(step, Wait) and not step.event.wait(max(0.0, step.until_s - now_s)):
+    if isinstance(step, Wait) and not sleep_until(step.event.wait, step.until_s):
         step = attempts.after_wait(step)
     if isinstance(step, RpcError):
         raise attempts.fail(step, monotonic_s())
@@ -290,7 +291,7 @@ class LoopDriver:
 
     def _retry_at(self, event: threading.Event, until_s: float, late: Callable[[], object]) -> None:
         """Try again once an event of the router is set; call `late` if `until_s` comes first."""
-        pause = _Pause(self.attempts.options, self._loop)
+        pause = _Pause(self.attempts.options.router, self._loop)
         self._pauses = (pause, *(each for each in self._pauses if each.lasts))
         pause.begin(event, self._retry, until_s, late)
         if not self._on_end:  # `cancel` may have come before there was this pause
@@ -302,10 +303,8 @@ class LoopDriver:
         if self._running or self._pauses:
             self._cancel_tries()
         converts = reply.content_type and self.attempts.options.spec.convert_reply is not None
-        is_costly = (reply.compress_type or converts) and len(
-            reply.payload
-        ) > _DECODED_ON_LOOP_BYTES
-        if not is_costly:
+        needs_work = reply.compress_type or converts
+        if not needs_work or len(reply.payload) <= _DECODED_ON_LOOP_BYTES:
             response, error = self._decoded(reply, now_s)
             on_end(response, error)
             return
@@ -354,18 +353,16 @@ class LoopDriver:
 class _Pause:
     """Waits for an event of the router or for a time, whichever comes first. Thread-safe.
 
-    Its timer is on the background loop, where it can be cancelled: until then the timer keeps the
-    request alive, and the deadline may never come.
+    Its end cancels its timer, which keeps the request alive until a deadline that may never come.
 
     Args:
-        loop: runs the step that follows the pause.
+        loop: has the timer, and runs the step that follows the pause.
     """
 
-    def __init__(self, options: CallOptions, loop: CallLoop) -> None:
-        self._router = options.router
-        self._timer_loop = options.settings.loop
+    def __init__(self, router: Router, loop: CallLoop) -> None:
+        self._router = router
         self._loop = loop
-        self._timer: Timer | None = None
+        self._timer: object = None
         self._on_event: list[Callable[[], object]] = []  # the thread that pops it ends the pause
 
     @property
@@ -385,7 +382,7 @@ class _Pause:
         self._on_event.append(on_event)
         self._router.call_when(event, on_event)
         if self.lasts:
-            self._timer_loop.post(partial(self._set_timer, until_s, late))
+            self._loop.post(partial(self._set_timer, until_s, late))
         else:  # `end` may have come before the router had the callback
             self._router.forget_callback(on_event)
 
@@ -396,7 +393,7 @@ class _Pause:
         except IndexError:
             return False
         self._router.forget_callback(on_event)
-        self._timer_loop.post(self._cancel_timer)
+        self._loop.post(self._cancel_timer)
         return True
 
     def _go_on(self, step: Callable[[], object]) -> None:
@@ -405,11 +402,11 @@ class _Pause:
 
     def _set_timer(self, until_s: float, late: Callable[[], object]) -> None:
         if self.lasts:
-            self._timer = self._timer_loop.call_at(until_s, partial(self._go_on, late))
+            self._timer = self._loop.call_at(until_s, partial(self._go_on, late))
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
-            self._timer_loop.cancel(self._timer)
+            self._loop.cancel(self._timer)
 
 
 # Calls in flight bound its jobs. A second thread would only compete for the interpreter.

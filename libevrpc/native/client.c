@@ -157,7 +157,7 @@ static PyObject *run(Reader *self, PyObject *const *arguments, Py_ssize_t count)
     bool was_idle = monotonic_s() - self->last_read_s > self->fresh_s;
     if (was_idle && is_readable(self, 0)) read_once(self);
     if (!DO(launch, self->pending, call, frame)) DO(hand_over, SELF);
-    else if (!drop(read_until_done(self, call))) DO(wait_for_loop, SELF, call);
+    else if (!drop(read_until_done(self, call))) DO(read_long, SELF, call);
   } else {
     DO(run_as_waiter, SELF, call, frame);
   }

@@ -65,6 +65,10 @@ class AsyncioLoop:
         """See `CallLoop`. uvloop has a clock of its own."""
         return self.loop.call_later(deadline_s - monotonic_s(), callback)
 
+    def cancel(self, timer: asyncio.TimerHandle) -> None:
+        """See `CallLoop`."""
+        timer.cancel()
+
     def prepare(self) -> select.epoll:
         """Make the epoll set, after which any thread may `watch`. On the loop."""
         if self._epoll is None:

@@ -39,7 +39,7 @@ def interrupt() -> Iterator[Callable[[Callable[[], object]], None]]:
         waits = status.rpartition(")")[2].split()[0] == "S"
         name = frame.f_code.co_name  # in C, the reader has no frame of its own
         return waits and (
-            name in ("_sleep", "run_as_waiter", "_is_readable") or name.startswith("test_")
+            name in ("sleep_until", "run_as_waiter", "_is_readable") or name.startswith("test_")
         )
 
     def when(holds: Callable[[], object]) -> None:

@@ -1,6 +1,8 @@
 """While calls only wait, no thread of the client wakes, except for heartbeats."""
 
 import asyncio
+import errno
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -17,7 +19,7 @@ pytestmark = pytest.mark.virtual
 HOLD_S = 100.0
 WATCHED_S = 60.0
 HEARTBEATS = 6
-"""Within `WATCHED_S`. The loop wakes to send each one, and to read its answer."""
+"""Within `WATCHED_S`. The loop wakes to send each one, and the reader to read its answer."""
 CROWD = 5
 RARE_DIALS = [("grpc.initial_reconnect_backoff_ms", 86_400_000)]
 """The pause after a failed dial is a random part of this time."""
@@ -53,12 +55,11 @@ def callers():
         yield pool
 
 
-def assert_asleep(world, loop_wakeups_max=2 * HEARTBEATS):
-    world.advance(6.0)
+def assert_asleep(world, heartbeats=HEARTBEATS):
+    world.advance(6.0 + WATCHED_S / HEARTBEATS)  # the next answer may change who reads
     wakeups = world.wakeups_within(WATCHED_S)
     of_callers = sum(count for name, count in wakeups.items() if name.startswith("caller"))
-    assert of_callers == 0
-    assert wakeups.get("libevrpc-client", 0) <= loop_wakeups_max
+    assert of_callers + wakeups.get("libevrpc-client", 0) <= 2 * heartbeats
 
 
 @pytest.mark.parametrize("count", [1, CROWD])
@@ -78,7 +79,6 @@ def test_an_asyncio_loop_sleeps_until_its_replies_arrive(world, slow, callers, c
             return await asyncio.gather(*(client.call("Slow.wait") for _ in range(count)))
 
     calls = callers.submit(asyncio.run, run())
-    world.advance(WATCHED_S / HEARTBEATS)  # at the next answer it finds that the other loop reads
     assert_asleep(world)
     assert calls.result() == [7] * count
 
@@ -94,7 +94,65 @@ def test_a_long_call_sleeps_again_after_short_calls_beside_it(world, slow, calle
     assert long_call.result() == 7
 
 
-def test_a_caller_that_has_stopped_reading_keeps_its_deadline(world, slow):
+@pytest.fixture
+def block_loop(world, slow):
+    """Give a function after which another client's callback blocks the background loop."""
+    released = threading.Event()
+    other = slow.client()
+
+    def block():
+        other.future("Slow.wait", 0.0).add_done_callback(lambda _: released.wait(HOLD_S))
+        world.settle()
+
+    yield block
+    released.set()
+
+
+def no_descriptor(_):
+    raise OSError(errno.EMFILE, "too many open files")
+
+
+@pytest.mark.parametrize("eventfd", [os.eventfd, no_descriptor])
+def test_long_calls_need_no_loop(world, slow, callers, block_loop, monkeypatch, eventfd):
+    monkeypatch.setattr(os, "eventfd", eventfd)
+    client = slow.client(timeout_s=8.0)
+    client.call("Slow.wait", 0.0)
+    block_loop()
+    with world.takes(6.0):
+        calls = [callers.submit(client.call, "Slow.wait", span_s) for span_s in (2.0, 6.0, 4.0)]
+        assert [each.result() for each in calls] == [7, 7, 7]
+
+
+def test_the_pause_of_a_coroutine_needs_no_other_loop(world, slow, block_loop):
+    class Choosy(RoundRobinBalancer):
+        def pick(self, *given):
+            return None
+
+    async def run():
+        target = f"list://{slow.address},{dead_address()}"
+        async with aio.RpcClient(target, balancer=Choosy) as client:
+            with world.takes(0.1), pytest.raises(RpcError, match="no server"):
+                await client.call("Slow.wait", timeout_s=0.1)
+
+    block_loop()
+    asyncio.run(run())
+
+
+def test_the_loop_reads_again_after_a_long_read(world, slow):
+    with libevrpc.grpc.channel(slow.address, wire="prpc") as channel:
+        states = []
+        channel.subscribe(states.append)
+        world.link(slow.address).delay_s = 1.0
+        with pytest.raises(grpc.RpcError, match="UNIMPLEMENTED"):
+            channel.unary_unary("/Slow/missing")(b"")
+        world.settle()
+        assert states[-1] is grpc.ChannelConnectivity.READY
+        world.link(slow.address).disconnect()
+        world.advance(0.2)
+        assert states[-1] is not grpc.ChannelConnectivity.READY
+
+
+def test_a_long_read_keeps_its_deadline(world, slow):
     client = slow.client()
     client.call("Slow.wait", 0.0)
     world.link(slow.address).cut()
@@ -109,7 +167,7 @@ def test_calls_sleep_until_a_server_is_ready(world, callers, count):
         method = channel.unary_unary("/Slow/wait")
         calls = [callers.submit(method, b"", wait_for_ready=True) for _ in range(count)]
         calls += [method.future(b"", wait_for_ready=True) for _ in range(count)]
-        assert_asleep(world, loop_wakeups_max=0)
+        assert_asleep(world, heartbeats=0)
         assert not any(each.done() for each in calls)
     with world.takes(0.0):
         assert {each.exception().code() for each in calls} == {grpc.StatusCode.CANCELLED}

@@ -121,14 +121,15 @@ def test_an_asyncio_loop_that_finds_a_reader_watches_again_after_it(race, loop, 
             assert line.ended == ["reply", "reply"]
 
 
-@pytest.mark.parametrize("ending", ["reply", Errno.CLOSED])
+@pytest.mark.parametrize("ending", ["reply", Errno.CLOSED, Errno.CANCELLED])
 def test_a_caller_whose_turn_to_read_is_over_is_still_woken(race, loop, ending):
-    for _ in race.schedules(READER):
+    for _ in race.schedules(READER, "channel/sleeping"):
         with closing(Line(race, loop)) as line:
             race.begin(partial(line.blocking, timeout_s=100.0))
             endings = {
                 "reply": partial(line.send, line.take_requests()),
                 Errno.CLOSED: partial(line.connection.close, "closed"),
+                Errno.CANCELLED: partial(line.connection.cancel, line.connection.pending.calls[1]),
             }
             race.run(partial(race.advance, 1.0), endings[ending])
             assert line.ended == [ending]

@@ -88,13 +88,13 @@ class _Responses:
     """Iterates a call. A generator would outlive a loop that is left, and so delay the cancel."""
 
     def __init__(self, read: Callable[[], Any]) -> None:
-        self.next_response = read
+        self._read = read
 
     def __aiter__(self) -> _Responses:
         return self
 
     async def __anext__(self) -> Any:
-        if (response := await self.next_response()) is aio.EOF:
+        if (response := await self._read()) is aio.EOF:
             raise StopAsyncIteration
         return response
 

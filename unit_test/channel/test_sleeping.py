@@ -1,0 +1,61 @@
+"""A long call on the main thread is interrupted even if no signal reaches that thread."""
+
+import _thread
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+import libevrpc.grpc
+from libevrpc.channel import sleeping
+from libevrpc.clock import monotonic_s
+from unit_test.support.net import dead_address
+from unit_test.support.rpc import WAIT_S, wait_until
+
+pytestmark = pytest.mark.live
+
+
+@pytest.fixture(params=[_thread.interrupt_main, signal.raise_signal])
+def interrupted(request, monkeypatch):
+    """Give a context manager whose block another thread interrupts after some steps of sleep."""
+    monkeypatch.setattr(sleeping, "_MAIN_THREAD_STEP_S", 0.01)
+    monkeypatch.setattr("libevrpc.channel.shared_reader._TURN_S", 0.01)
+    monkeypatch.setattr("libevrpc.channel.heartbeats.IDLE_S", 10 * WAIT_S)
+    readings = []
+
+    def clock():
+        readings.append(monotonic_s())
+        return readings[-1]
+
+    def interrupt():
+        wait_until(lambda: len(readings) > 5)
+        request.param(signal.SIGUSR1)  # raise(3) sends the signal to the calling thread
+
+    @contextmanager
+    def block():
+        monkeypatch.setattr(sleeping, "monotonic_s", clock)
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(interrupt)
+            with pytest.raises(KeyboardInterrupt):
+                yield
+
+    before = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    yield block
+    signal.signal(signal.SIGUSR1, before)
+
+
+@pytest.mark.parametrize("reads", [True, False])
+def test_a_call_that_waits_for_its_reply(interrupted, ends, reads):
+    if reads:
+        ends.connect()
+    call = ends.call(2 * WAIT_S)
+    with interrupted():
+        ends.connection.run(call, b"x")
+    assert isinstance(call.wakeup, sleeping.ReaderWakeup) == reads
+    assert ends.in_flight == 0
+
+
+def test_a_call_that_waits_for_a_ready_server(interrupted):
+    with libevrpc.grpc.channel(dead_address()) as channel, interrupted():
+        channel.unary_unary("/Foo/Sum")(b"", 2 * WAIT_S, wait_for_ready=True)
