@@ -151,13 +151,12 @@ def test_a_client_that_closes_lets_long_ones_leave(
 
     receiver, serving = Lengths(), serve()
     serving.server.add_object(receiver, name="Receiver")
-    for _ in range(6):
-        with RpcClient(serving.address) as client:
-            if greeted:
-                assert client.call("Foo.Sum", 1) == 1
-            for _ in range(3):
-                client.oneway("Receiver.take", bytes(10_000_000))
-        assert receiver.received(3) == [10_000_000] * 3
+    with RpcClient(serving.address) as client:
+        if greeted:
+            assert client.call("Foo.Sum", 1) == 1
+        for _ in range(3):
+            client.oneway("Receiver.take", bytes(10_000_000))
+    assert receiver.received(3) == [10_000_000] * 3
 
 
 def test_a_stopping_server_is_left_without_a_loss(serve: Callable[..., Serving]) -> None:

@@ -54,6 +54,7 @@ def site(shared_site):
     shared_site.behaviour = echo
     stuck = shared_site.server.statistics().in_flight  # from a failed test: it must not fail all
     yield shared_site
+    shared_site.close_links()
     wait_until(lambda: shared_site.server.statistics().in_flight <= stuck)
 
 

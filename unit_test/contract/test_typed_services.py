@@ -1,8 +1,6 @@
 """A typed service keeps its contract over each protocol, with an interceptor and with TLS."""
 
 import asyncio
-import contextlib
-import http.client
 import itertools
 import json
 import random
@@ -17,7 +15,6 @@ import pytest
 import libevrpc
 from libevrpc import RpcError, StatusCode
 from libevrpc.encoding.typed.codec import JSON, MSGPACK, Codec, encode
-from unit_test.support.http2 import Peer
 from unit_test.support.models import Cents, state_of
 from unit_test.support.rpc import wait_until
 from unit_test.support.typed import TYPES, Line, echo_service, exactly
@@ -126,21 +123,6 @@ def _nothing_seen():
     seen.clear()
 
 
-def post(site, protocol, path, body):
-    if site.trust:
-        link = http.client.HTTPSConnection(site.server.address, timeout=30, context=site.trust)
-    else:
-        link = http.client.HTTPConnection(site.server.address, timeout=30)
-    headers = {"content-type": "application/json"}
-    with contextlib.closing(link):
-        if protocol == "http":
-            link.request("POST", path, body, headers)
-            return link.getresponse().read()
-        link.connect()
-        (peer := Peer(link.sock)).begin("POST", path, headers, body)
-        return peer.answer()[2]
-
-
 class Awaiting:
     """Makes the calls of a proxy for asyncio like those of a blocking one."""
 
@@ -228,7 +210,7 @@ def test_values_of_every_type_come_back_equal_over_http(site, protocol):
             [value] = body.values() if isinstance(body, dict) else body
             if name == "mapping" and isinstance(body, list):
                 body = [value, {"**": {}}]  # as the format prescribes for such a last argument
-            reply = post(site, protocol, f"/Echoes/{name}", encode(body, JSON))
+            reply = site.exchange(protocol, f"/Echoes/{name}", encode(body, JSON))
             assert exactly(Codec(hint).decode(reply, JSON)) == exactly(value), name
             assert exactly(seen.pop()) == exactly(value), name
 
@@ -243,7 +225,7 @@ def test_json_is_as_other_languages_write_it(site):
         "tagged": '{"type":"Dog","goodBoy":true}',
         "array": '{"dtype":"<i2","shape":[1],"data":"AQA="}',
     }.items():
-        assert post(site, "http", f"/Echoes/{name}", f"[{text}]".encode()).decode() == text
+        assert site.exchange("http", f"/Echoes/{name}", f"[{text}]".encode()).decode() == text
 
 
 def test_a_wrong_value_is_refused_with_its_path(site, orders):
@@ -257,13 +239,14 @@ def test_a_wrong_value_is_refused_with_its_path(site, orders):
 @pytest.mark.parametrize("protocol", ["http", "http2"])
 def test_http_gets_the_same_errors(site, protocol):
     def error(body):
-        return json.loads(post(site, protocol, "/Orders/place", body))["error"]
+        return json.loads(site.exchange(protocol, "/Orders/place", body))["error"]
 
     wrong = error(b'{"lines": [{"item": "bolt", "count": -1}]}')
     assert (wrong["code"], wrong["text"][:15]) == ("INVALID_ARGUMENT", "lines[0].count:")
     assert not seen
     assert (
-        "only PRPC and gRPC carry streams" in post(site, protocol, "/Orders/each", b"[]").decode()
+        "only PRPC and gRPC carry streams"
+        in site.exchange(protocol, "/Orders/each", b"[]").decode()
     )
     declared = error(b'[[{"item": "gold"}]]')
     assert declared["code"] == "FAILED_PRECONDITION"

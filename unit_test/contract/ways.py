@@ -118,6 +118,8 @@ class Site(contextlib.ExitStack):
         self._clients = {}
         self.add_services()
         self.enter_context(self.server)
+        self._links = self.enter_context(contextlib.ExitStack())
+        self._idle_links = {}
 
     def add_services(self):
         messages = Handlers(self._run_message)
@@ -154,21 +156,37 @@ class Site(contextlib.ExitStack):
     def async_client(self, protocol):
         return aio.RpcClient(self.server.address, wire=protocol, codec="json", **self._settings)
 
-    def post(self, protocol, path, text, timeout_s):
+    def exchange(self, protocol, path, body, headers=None):
+        """Post a body of JSON and return the response's body. A test keeps its connections."""
+        headers = {"content-type": "application/json"} | (headers or {})
+        link = self._idle_links.pop(protocol, None) or self._connect(protocol)
+        if protocol == "http":
+            link.request("POST", path, body, headers)
+            answer = link.getresponse().read()
+        else:
+            link.begin("POST", path, headers, body)
+            _, _, answer = link.answer()
+        self._idle_links[protocol] = link
+        return answer
+
+    def _connect(self, protocol):
         if self.trust:
             link = http.client.HTTPSConnection(self.server.address, timeout=30, context=self.trust)
         else:
             link = http.client.HTTPConnection(self.server.address, timeout=30)
-        headers = {"content-type": "application/json", "grpc-timeout": f"{timeout_s * 1000:.0f}m"}
+        self._links.callback(link.close)
+        link.connect()
+        return link if protocol == "http" else Peer(link.sock)
+
+    def close_links(self):
+        """Close the connections of `exchange`, so that the next test begins with a new one."""
+        self._idle_links.clear()
+        self._links.close()
+
+    def post(self, protocol, path, text, timeout_s):
+        headers = {"grpc-timeout": f"{timeout_s * 1000:.0f}m"}
         body = json.dumps({"request": text}).encode()
-        with contextlib.closing(link):
-            if protocol == "http":
-                link.request("POST", path, body, headers)
-                answer = json.load(link.getresponse())
-            else:
-                link.connect()
-                (peer := Peer(link.sock)).begin("POST", path, headers, body)
-                answer = json.loads(peer.answer()[2])
+        answer = json.loads(self.exchange(protocol, path, body, headers))
         if "error" in answer:
             raise RpcError(StatusCode[answer["error"]["code"]], answer["error"]["text"])
         return answer.get("response", "")

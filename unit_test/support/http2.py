@@ -67,8 +67,9 @@ class Peer(H2Connection):
 
     def answer(self):
         """Return status, headers and body of the next response."""
-        self.increment_flow_control_window(2**24)
-        self.update_settings({frames.INITIAL_WINDOW_SIZE: 2**24})
+        if self.inbound_flow_control_window < 2**24:
+            self.increment_flow_control_window(2**24)
+            self.update_settings({frames.INITIAL_WINDOW_SIZE: 2**24})
         found = self.until(events.StreamEnded)
         headers = dict(pair for each in found for pair in getattr(each, "headers", ()))
         body = b"".join(each.data for each in found if isinstance(each, events.DataReceived))
