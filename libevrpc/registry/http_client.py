@@ -1,7 +1,7 @@
 """Send HTTP requests to a registry, each with one deadline, size limits and a way to interrupt it.
 
-`http.client.HTTPResponse` parses the answers. Its `HTTPConnection` is not used, because that cannot
-ask for HTTP/1.0, which streams need, and because its time-out covers only a single read.
+`http.client.HTTPResponse` reads the status and the body of an answer. `HTTPConnection` is not used,
+because it cannot ask for HTTP/1.0, which streams need, and its time-out covers only a single read.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import re
 import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 from libevrpc.clock import monotonic_s
 from libevrpc.net.addresses import Endpoint
@@ -24,8 +24,13 @@ from libevrpc.registry.session import RegistryError
 RECEIVE_BYTES = 256 << 10
 SHOWN_CHARS = 120
 """How much of an unexpected answer is shown in an error text."""
-FOLDED_BYTES = 65_000
-"""`http.client` reads 100 header lines of 65,536 bytes (`_MAXHEADERS`, `_MAXLINE`)."""
+_HEADER_LINE = re.compile(rb"([-!#$%&'*+.^_`|~0-9A-Za-z]+):([\t -~\x80-\xff]*+)\r?\n")
+"""A name and its value, by RFC 9110, 5.1 and 5.5."""
+_FRAMING_VALUES = {
+    "content-length": re.compile("[0-9]{1,19}"),
+    "transfer-encoding": re.compile("chunked", re.IGNORECASE),
+}
+"""The headers that say where a body ends. `http.client` would ignore any other value of them."""
 _INTERIM_STATUS = re.compile(rb"HTTP/1\.1 1[0-9][0-9]\b")
 
 
@@ -47,7 +52,7 @@ class NotHttpError(HttpError):
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """One request. Its parts are sent as they are, so they must have no line breaks."""
+    """One request. Its parts are sent as they are; a line break in its head is refused."""
 
     method: str
     path: str
@@ -117,7 +122,7 @@ class HttpClient:
         """Return the answer, whatever its status. Keep the connection if the server allows it."""
         self.may_have_arrived = False
         with self._using(by_s, interrupter) as connection:
-            return self._read_answer(self._send(connection, request, "HTTP/1.1"))
+            return self._read_answer(*self._send(connection, request, "HTTP/1.1"))
 
     def open_stream(
         self, request: Request, by_s: float, interrupter: Interrupter
@@ -128,11 +133,11 @@ class HttpClient:
         thread can wait for this socket and another one together.
         """
         with self._using(by_s, interrupter) as connection:
-            response = self._send(connection, request, "HTTP/1.0")
+            response, headers = self._send(connection, request, "HTTP/1.0")
             if response.status != 200:
-                return self._read_answer(response)
+                return self._read_answer(response, headers)
             self._stream = response
-            if "transfer-encoding" in response.headers:
+            if "transfer-encoding" in headers:
                 raise HttpError("answers HTTP/1.0 in chunks; is there a proxy in between?")
             return None
 
@@ -185,14 +190,15 @@ class HttpClient:
             yield
         except BaseException as exc:
             self.close()
-            if isinstance(exc, OSError | http.client.HTTPException | ValueError):
+            # `http.client` raises the last two for invalid sizes of chunks.
+            if isinstance(exc, OSError | http.client.HTTPException | ValueError | OverflowError):
                 raise _error_for(exc) from None
             raise
 
     def _send(
         self, connection: _Connection, request: Request, version: str
-    ) -> http.client.HTTPResponse:
-        """Send a request, and read the head of its answer."""
+    ) -> tuple[http.client.HTTPResponse, dict[str, str]]:
+        """Send a request; return the response, whose body is unread, and its headers."""
         host = "localhost" if self.endpoint.path else self.endpoint.address
         lines = [
             f"{request.method} {request.path} {version}",
@@ -201,15 +207,18 @@ class HttpClient:
             *(f"{name}: {value}" for name, value in request.headers.items()),
             f"Content-Length: {len(request.body)}",
         ]
+        if any("\r" in line or "\n" in line for line in lines):
+            raise HttpError("the path or a header of the request has a line break")
         self.may_have_arrived = True
         connection.send("\r\n".join(lines).encode() + b"\r\n\r\n" + request.body)
         # Of its socket, `HTTPResponse` uses only the method `makefile`.
         response = http.client.HTTPResponse(cast(socket.socket, connection), method=request.method)
         response.begin()
-        cast(_AnswerFile, response.fp).end_head()
-        return response
+        return response, cast(_AnswerFile, response.fp).end_head()
 
-    def _read_answer(self, response: http.client.HTTPResponse) -> HttpAnswer:
+    def _read_answer(
+        self, response: http.client.HTTPResponse, headers: dict[str, str]
+    ) -> HttpAnswer:
         limit = self._limits.body_bytes_max
         body = bytearray()
         with response:
@@ -217,12 +226,12 @@ class HttpClient:
                 body += part
                 if len(body) + (response.length or 0) > limit:
                     raise HttpError(f"answers more than {limit} bytes")
-        if response.length:  # Unlike `read`, `read1` does not report that announced bytes lack.
+        if response.length:  # Unlike `read`, `read1` does not report that bytes are missing.
             raise http.client.IncompleteRead(b"")
         if response.will_close:
             self.close()
         self.may_have_arrived = False
-        return HttpAnswer(response.status, _headers_of(response), bytes(body))
+        return HttpAnswer(response.status, headers, bytes(body))
 
 
 class _Connection:
@@ -264,53 +273,80 @@ class _RawFile(io.RawIOBase):
 
 
 class _AnswerFile(io.BufferedReader):
-    """Gives `http.client` the head of an answer in lines that it accepts, up to a limit.
+    """Collects the headers of an answer, and gives `http.client` only those that it needs.
 
-    TinyRPC's registry lists all servers in one header, which is too long for `http.client` from
-    about 3,000 servers on. Such a line is folded (RFC 9112, 5.2), and `_headers_of` joins it again.
+    Its own parser silently drops all headers behind an invalid one, and refuses lines of over
+    64 KiB (`_MAXLINE`). TinyRPC's registry lists all servers in one header, which is longer than
+    that from about 3,000 servers on.
     """
 
     def __init__(self, raw: io.RawIOBase, head_bytes_max: int) -> None:
         super().__init__(raw)
         self._head_bytes_max = head_bytes_max
         self._head_bytes = 0
-        self._in_head = True
-        self._in_line = False
+        self._next_part: Literal["status", "headers", "body"] = "status"
+        self._headers: dict[str, list[str]] = {}
 
     def readline(self, size: int | None = -1, /) -> bytes:
-        if not self._in_head:
-            return super().readline(size)
-        line = super().readline(FOLDED_BYTES)
-        self._head_bytes += len(line)
-        if self._head_bytes > self._head_bytes_max:
-            raise HttpError(f"answers with a head of more than {self._head_bytes_max} bytes")
-        if not line:
-            if self._head_bytes:  # `http.client` would accept this head, with a part of the list.
-                raise http.client.IncompleteRead(b"")
-            return b""
-        if self._in_line:
-            line = b" " + line
-        self._in_line = not line.endswith(b"\n")
-        if self._in_line:
-            return line + b"\n"
+        if self._next_part == "status":
+            return self._read_status()
+        if self._next_part == "headers":
+            return self._read_needed_header()
+        return _whole_line(super().readline(size))
+
+    def end_head(self) -> dict[str, str]:
+        """Return the headers by lower-case name, and leave the lines of chunks as they are."""
+        self._next_part = "body"
+        headers = {name: ", ".join(values) for name, values in self._headers.items()}
+        for name, valid in _FRAMING_VALUES.items():
+            if name in headers and not valid.fullmatch(headers[name]):
+                raise HttpError(f"answers with an invalid {name}: {headers[name][:SHOWN_CHARS]!r}")
+        return headers
+
+    def _read_status(self) -> bytes:
+        line = self._read_head_line()
+        self._next_part = "headers"
+        self._headers.clear()  # They belong to an interim answer.
         if _INTERIM_STATUS.match(line):
             return b"HTTP/1.1 100\r\n"  # This is the only interim answer that `http.client` skips.
         return line
 
-    def end_head(self) -> None:
-        """Leave all further lines, which are those of chunks, as they are."""
-        self._in_head = False
+    def _read_needed_header(self) -> bytes:
+        """Read up to the next header that `http.client` needs, or to the empty line; return it."""
+        while (line := _whole_line(self._read_head_line())) not in (b"\r\n", b"\n"):
+            name, value = _parse_header(line)
+            self._headers.setdefault(name, []).append(value)
+            if name in _FRAMING_VALUES or name == "connection":
+                return f"{name}: {value}\r\n".encode()
+        self._next_part = "status"  # Another head follows an interim answer.
+        return line
+
+    def _read_head_line(self) -> bytes:
+        line = super().readline(self._head_bytes_max - self._head_bytes + 1)
+        self._head_bytes += len(line)
+        if self._head_bytes > self._head_bytes_max:
+            raise HttpError(f"answers with a head of more than {self._head_bytes_max} bytes")
+        return line
 
 
-def _headers_of(response: http.client.HTTPResponse) -> dict[str, str]:
-    """Return the headers by lower-case name. Repeated ones are joined by a comma."""
-    found: dict[str, list[str]] = {}
-    for name, folded in response.getheaders():
-        value = folded.replace("\n ", "").strip(" \t\r")
-        with contextlib.suppress(UnicodeError):  # `http.client` reads Latin-1, but Go sends UTF-8.
-            value = value.encode("latin-1").decode()
-        found.setdefault(name.lower(), []).append(value)
-    return {name: ", ".join(values) for name, values in found.items()}
+def _whole_line(line: bytes) -> bytes:
+    """Return a line unless it is cut short, which `http.client` would not notice."""
+    if not line.endswith(b"\n"):
+        raise http.client.IncompleteRead(b"")
+    return line
+
+
+def _parse_header(line: bytes) -> tuple[str, str]:
+    """Return the lower-case name and the value of a header."""
+    parts = _HEADER_LINE.fullmatch(line)
+    if parts is None:
+        raise HttpError(f"answers with an invalid header: {line[:SHOWN_CHARS]!r}")
+    name = parts[1].decode().lower()
+    value = parts[2].strip()
+    try:
+        return name, value.decode()  # HTTP has traditionally used Latin-1, but Go sends UTF-8.
+    except UnicodeDecodeError:
+        return name, value.decode("latin-1")
 
 
 def _left_s(by_s: float) -> float:

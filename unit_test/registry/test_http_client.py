@@ -16,7 +16,6 @@ from libevrpc.protocols.http.messages import HttpAnswer, HttpLimits
 from libevrpc.registry import http_client
 from libevrpc.registry.backends.http import adapter as http
 from libevrpc.registry.http_client import (
-    FOLDED_BYTES,
     HttpClient,
     HttpError,
     HttpTimeoutError,
@@ -73,6 +72,15 @@ def test_a_body_is_read_up_to_its_limit(sent: bytes) -> None:
         (OK + b"X-Tinyrpc-Servers: a:1\r\n", "incomplete"),
         (OK + b"Content-Length: 2\r\n\r\nx", "incomplete"),
         (IN_CHUNKS + b"1\r\nx\r\n", "incomplete"),
+        (IN_CHUNKS + b"1\r\nx\r\n0", "incomplete"),
+        (IN_CHUNKS + b"-" + b"f" * 40 + b"\r\nx", "invalid|incomplete"),
+        (OK + b"no colon\r\nX-Tinyrpc-Servers: a:1\r\n\r\n", "invalid header"),
+        (OK + b"A b: c\r\nX-Tinyrpc-Servers: a:1\r\n\r\n", "invalid header"),
+        (OK + b"A: b\r\n c\r\n\r\n", "invalid header"),
+        (OK + b"A: b\rC: d\r\n\r\n", "invalid header"),
+        (OK + b"Content-Length: -1\r\n\r\nx", "invalid content-length"),
+        (OK + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nxx", "invalid content-length"),
+        (OK + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n", "invalid transfer-encoding"),
         (OK + b"A: b\r\n" * 20 + b"\r\n", "head of more than 100 bytes"),
         (OK + b"Content-Length: 101\r\n\r\nx", "answers more than 100 bytes"),
         (OK + b"\r\n" + b"x" * 101, "answers more than 100 bytes"),
@@ -83,9 +91,26 @@ def test_an_invalid_answer_has_a_reason(sent: bytes, error: str) -> None:
         answer_of(sent, SMALL)
 
 
-@pytest.mark.parametrize("length", [*range(FOLDED_BYTES - 5, FOLDED_BYTES - 1), (4 << 20) - 100])
-def test_a_long_header_arrives_unchanged_wherever_it_is_folded(length: int) -> None:
-    value = ("tcp@a:1, " * (length // 9)).ljust(length - 1, "x")[: length - 1] + "y"
+def test_many_headers_arrive_without_those_of_an_interim_answer() -> None:
+    sent = b"HTTP/1.1 103 Early Hints\r\nLink: a\r\n\r\n" + OK + b"A: b\r\n" * 200 + b"\r\n"
+    assert answer_of(sent).headers == {"a": ", ".join("b" * 200)}
+
+
+def test_a_space_behind_chunked_is_ignored() -> None:
+    assert answer_of(OK + b"Transfer-Encoding: Chunked \r\n\r\n1\r\nx\r\n0\r\n\r\n").body == b"x"
+
+
+@pytest.mark.parametrize("sent", [Request("GET", "/\n", {}), Request("GET", "/", {"A": "b\rC: d"})])
+def test_a_request_with_a_line_break_is_not_sent(sent: Request) -> None:
+    with Peers(hang) as peers:
+        client = HttpClient(parse_endpoint(peers.address), SMALL, WAIT_S)
+        with pytest.raises(HttpError, match="line break"):
+            client.ask(sent, monotonic_s() + WAIT_S, Interrupter())
+    assert not client.may_have_arrived
+
+
+def test_a_header_of_megabytes_arrives_unchanged() -> None:
+    value = ", ".join(["tcp@a:1"] * 450_000)
     answer = answer_of(OK + f"A: {value}\r\nB: c\r\n\r\n".encode())
     is_unchanged = answer.headers == {"a": value, "b": "c"}  # A diff of megabytes takes minutes.
     assert is_unchanged
