@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from libevrpc.errors import EvrpcError
 from libevrpc.net.allocator import owning_process
@@ -12,6 +14,19 @@ from libevrpc.server.lifecycle import log
 from libevrpc.server.parts import ServerParts
 from libevrpc.server.processes.signals import StopSignals
 from libevrpc.server.waiting import SignalPipe, waking
+
+if TYPE_CHECKING:
+    import asyncio
+
+
+@dataclass(slots=True)
+class _SharedPipe:
+    pipe: SignalPipe
+    servers: int = 0
+
+
+_pipes: dict[asyncio.AbstractEventLoop, _SharedPipe] = {}
+"""The signal pipe of each loop on which servers run. Main thread only."""
 
 
 def run_until_signal(parts: ServerParts, started: Callable[[], object] | None) -> None:
@@ -49,33 +64,52 @@ async def run_on_loop_until_signal(parts: ServerParts) -> None:
         if task is not None and is_starting:
             task.cancel()
 
+    def wake() -> None:
+        with contextlib.suppress(RuntimeError):  # A repeated `stop` may outlast the loop.
+            loop.call_soon_threadsafe(must_stop.set)
+
+    must_stop = asyncio.Event()
     task = asyncio.current_task()
     loop = asyncio.get_running_loop()
     with (
         StopSignals(parts.lifecycle.abort, on_first=interrupt_start) as signals,
-        contextlib.closing(SignalPipe()) as pipe,
+        _woken_by_signals(loop),
     ):
-        woken = asyncio.Event()
+        await _start_unless_signalled(parts, signals)
+        try:
+            with waking([signals.arrived, parts.lifecycle.stop_begun], wake):
+                await must_stop.wait()
+        finally:
+            log.info("stopping")
+            await parts.server.stop_async()
 
-        def wake() -> None:
-            pipe.clear()
-            woken.set()
 
+@contextlib.contextmanager
+def _woken_by_signals(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+    """Wake the loop for a signal that another thread receives, so that its handler can run.
+
+    The servers of a loop share one pipe, because they may stop in any order, whereas signal pipes
+    must be closed in the reverse order of their opening.
+
+    If the program removes the last handler of `loop.add_signal_handler` meanwhile, asyncio clears
+    the wakeup descriptor. Such a signal is then handled only when the loop next wakes.
+    """
+    if loop not in _pipes:
+        pipe = SignalPipe()
+        loop.add_reader(pipe.read_fd, pipe.clear)
         # If the wakeup descriptor is taken, the loop has taken it, and wakes for signals itself.
         pipe.receive_signals()
-        loop.add_reader(pipe.read_fd, wake)
-        try:
-            await _start_unless_signalled(parts, signals)
-            try:
-                with waking([signals.arrived, parts.lifecycle.stop_begun], pipe.wake):
-                    while not (signals.received or parts.state.is_stopping):
-                        await woken.wait()
-                        woken.clear()
-            finally:
-                log.info("stopping")
-                await parts.server.stop_async()
-        finally:
-            loop.remove_reader(pipe.read_fd)
+        _pipes[loop] = _SharedPipe(pipe)
+    shared = _pipes[loop]
+    shared.servers += 1
+    try:
+        yield
+    finally:
+        shared.servers -= 1
+        if not shared.servers:
+            del _pipes[loop]
+            loop.remove_reader(shared.pipe.read_fd)
+            shared.pipe.close()
 
 
 async def _start_unless_signalled(parts: ServerParts, signals: StopSignals) -> None:

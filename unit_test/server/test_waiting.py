@@ -102,6 +102,27 @@ def test_a_server_sleeps_while_a_call_waits_and_during_its_drain(wait):
     assert signal.set_wakeup_fd(-1) == -1
 
 
+@pytest.mark.live
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+def test_the_servers_of_one_loop_stop_in_any_order(order):
+    async def run_both():
+        servers = [RpcServer("127.0.0.1:0") for _ in order]
+        tasks = [asyncio.create_task(server.run_async()) for server in servers]
+        await asyncio.sleep(0)
+        for index in order:
+            assert servers[index].addresses
+            await servers[index].stop_async()
+            await asyncio.wait_for(tasks[index], WAIT_S)
+
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+    try:
+        asyncio.run(run_both())
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+    assert signal.set_wakeup_fd(-1) == -1
+
+
 @pytest.fixture
 def programs_fd():
     reader, writer = socket.socketpair()
