@@ -370,7 +370,7 @@ class TcpClient(_Reactor[Connection]):
         self._tcp_loop.close_all()
 
     def _dial(self) -> None:
-        if not self.stop_requested.is_set():
+        if not self.stop_begun.is_set():
             self._dialer = LoopDialer(self._endpoints[0], DIAL_TIMES, self.loops[0])
             self._dialer.connect(self._dialled)
 
@@ -391,7 +391,7 @@ class TcpClient(_Reactor[Connection]):
 
     def _closed(self, connection: Connection) -> None:
         self.connection = None
-        if not self.stop_requested.is_set():
+        if not self.stop_begun.is_set():
             self._try_next(connection.close_reason)
         if self._on_close is not None:
             self._on_close(connection)

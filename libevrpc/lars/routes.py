@@ -113,7 +113,7 @@ class RouteService(Service):
     def _follow_database(self) -> None:
         loaded: tuple[object, int] | None = None
         reload_at_s, bad_rows, failing = 0.0, 0, False
-        while not self.stop_requested.is_set():
+        while not self.stop_begun.is_set():
             began_s = monotonic_s()
             try:
                 stamp = self._database.stamp()
@@ -138,7 +138,7 @@ class RouteService(Service):
                 if not failing:
                     log.warning("%s; serving the last known routes", exc.text)
                 failing = True
-            self.stop_requested.wait(began_s + self.settings.poll_s - monotonic_s())
+            self.stop_begun.wait(began_s + self.settings.poll_s - monotonic_s())
 
     def _load_changed(self, after_id: int) -> None:
         """Publish the modules in RouteChange first: a large table takes long to load."""
@@ -177,7 +177,7 @@ class RouteService(Service):
 
     def _follow_registry(self, name: str) -> None:
         reload_at_s = 0.0
-        while not self.stop_requested.wait(REGISTRY_CHECK_S):
+        while not self.stop_begun.wait(REGISTRY_CHECK_S):
             if due := monotonic_s() >= reload_at_s:
                 reload_at_s = monotonic_s() + self.settings.reload_s
             table = self._registries[name].routes(resolve_again=due)

@@ -61,7 +61,7 @@ class Service(ABC):
     def __init__(self, counters: Counters | None = None) -> None:
         self.counters = counters or Counters()
         self._resources: ExitStack | None = None
-        self.stop_requested = InterruptibleEvent()
+        self.stop_begun = InterruptibleEvent()
 
     def start(self) -> Self:
         """Start on background threads, unless already running.
@@ -70,7 +70,7 @@ class Service(ABC):
             ConfigError: the address cannot be used.
             UsageError: this object has been stopped and cannot be restarted.
         """
-        if self.stop_requested.is_set():
+        if self.stop_begun.is_set():
             raise UsageError(f"this {type(self).__name__} was stopped; make a new one")
         if self._resources is None:
             self._resources = ExitStack()
@@ -89,7 +89,7 @@ class Service(ABC):
         """
         if on_any_loop():
             raise UsageError("stop() waits for the loops: call it on another thread")
-        self.stop_requested.set()
+        self.stop_begun.set()
         if self._resources is not None:
             self._resources.close()
 
@@ -100,7 +100,7 @@ class Service(ABC):
         """
         with StopSignals(lambda: None) as signals, self:
             on_start()
-            signals.wait(self.stop_requested)
+            signals.wait(self.stop_begun)
 
     def statistics(self) -> Counter[str]:
         """Return the counters by name; one that is missing reads as 0. Any thread."""

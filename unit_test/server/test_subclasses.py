@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+import libevrpc.grpc
 from libevrpc import RpcServer
 
 pytestmark = pytest.mark.live
@@ -43,6 +44,14 @@ def test_run_async_calls_the_overrides():
     with pytest.raises(asyncio.CancelledError):
         asyncio.run(run_until_cancelled())
     assert server.called == ["start", "stop"]
+
+
+def test_a_program_may_note_its_address_on_a_server_of_grpcios_api():
+    server = libevrpc.grpc.server()
+    server.host = "127.0.0.1"
+    server.port = server.add_insecure_port(f"{server.host}:0")
+    server.start()
+    assert server.stop(None).is_set()
 
 
 def test_a_failed_start_calls_the_override_of_stop():

@@ -211,28 +211,28 @@ class ServerBase:
     """The methods that the plain and the async server have in common."""
 
     def __init__(self, host: Host) -> None:
-        self.host = host
+        self.rpc_host = host
 
     @property
     def rpc_server(self) -> RpcServer:
         """The underlying server, which offers `statistics`, `drain`, `add_object` and more."""
-        return self.host
+        return self.rpc_host
 
     def add_generic_rpc_handlers(
         self, generic_rpc_handlers: Iterable[grpc.GenericRpcHandler]
     ) -> None:
         """Add handlers that are asked for each call whose method has no registered one."""
-        self.host.add_generic(generic_rpc_handlers)
+        self.rpc_host.add_generic(generic_rpc_handlers)
 
     def add_registered_method_handlers(
         self, service_name: str, method_handlers: Mapping[str, Handler]
     ) -> None:
         """Add the handlers of a service by the names of their methods."""
-        self.host.add_registered(service_name, method_handlers)
+        self.rpc_host.add_registered(service_name, method_handlers)
 
     def add_insecure_port(self, address: str) -> int:
         """Listen on an address, and return the port; raise RuntimeError if that fails."""
-        return self.host.add_port(address, ServerCredentials())
+        return self.rpc_host.add_port(address, ServerCredentials())
 
     def add_secure_port(self, address: str, server_credentials: object) -> int:
         """Listen on an address with credentials, and return the port.
@@ -241,7 +241,7 @@ class ServerBase:
             RuntimeError: the server cannot listen on the address.
             TypeError: the credentials do not come from `libevrpc.grpc`.
         """
-        return self.host.add_port(address, server_credentials)
+        return self.rpc_host.add_port(address, server_credentials)
 
 
 def _warn_of_skipped_interceptors(services: list[str]) -> None:
