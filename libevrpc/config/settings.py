@@ -90,7 +90,7 @@ class Settings(_WithOrigins):
         return getattr(self, "_given", frozenset())
 
     def note_origins(self, given_names: Iterable[str], places: Mapping[str, str]) -> Self:
-        """Store the results of `given_names` and `places` in a new object. Not for users."""
+        """Set what `given_names` and `places` return, and return this object. Not for users."""
         object.__setattr__(self, "_given", frozenset(given_names))
         object.__setattr__(self, "_places", places)
         return self

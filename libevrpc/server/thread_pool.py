@@ -31,10 +31,10 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _CHECK_DRAINED_S = 0.005
-"""How often a stopping loop checks a connection whose calls have ended, until that is idle. No
+"""How often a stopping loop checks a connection whose calls have ended, until it is idle. No
 event shows that a peer has acknowledged the last reply."""
 _AFTER_ANY_TURN_S = 3600.0
-"""Keeps the check after each turn of the loop, while no connection needs to be polled."""
+"""The interval while no connection needs polling. The loop still checks after each turn."""
 
 
 class PoolThread:

@@ -189,9 +189,8 @@ class ServerThreads:
                 return
             refuses_calls = all(thread.calls.stopping for thread in self.pool)
             running, waiting = self._workers.snapshot()
-            if (
-                refuses_calls and not waiting and now_s >= offers_from_s
-            ):  # Nothing is left to offer.
+            nothing_to_offer = refuses_calls and not waiting and now_s >= offers_from_s
+            if nothing_to_offer:
                 _wait_for_all(drained, until_s, hurry)
                 return
             late = set(forecast.late_calls(calls_of(running), calls_of(waiting), now_s))

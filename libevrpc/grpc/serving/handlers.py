@@ -140,12 +140,14 @@ class Runner:
         context = self._plain_context(controller)
         if self._compression:
             controller.set_compression(self._compression)
-        if call.entry.streams[0]:
+        if call.entry.streams.requests:
             requests = Requests(call, self._load)
-            argument = requests if self._streams[0] else _present(next(requests, _NO_MESSAGE))
+            argument = requests if self._streams.requests else _present(next(requests, _NO_MESSAGE))
         else:
-            argument = iter([self._load(request)]) if self._streams[0] else self._load(request)
-        streams = self._streams[1] and call.entry.streams[1]
+            argument = (
+                iter([self._load(request)]) if self._streams.requests else self._load(request)
+            )
+        streams = self._streams.responses and call.entry.streams.responses
         if streams and is_non_blocking(self._function):
             start_non_blocking(partial(self._function, argument, context), controller, self._dump)
             return None
@@ -153,10 +155,10 @@ class Runner:
         if streams:
             send_all(call, result, self._dump)
             return ()
-        response = next(iter(result), None) if self._streams[1] else result
+        response = next(iter(result), None) if self._streams.responses else result
         if controller.failure is not None:  # then the response may be anything
             raise controller.failure
-        if not call.entry.streams[1]:
+        if not call.entry.streams.responses:
             return self._dump(response)
         send_all(call, [response], self._dump)
         return ()
@@ -175,30 +177,32 @@ class Runner:
         if not self.is_async:
             job = partial(copy_context().run, self._run_for_loop, request, controller)
             result = await asyncio.get_running_loop().run_in_executor(self._pool_for_loop, job)
-            return None if call.entry.streams[1] else result
+            return None if call.entry.streams.responses else result
         context = AioServicerContext(controller)
         context.load = self._load
         context.dump = self._dump
         if self._compression:
             controller.set_compression(self._compression)
-        if call.entry.streams[0]:
+        if call.entry.streams.requests:
             requests = Requests(call, self._load)
             argument = (
-                requests if self._streams[0] else _present(await anext(requests, _NO_MESSAGE))
+                requests if self._streams.requests else _present(await anext(requests, _NO_MESSAGE))
             )
         else:
-            argument = _only(self._load(request)) if self._streams[0] else self._load(request)
+            argument = _only(self._load(request)) if self._streams.requests else self._load(request)
         result = self._function(argument, context)
         if inspect.isawaitable(result):
             result = await result
-        if self._streams[1] and call.entry.streams[1]:
+        if self._streams.responses and call.entry.streams.responses:
             if isinstance(result, AsyncIterable):  # else it has used `context.write`
                 await send_all_async(call, result, self._dump)
             return None
-        response = await anext(aiter(result), None) if self._streams[1] else result
+        response = await anext(aiter(result), None) if self._streams.responses else result
         if controller.failure is not None:
             raise controller.failure
-        return await context.write(response) if call.entry.streams[1] else self._dump(response)
+        return (
+            await context.write(response) if call.entry.streams.responses else self._dump(response)
+        )
 
 
 def _present(request: Any) -> Any:

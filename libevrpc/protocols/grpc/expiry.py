@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from libevrpc.protocols.grpc.incoming import IncomingCall
-from libevrpc.protocols.grpc.messages import (
-    GrpcEngine,
-)
+from libevrpc.protocols.grpc.messages import GrpcEngine
 
 
 def late_requests(

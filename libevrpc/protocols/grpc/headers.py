@@ -7,13 +7,7 @@ from collections.abc import Iterable, Mapping
 from urllib.parse import quote, unquote
 
 from libevrpc.encoding.protobufs import ContentType
-from libevrpc.errors import (
-    ERROR_TEXT_BYTES_MAX,
-    STATUS_ERRNO_BASE,
-    RpcError,
-    StatusCode,
-    errno_of,
-)
+from libevrpc.errors import ERROR_TEXT_BYTES_MAX, STATUS_ERRNO_BASE, RpcError, StatusCode, errno_of
 from libevrpc.protocols.http2.hpack import Field
 from libevrpc.protocols.metadata import joined, values_of
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX

@@ -4,16 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from libevrpc.protocols.grpc.headers import (
-    ACCEPT_ENCODING,
-    MEDIA_TYPES,
-)
-from libevrpc.protocols.grpc.messages import (
-    ENCODINGS,
-    Compressed,
-    GrpcCall,
-    GrpcEngine,
-)
+from libevrpc.protocols.grpc.headers import ACCEPT_ENCODING, MEDIA_TYPES
+from libevrpc.protocols.grpc.messages import ENCODINGS, Compressed, GrpcCall, GrpcEngine
 from libevrpc.protocols.http2.frames import ErrorCode
 from libevrpc.protocols.http2.hpack import encode_fields
 

@@ -176,7 +176,7 @@ class GrpcEngine(Http2Engine[CallT]):
                 return end
             flag, size = PREFIX.unpack(call.prefix)
             call.prefix = b""
-            start = start + taken
+            start += taken
         else:
             flag, size = PREFIX.unpack_from(data, start)
             start += 5

@@ -8,20 +8,12 @@ from io import BytesIO
 from libevrpc import compat
 from libevrpc.errors import RpcError
 from libevrpc.protocols.detection import AdapterContext
-from libevrpc.protocols.engine import (
-    MissingMethod,
-)
-from libevrpc.protocols.events import (
-    Dropped,
-)
+from libevrpc.protocols.engine import MissingMethod
+from libevrpc.protocols.events import Dropped
 from libevrpc.protocols.grpc.incoming import IncomingCall
-from libevrpc.protocols.grpc.messages import (
-    GrpcEngine,
-)
+from libevrpc.protocols.grpc.messages import GrpcEngine
 from libevrpc.protocols.grpc.routing import path_instead
-from libevrpc.protocols.http.call_mapping import (
-    META_PREFIX,
-)
+from libevrpc.protocols.http.call_mapping import META_PREFIX
 from libevrpc.protocols.http.http2_pages import Exchange, Http2Pages
 from libevrpc.protocols.http.routes import HttpRoutes
 from libevrpc.protocols.http2.frames import ErrorCode

@@ -3,43 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext
-from libevrpc.protocols.engine import (
-    ANY_METHOD,
-    Callee,
-    MissingMethod,
-    ServerEngine,
-)
-from libevrpc.protocols.events import (
-    UNARY,
-    Head,
-    Rejected,
-    Request,
-)
+from libevrpc.protocols.engine import ANY_METHOD, Callee, MissingMethod, ServerEngine
+from libevrpc.protocols.events import UNARY, Head, Rejected, Request
 from libevrpc.protocols.grpc import builtin
-from libevrpc.protocols.grpc.headers import (
-    CONTENT_TYPES,
-    USUAL,
-    invalid_keys,
-    read_metadata,
-)
+from libevrpc.protocols.grpc.headers import CONTENT_TYPES, USUAL, invalid_keys, read_metadata
 from libevrpc.protocols.grpc.incoming import RESPONSE_HEADS, IncomingCall, response_head
-from libevrpc.protocols.http.call_mapping import (
-    bearer_of,
-    compression_of,
-    timeout_ms_of,
-)
+from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, timeout_ms_of
 from libevrpc.protocols.http2.hpack import Field
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
-
-if TYPE_CHECKING:
-    pass
 
 _NO_TOKEN = MissingMethod(Errno.UNAUTHENTICATED, "the token is not one of this server's")
 

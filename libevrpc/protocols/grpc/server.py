@@ -45,16 +45,9 @@ from libevrpc.protocols.grpc.incoming import (
     response_head,
     send_response,
 )
-from libevrpc.protocols.grpc.messages import (
-    Compressed,
-    GrpcEngine,
-    exhausted,
-    marked,
-)
+from libevrpc.protocols.grpc.messages import Compressed, GrpcEngine, exhausted, marked
 from libevrpc.protocols.grpc.routing import is_grpc, new_request, read_request, route
-from libevrpc.protocols.http.call_mapping import (
-    bearer_of,
-)
+from libevrpc.protocols.http.call_mapping import bearer_of
 from libevrpc.protocols.http2.fields import Section, malformation
 from libevrpc.protocols.http2.frames import NUMBER_MAX, PING, ErrorCode, frame
 from libevrpc.protocols.http2.hpack import Field, encode_fields

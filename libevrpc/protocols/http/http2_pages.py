@@ -211,7 +211,7 @@ def _head_of(fields: list[Field]) -> HttpHead:
         headers["host"] = headers.pop(":authority")
     headers.pop(":scheme", None)
     method = headers.pop(":method")
-    (path, query) = path_and_query(headers.pop(":path", ""))
+    path, query = path_and_query(headers.pop(":path", ""))
     waits = headers.get("expect", "").lower() == "100-continue"
     return HttpHead(method, path, query, "2", headers, "content-length" in headers, waits)
 

@@ -150,10 +150,8 @@ class InterceptedCall(Call):
         self._callee = callee
         self._extras = extras
         self._snapshot = None
-        if (
-            len(self.entered) > self._points.observers
-            and type(self.stored_response) not in _SCALARS
-        ):
+        may_be_changed = len(self.entered) > self._points.observers
+        if may_be_changed and type(self.stored_response) not in _SCALARS:
             self._snapshot = Snapshot(self.stored_response)
 
     def _replace_extras(self, controller: ServerController, extras: object) -> None:

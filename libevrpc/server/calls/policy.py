@@ -268,7 +268,7 @@ def _is_near(pattern: str, entry: MethodEntry, wider: str) -> bool:
         return similarity(one, other) >= SIMILARITY_MIN
 
     given = words(pattern)
-    (*package, service, method) = words(entry.label)
+    *package, service, method = words(entry.label)
     whole = "".join(package) + service
     given = [service if each == whole else each for each in given]  # such as ShopAdmin
     of_service = len(given) > 1 and similar(given[-2], service)

@@ -218,7 +218,7 @@ def wait_until_idle(
     seen = -1
     seen_s = 0.0
     while True:
-        (in_flight, calls) = read()
+        in_flight, calls = read()
         now_s = monotonic_s()
         if calls != seen:
             seen = calls

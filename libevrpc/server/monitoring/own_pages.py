@@ -69,7 +69,7 @@ class OwnPages:
         """Return the common address, and a monitor of this process."""
         from libevrpc.server.monitoring.monitor import Monitor
 
-        (address, pool, counts, standing) = self._read()
+        address, pool, counts, standing = self._read()
         child = self.child
         name = address if child is None else f"{child.address} (process {child.number})"
         return address, Monitor(name, pool, counts, standing, self.shows_error_texts)
@@ -77,7 +77,7 @@ class OwnPages:
     def _page(self, request: HttpRequest) -> HttpReply:
         from libevrpc.server.monitoring.monitor import Whole
 
-        (address, monitor) = self._monitor()
+        address, monitor = self._monitor()
         child = self.child
         if child is None or request.port in child.ports:
             return monitor.page(request, self.pages)

@@ -239,7 +239,8 @@ class _Child:
             send("hooks", True)
             self._server.start_hooks()
             send("hooks", False)
-            self._pipe.receive_signals()  # Before the hooks, their asyncio loops could undo this.
+            # This follows the hooks, because an asyncio loop of theirs could undo it.
+            self._pipe.receive_signals()
             address = self._server.start(self._number, self._parent)
             self._report(0)  # The parent needs a last report of each child that listens.
             send("ready", address)
