@@ -110,10 +110,8 @@ def parse_value(kind: type[Settings], name: str, text: str) -> object:
     return value
 
 
-@cache
-def _types_of(kind: type) -> Mapping[str, object]:
-    """Return the type of each setting. Evaluating the annotations takes milliseconds."""
-    return get_type_hints(kind)
+_types_of: Callable[[type], Mapping[str, object]] = cache(get_type_hints)
+"""Returns the type of each setting. Evaluating the annotations takes milliseconds."""
 
 
 def _in_home(name: str, value: str) -> str:
