@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import shutil
+import subprocess
+import sys
 
 import pytest
 
@@ -56,11 +59,12 @@ def test_a_page_works_as_it_stands(page, reader):
 def test_the_tutorial_works_and_its_programs_pass_strict_mypy(reader, cache):
     for page in TUTORIAL:
         follow(reader, page)
-    kept = cache.mkdir(
-        "tutorial-mypy"
-    )  # or each run would check all of libevrpc and protobuf again
+    # Without a kept cache, each run would check all of libevrpc and protobuf again.
+    words = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", cache.mkdir("mypy"), "."]
     # mypy cannot follow the import hook of an editable install.
-    reader.run(f"PYTHONPATH={ROOT} mypy --strict --cache-dir {kept} .", "Success: ...")
+    environ = os.environ | {"PYTHONPATH": str(ROOT)}
+    done = subprocess.run(words, cwd=reader.folder, env=environ, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_no_program_of_a_page_escapes_these_tests():
