@@ -14,7 +14,8 @@ import pytest
 
 from unit_test.support.private_names import Module, foreign_uses
 
-pytestmark = pytest.mark.untraced
+# The first test parses every file, which takes ten seconds on an idle machine.
+pytestmark = [pytest.mark.untraced, pytest.mark.timeout(240)]
 
 ROOT = Path(__file__).resolve().parent.parent
 SHIPPED = ("libevrpc", "center")

@@ -124,7 +124,8 @@ def center(folder, **settings):
     ("own", "clients", "mode"),
     [(ROOT, None, "auto"), (TEAM, SIBLING, "optional"), (TEAM, TEAM, "required")],
 )
-def test_a_center_trusts_itself(pem, tmp_path, caplog, own, clients, mode):
+def test_a_center_trusts_itself(pem, tmp_path, caplog, monkeypatch, own, clients, mode):
+    monkeypatch.setattr("center.runner.ASK_TIMEOUT_S", WAIT_S)  # TLS must end the call, not time
     files = {"tls_cert_file": pem("127.0.0.1", own), "tls_ca_file": clients and pem("", clients)}
     with center(tmp_path, tls_client_cert=mode, **files) as node:
         assert node.status(WAIT_S).id == 1

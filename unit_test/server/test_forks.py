@@ -44,7 +44,7 @@ server = RpcServer(sys.argv[1:])
 server.add_object(Forker())
 server.start()
 print(*server.addresses, flush=True)
-server.wait()
+signal.pause()  # `server.wait` would open a pipe of its own, but only after a while
 """
 
 
