@@ -100,6 +100,13 @@ def test_a_sender_waits_for_its_reader_and_fails_once_that_has_closed(wired):
         near.sendall(bytes(8 << 20))
 
 
+def test_a_mistaken_link_or_attribute_is_an_error(world, serving):
+    with pytest.raises(AssertionError, match="no server has listened"):
+        world.link("127.0.0.1:0")
+    with pytest.raises(AttributeError):
+        world.link(serving.address).delay = 1
+
+
 def test_an_address_without_a_listener_refuses():
     with pytest.raises(ConnectionRefusedError):
         Raw(dead_address())

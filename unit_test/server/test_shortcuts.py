@@ -45,6 +45,10 @@ def names_used_by(*functions):
     return names
 
 
+ADVICE = (
+    "Common calls skip this step, and so would skip a new rule in it. Add the rule's condition to"
+    " libevrpc/server/calls/shortcuts.py and a case to this file. Then update this test."
+)
 ADMISSION = (
     CallTable.screen,
     CallTable._limit_error,  # noqa: SLF001
@@ -92,9 +96,30 @@ ENDING_EXEMPT = {
     ids=["admission", "ending"],
 )
 def test_a_step_that_may_be_skipped_uses_only_what_its_flags_cover(steps, flags, exempt):
-    """For a new name, extend a function in shortcuts.py, or say above why that is not needed."""
     uncovered = names_used_by(*steps) - names_used_by(*flags)
-    assert uncovered == {name for names in exempt.values() for name in names.split()}
+    assert uncovered == {name for names in exempt.values() for name in names.split()}, ADVICE
+
+
+def count_decisions(function):
+    """Count the conditions of a function, and its calls, each of which may hide a condition."""
+    nodes = list(ast.walk(ast.parse(textwrap.dedent(inspect.getsource(function)))))
+    kinds = ast.If | ast.IfExp | ast.While | ast.match_case | ast.Call
+    operators = sum(len(each.values) - 1 for each in nodes if isinstance(each, ast.BoolOp))
+    return operators + sum(isinstance(each, kinds) for each in nodes)
+
+
+def test_a_step_that_may_be_skipped_gains_no_rule_unnoticed():
+    """A rule can do without new names, if it combines known ones or calls a plain function."""
+    reviewed = {
+        "screen": 24,
+        "_limit_error": 14,
+        "_equip": 11,
+        "admit": 19,
+        "record": 28,
+        "release": 4,
+        "run_end_hooks": 2,
+    }
+    assert {each.__name__: count_decisions(each) for each in ADMISSION + ENDING} == reviewed, ADVICE
 
 
 # -- the same outcomes ----------------------------------------------------------------------

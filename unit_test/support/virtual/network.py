@@ -16,10 +16,11 @@ import itertools
 import os
 import socket
 import uuid
-from collections import defaultdict, deque
+from collections import deque
 from math import inf
 from typing import NamedTuple
 
+from libevrpc.net.addresses import format_address
 from unit_test.support.virtual.scheduler import Scheduler, never
 from unit_test.support.virtual.waits import replace
 
@@ -38,6 +39,8 @@ class Link:
         bytes_per_s: the rate of each direction, which the connections share.
         connections: how many have been made.
     """
+
+    __slots__ = ("bytes_per_s", "connections", "delay_s", "free_at_s", "is_cut", "pipes")
 
     def __init__(self) -> None:
         self.delay_s = 0.0
@@ -130,10 +133,10 @@ class _Pipe:
 
 
 class Network:
-    """Replaces TCP for the threads of a scheduler. `links` has a link for each address."""
+    """Replaces TCP for the threads of a scheduler. `links` has a link for each listener."""
 
     def __init__(self, scheduler: Scheduler) -> None:
-        self.links: defaultdict[str, Link] = defaultdict(Link)
+        self.links: dict[str, Link] = {}
         self._scheduler = scheduler
         self._prefix = f"\0{uuid.uuid4()} ".encode()
         self._ports = itertools.count(2001)
@@ -144,6 +147,7 @@ class Network:
         replace(patch, socket.socket, "__init__", _create)
         replace(patch, socket.socket, "setsockopt", _set_option)
         replace(patch, socket.socket, "bind", self._bind)
+        replace(patch, socket.socket, "listen", self._listen)
         replace(patch, socket.socket, "accept", self._accept)
         replace(patch, socket.socket, "connect", self._connect)
         replace(patch, socket.socket, "connect_ex", _connect_ex)
@@ -174,6 +178,11 @@ class Network:
             address = self._name_of((address[0], address[1] or next(self._ports)))
         bind(sock, address)
 
+    def _listen(self, listen, sock, *backlog):
+        listen(sock, *backlog)
+        if isinstance(address := sock.getsockname(), tuple):
+            self.links.setdefault(format_address(*address), Link())
+
     def _accept(self, accept, listener):
         sock, name = accept(listener)
         return sock, self._address_of(name)
@@ -182,7 +191,7 @@ class Network:
         if not (isinstance(address, tuple) and sock.family == socket.AF_UNIX):
             connect(sock, address)
             return
-        link = self.links[f"{address[0]}:{address[1]}"]
+        link = self.links.get(format_address(*address[:2])) or Link()
         if sock.gettimeout() != 0:
             self._wait_for_handshake(link, sock.gettimeout() or inf)
         port = next(self._ports)

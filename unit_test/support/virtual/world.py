@@ -68,6 +68,7 @@ class World:
 
     def link(self, address: str) -> Link:
         """Return the link between the server at `address` and its clients."""
+        assert address in self._network.links, f"no server has listened at {address!r}"
         return self._network.links[address]
 
 
