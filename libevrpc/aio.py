@@ -40,6 +40,7 @@ from libevrpc.client.proxy import (
     Parameters,
     Proxy,
     ProxyArguments,
+    ProxyOwner,
     ProxyStyle,
     Reraise,
     Result,
@@ -324,7 +325,11 @@ def _async_function(
     return stream if method.streams.responses else call
 
 
-_ASYNC = ProxyStyle(_async_function, waits=False)
+class _Proxy(Proxy):
+    """A proxy whose methods are coroutines, or return async iterators. Pickles name this class."""
+
+    def __init__(self, client: ProxyOwner, service: Any, options: Mapping[str, Any]) -> None:
+        super().__init__(client, service, options, ProxyStyle(_async_function, waits=False))
 
 
 async def _chained(first: Any, items: Iterable[Any] | AsyncIterable[Any]) -> AsyncIterator[Any]:
@@ -402,7 +407,7 @@ class RpcClient(ClientBase):
 
         Await its methods, or iterate over streaming ones with `async for`.
         """
-        return cast(Service, Proxy(self, service, options, _ASYNC))
+        return cast(Service, _Proxy(self, service, options))
 
     @overload
     async def call(

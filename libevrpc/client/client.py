@@ -34,7 +34,7 @@ from libevrpc.client.drivers import send_oneway
 from libevrpc.client.future import CallFuture, Response, waited
 from libevrpc.client.method import MethodSpec, open_protocol, typed_method
 from libevrpc.client.options import CallOptions, CallSettings, parse_options
-from libevrpc.client.proxy import BLOCKING, Proxy, ProxyArguments, Service
+from libevrpc.client.proxy import Proxy, ProxyArguments, Service
 from libevrpc.client.router import Router
 from libevrpc.client.streaming import Exchange, StreamCall, new_stream, offer_stream
 from libevrpc.client.stubs import MethodBase, Stub
@@ -478,7 +478,7 @@ class RpcClient(ClientBase):
         Raises:
             UsageError: the class is not a typed service, or has an unsupported annotation.
         """
-        return cast(Service, Proxy(self, service, options, BLOCKING))
+        return cast(Service, Proxy(self, service, options))
 
     @overload
     def call(

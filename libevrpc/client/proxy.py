@@ -79,7 +79,11 @@ class Proxy:
     """
 
     def __init__(
-        self, client: ProxyOwner, service: Any, options: Mapping[str, Any], style: ProxyStyle
+        self,
+        client: ProxyOwner,
+        service: Any,
+        options: Mapping[str, Any],
+        style: ProxyStyle | None = None,
     ) -> None:
         from libevrpc.call.contract import contract_of  # loads msgspec
 
@@ -88,7 +92,7 @@ class Proxy:
         self._contract: Contract = contract_of(service)
         self._client = client
         self._options = options
-        self._style = style
+        self._style = style or _BLOCKING
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name.startswith("_"):
@@ -126,7 +130,7 @@ class Proxy:
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Describe the proxy by its class; a copy has a client of its own."""
-        return type(self), (self._client, self._contract.kind, self._options, self._style)
+        return type(self), (self._client, self._contract.kind, self._options)
 
 
 def _blocking_function(
@@ -164,7 +168,7 @@ def _blocking_function(
     return stream if any(method.streams) else call
 
 
-BLOCKING = ProxyStyle(_blocking_function, waits=True)
+_BLOCKING = ProxyStyle(_blocking_function, waits=True)
 
 
 class _Responses(StreamCall[Any, Any]):
