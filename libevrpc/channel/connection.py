@@ -132,7 +132,8 @@ class Connection(ConnectionState):
 
     def _start(self, call: ClientCall, frame: Sized | None) -> bool:
         try:
-            if started := self.pending.start(call, frame):
+            started = self.pending.start(call, frame)
+            if started:
                 self._reader.read_for(call)
         except BaseException:
             self.pending.forget(call)

@@ -27,7 +27,7 @@ from libevrpc.call.stream import ClientStream
 from libevrpc.channel.sleeping import ReaderWakeup
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
-from libevrpc.native import replaceable
+from libevrpc.native import accelerated, replaceable
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.pieces import UNSENT
@@ -169,6 +169,17 @@ NEW_CALL = ClientCall(0, 0.0)
 """The data plane makes its calls as copies of this call."""
 
 
+@accelerated
+def new_client_call(
+    correlation_id: int,
+    deadline_s: float,
+    on_done: Callable[[ClientCall], object],
+    loop: CallLoop | None,
+) -> ClientCall:
+    """Return a call that no thread waits for. C copies its defaults instead of assigning each."""
+    return ClientCall(correlation_id, deadline_s, on_done, loop)
+
+
 class PendingOwner(Protocol):
     """The connection of the calls."""
 
@@ -245,13 +256,26 @@ class PendingCalls(PendingCore):
         read_arrived: reads the replies that a blocked asyncio loop has left in the socket.
     """
 
-    read_arrived: Callable[[], None] | None = None
+    # Without slots, Python 3.11 is slow to find the methods of a subclass of a type in C.
+    __slots__ = (
+        "_deadlines",
+        "_expires_s",
+        "_loop",
+        "_owner",
+        "_timer",
+        "_untimed",
+        "awaited",
+        "futures",
+        "read_arrived",
+        "waiters",
+    )
 
     def __init__(self, owner: PendingOwner, loop: EventLoop, calls_max: int) -> None:
         super().__init__(calls_max)
         self.waiters: dict[ClientCall, None] = {}
         self.futures: dict[int, ClientCall] = {}
         self.awaited: dict[int, ClientCall] = {}
+        self.read_arrived: Callable[[], None] | None = None
         self._owner = owner
         self._loop = loop
         self._untimed: dict[int, ClientCall] = {}  # not yet in `_deadlines`
@@ -325,10 +349,11 @@ class PendingCalls(PendingCore):
     def complete(self, call: ClientCall) -> None:
         """Mark a call that was removed as done; wake its thread, or call `on_done` on its loop."""
         call.done = True
-        if call.on_done is not None:
+        on_done = call.on_done
+        if on_done is not None:
             self.forget(call)
             if (call.loop or self._loop).on_loop():
-                call.on_done(call)
+                on_done(call)
             else:
                 self.post_done(call)
         elif call.wakeup is not None:

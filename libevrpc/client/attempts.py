@@ -77,7 +77,8 @@ Step = Reply | RpcError | Retry | Wait
 class Attempts:
     """The tries of one call. One thread at a time.
 
-    The defaults are attributes of the class, since most calls set few of them.
+    What only failed tries use has its default in the class. Python 3.11 is slow to read such an
+    attribute, so the constructor sets those that every call reads.
 
     Args:
         payload: the encoded request.
@@ -88,21 +89,14 @@ class Attempts:
         RpcError: 1003, the request is too long; 1008, no time is left.
     """
 
-    stream: ClientStream | None = None
-    oneway = False
     _retries = 0  # of all kinds
     # The retries that `retries_max` does not count: after a server that is unlisted, unreachable
     # (`fails_fast`), stopping or without the service, and those of `_further_retry`.
     _free_retries = 0
-    _status_retries = 0  # the free retries by the method's own policy
     _refusals = 0  # by servers that lack the service
     _drain_ends_s = 0.0  # of the server from which the call was recalled
     _idle_connection_met = False
     _found_no_server = False
-    _tried: tuple[Endpoint, ...] = ()
-    _extras: RequestExtras | None = None
-    _log: ClientCallLog | None = None
-    _endpoint: Endpoint | None = None  # of the latest try
 
     def __init__(
         self,
@@ -115,11 +109,16 @@ class Attempts:
         self.options = options
         self.started_s = now_s
         self.deadline_s = now_s + options.timeout_s
+        self.stream = stream
+        self.oneway = oneway
         self._payload = payload
+        self._status_retries = 0  # the free retries by the method's own policy
+        self._tried: tuple[Endpoint, ...] = ()
+        self._extras: RequestExtras | None = None
+        self._log: ClientCallLog | None = None
+        self._endpoint: Endpoint | None = None  # of the latest try
         may_be_too_long = len(payload) > options.settings.request_bytes_max
         if options.needs_attempts or may_be_too_long or oneway or stream:
-            self.stream = stream
-            self.oneway = oneway
             self._prepare()
 
     def _prepare(self) -> None:

@@ -17,7 +17,7 @@ from libevrpc.balancing.retry import Retry
 from libevrpc.call.stream import ClientStream
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.interface import ClientConnection
-from libevrpc.channel.pending import CallLoop, ClientCall
+from libevrpc.channel.pending import CallLoop, ClientCall, new_client_call
 from libevrpc.channel.sleeping import sleep_until
 from libevrpc.client.attempts import Attempts, Step, Wait
 from libevrpc.client.future import Completion, cancel_error, waited
@@ -219,7 +219,9 @@ class LoopDriver:
             return
         endpoint, channel = step
         connection = channel.connection()
-        call = ClientCall(connection.next_id(), attempts.deadline_s, self._on_done, self._own_loop)
+        call = new_client_call(
+            connection.next_id(), attempts.deadline_s, self._on_done, self._own_loop
+        )
         try:
             frame = attempts.request(call, endpoint, connection.open, now_s)
         except RpcError as error:
@@ -304,17 +306,17 @@ class LoopDriver:
             self._cancel_tries()
         converts = reply.content_type and self.attempts.options.spec.convert_reply is not None
         needs_work = reply.compress_type or converts
-        if not needs_work or len(reply.payload) <= _DECODED_ON_LOOP_BYTES:
+        if needs_work and len(reply.payload) > _DECODED_ON_LOOP_BYTES:
+            _decoding.run(partial(self._decode_aside, reply, now_s, on_end))
+        else:
             response, error = self._decoded(reply, now_s)
             on_end(response, error)
-            return
 
-        def decode_aside() -> None:
-            end = partial(on_end, *self._decoded(reply, now_s))
-            if not self._loop.post(end):
-                end()  # the loop has ended
-
-        _decoding.run(decode_aside)
+    def _decode_aside(self, reply: Reply, now_s: float, on_end: OnEnd) -> None:
+        """Decode a reply on the decoding thread, and end the call on its loop."""
+        end = partial(on_end, *self._decoded(reply, now_s))
+        if not self._loop.post(end):
+            end()  # the loop has ended
 
     def _decoded(self, reply: Reply, now_s: float) -> tuple[Any, RpcError | None]:
         try:

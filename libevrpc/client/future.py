@@ -1,7 +1,8 @@
 """The results of calls that were started without waiting.
 
-The library passes them on in a `Completion`. A program gets a `CallFuture`, which is also a
-`concurrent.futures.Future`.
+The library passes them on in a `Completion`. Only a program gets a `CallFuture`, because the lock
+and the condition of a `concurrent.futures.Future` cost several times as much, and one stream needs
+three or four completions.
 """
 
 from __future__ import annotations
@@ -44,11 +45,13 @@ class Completion(Generic[Response]):
         on_cancel: cancels the call, and returns the result of `cancel`.
     """
 
+    # These defaults also serve a program's subclass that does not call the constructor.
+    on_cancel: Callable[[], object] | None = None
+    _done = False
+    _value: Any = None
+    _error: EvrpcError | None = None
+
     def __init__(self) -> None:
-        self.on_cancel: Callable[[], object] | None = None
-        self._done = False
-        self._value: Any = None
-        self._error: EvrpcError | None = None
         self._callbacks: list[Callable[[Any], object]] = []
         self._unsettled = [None]  # popping is atomic, so only one thread sets the outcome
         self._process = background_loop.process
@@ -85,7 +88,7 @@ class Completion(Generic[Response]):
     def add_done_callback(self, fn: Callable[[Self], object]) -> None:
         """Call `fn` with this future once it is done. Exceptions of `fn` are logged."""
         self._callbacks.append(fn)
-        if self._done:
+        if self.done():
             self._run_callbacks()
 
     def remove_done_callback(self, fn: Callable[[Self], object]) -> int:
@@ -109,7 +112,7 @@ class Completion(Generic[Response]):
 
     def cancelled(self) -> bool:
         """Return True if the call ended by `cancel`."""
-        return hasattr(self._error, _BY_CALLER)
+        return hasattr(self._error, _BY_CALLER) and self.done()
 
     def settle(self, value: Response | None, error: Any) -> None:
         """Set the result or the error; the first call counts. Not for users."""
@@ -118,8 +121,10 @@ class Completion(Generic[Response]):
         except IndexError:
             return
         self._value = value
-        self._error = error
+        if error is not None:
+            self._error = error
         self.on_cancel = None
+        self._publish(value, error)
         self._done = True
         if self._callbacks:
             self._run_callbacks()
@@ -130,6 +135,9 @@ class Completion(Generic[Response]):
         No thread drives the call there, and those that did may have left its locks held.
         """
         return self._process != background_loop.process or sys.is_finalizing()
+
+    def _publish(self, value: Any, error: BaseException | None) -> None:
+        """Let a subclass pass the outcome on, before any callback runs."""
 
     def _run_callbacks(self) -> None:
         # `settle` sets `_done` before it reads the list, and `add_done_callback` appends before it
@@ -145,6 +153,8 @@ class Completion(Generic[Response]):
                 log.exception("callback of a call failed callback=%r", callback)
 
     def _wait_done(self, timeout_s: float | None) -> None:
+        if self.done():
+            return
         if self.is_orphaned():
             raise UsageError(
                 "this call belongs to the parent process, or the interpreter is exiting"
@@ -178,35 +188,31 @@ class CallFuture(Completion[Response], Future[Response]):
     already done. They must not block, but they may start further calls.
     """
 
-    # `Future` gets the outcome through its public methods, as it would from an executor. Until then
-    # it stays pending, because a running `Future` cannot be cancelled. Its constructor and
-    # `set_result` would make each call 30 % dearer for the client, so they run only once asyncio or
-    # `concurrent.futures` uses this future.
+    # `Future` gets the outcome as it would from an executor, for asyncio and `concurrent.futures`.
+    # Until then it stays pending, because a running `Future` cannot be cancelled.
 
-    _construction_lock: threading.Lock  # `_construct` creates it.
-    _constructed = False
+    def __init__(self) -> None:
+        Completion.__init__(self)
+        Future.__init__(self)
 
-    if not TYPE_CHECKING:  # type checkers would accept any attribute
-
-        def __getattr__(self, name: str) -> object:
-            """Look for a missing attribute again, after the constructor of `Future` has run."""
-            if not name.startswith("__"):  # `copy` asks an empty object for such names
-                self._construct()
-            return object.__getattribute__(self, name)
+    def done(self) -> bool:
+        """Return True once there is a result or an error."""
+        if self._done:
+            return True
+        is_unsettled = getattr(self, "_unsettled", True)  # a subclass may skip the constructor
+        if is_unsettled or self.is_orphaned():
+            return False
+        return Future.done(self)  # `_publish` wakes `concurrent.futures.wait` before `_done` is set
 
     def running(self) -> bool:
         """Return True until there is a result or an error."""
-        return not self._done
+        return not self.done()
 
     def add_done_callback(self, fn: Callable[[Self], object]) -> None:
         """Call `fn` with this future once it is done. Exceptions of `fn` are logged."""
-        module = getattr(fn, "__module__", None)
-        if module == "asyncio.tasks":
-            # asyncio.wait() accepts any future, and expects its callbacks on the loop that runs it.
+        # asyncio.wait() accepts any future, and expects its callbacks on the loop that runs it.
+        if getattr(fn, "__module__", None) == "asyncio.tasks":
             fn = _AsyncioCallback(fn)
-        elif module == "asyncio.futures":
-            # wrap_future() reads `Future` once, and must not find another thread constructing it.
-            self._construct()
         Completion.add_done_callback(self, fn)
 
     def __await__(self) -> Generator[Any, None, Response]:
@@ -215,8 +221,19 @@ class CallFuture(Completion[Response], Future[Response]):
 
         return asyncio.wrap_future(self).__await__()
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Return the state without that of `Future`, whose lock cannot be copied or pickled."""
+        inherited = vars(Future())
+        return {name: value for name, value in vars(self).items() if name not in inherited}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        Future.__init__(self)
+        vars(self).update(state)
+        if self._done:
+            self._publish(self._value, self._error)
+
     def __repr__(self) -> str:
-        if not self._done:
+        if not self.done():
             state = "pending"
         elif self._error is None:
             state = "finished"
@@ -232,29 +249,14 @@ class CallFuture(Completion[Response], Future[Response]):
         """Raise: only the call itself sets its error. Not for users."""
         raise InvalidStateError("only the call itself ends its future")
 
-    def _construct(self) -> None:
-        """Run the constructor of `Future`, unless that is done. Any thread."""
-        with vars(self).setdefault("_construction_lock", threading.Lock()):
-            if self._constructed:
-                return
-            Future.__init__(self)
-            self._cancel_notice = threading.Lock()  # taken by the one thread that gives the notice
-            self._constructed = True
-        Completion.add_done_callback(self, lambda _: None)  # so that `_run_callbacks` is called
-
-    def _run_callbacks(self) -> None:
-        if self._constructed:
-            with contextlib.suppress(InvalidStateError):  # `Future` has the outcome already
-                self._pass_outcome()
-        super()._run_callbacks()
-
-    def _pass_outcome(self) -> None:
-        if self._error is None:
-            Future.set_result(self, self._value)
-        elif not self.cancelled():
-            Future.set_exception(self, self._error)
-        elif Future.cancel(self) and self._cancel_notice.acquire(False):
+    def _publish(self, value: Any, error: BaseException | None) -> None:
+        if error is None:
+            Future.set_result(self, value)
+        elif hasattr(error, _BY_CALLER):
+            Future.cancel(self)
             Future.set_running_or_notify_cancel(self)  # this wakes `wait` and `as_completed`
+        else:
+            Future.set_exception(self, error)
 
 
 class _AsyncioCallback:

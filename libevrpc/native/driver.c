@@ -162,6 +162,20 @@ PyObject *run_blocking(PyObject *reference, PyObject *const *arguments, size_t c
   return response;
 }
 
+/* -- the loop driver ------------------------------------------------------------------------- */
+
+PyObject *new_client_call(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count != 4 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
+  PyObject *call = copy_of(CONSTANT("channel.pending", NEW_CALL));
+  if (!call) return NULL;
+  SET(call, correlation_id, arguments[0]);
+  SET(call, deadline_s, arguments[1]);
+  SET(call, on_done, arguments[2]);
+  SET(call, loop, arguments[3]);
+  if (PyErr_Occurred()) Py_CLEAR(call);
+  return call;
+}
+
 /* -- options --------------------------------------------------------------------------------- */
 
 PyObject *copy_defaults(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {

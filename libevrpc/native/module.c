@@ -192,6 +192,7 @@ static PyObject *accelerate(PyObject *Py_UNUSED(module), PyObject *arguments) {
   if (!PyArg_ParseTuple(arguments, "sO", &name, &reference)) return NULL;
   Shortcut *shortcut = NULL;
   if (!strcmp(name, "run_blocking")) shortcut = run_blocking;
+  if (!strcmp(name, "new_client_call")) shortcut = new_client_call;
   if (!strcmp(name, "StubMethod.__call__")) shortcut = call_stub_method;
   if (!strcmp(name, "CallOptions.copy_defaults")) shortcut = copy_defaults;
   if (!strcmp(name, "check_metadata")) shortcut = check_metadata;

@@ -1,7 +1,9 @@
 """`CallFuture` in asyncio and `concurrent.futures`. It has no server, so every Python runs it."""
 
 import asyncio
-import inspect
+import copy
+import pickle
+import threading
 from concurrent import futures as standard
 
 import pytest
@@ -67,32 +69,49 @@ def test_wait_agrees_with_the_callbacks(future, end):
     assert list(standard.as_completed([future], 0.0)) == [future]
 
 
-@pytest.mark.parametrize("end", ENDS)
-def test_wait_finds_an_outcome_that_comes_during_the_constructor(future, monkeypatch, end):
-    construct = standard.Future.__init__
-
-    def end_first(future):
-        ENDS[end](future)
-        construct(future)
-
-    monkeypatch.setattr(standard.Future, "__init__", end_first)
-    assert standard.wait([future], 0.0).done == {future}
-    seen = []
-    future.add_done_callback(seen.append)
-    assert seen == [future]
-
-
-def test_the_standard_future_keeps_all_its_state_in_the_object(future):
-    """Otherwise Python could read that state without `CallFuture.__getattr__`."""
-    for name, member in vars(standard.Future).items():
-        assert name.startswith("__") or inspect.isfunction(member)
-    assert not hasattr(future, "misspelled")
-    assert vars(standard.Future()).keys() <= vars(future).keys()
+def test_it_is_done_as_soon_as_wait_returns_it(future, monkeypatch):
+    """The thread that ends the call is paused just after it has woken the waiters."""
+    set_result = standard.Future.set_result
+    checked = threading.Event()
+    monkeypatch.setattr(
+        standard.Future, "set_result", lambda *given: set_result(*given) or checked.wait(WAIT_S)
+    )
+    with standard.ThreadPoolExecutor(1) as pool:
+        pool.submit(future.settle, 7, None)
+        assert standard.wait([future], WAIT_S).done == {future}
+        assert future.done()
+        assert future.result(0.0) == 7
+        future.add_done_callback(lambda _: checked.set())
+        assert checked.is_set()
 
 
 def test_it_shares_no_private_name_with_the_standard_future(future):
     theirs = {name for name in dir(standard.Future()) if name[0] == "_" and name[-1] != "_"}
-    assert theirs.isdisjoint([*vars(future), *vars(Completion), *vars(CallFuture)])
+    assert theirs <= set(dir(future))
+    assert theirs.isdisjoint([*dir(Completion()), *vars(CallFuture)])
+
+
+@pytest.mark.parametrize(
+    "clone", [copy.copy, copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))]
+)
+@pytest.mark.parametrize("end", ["result", "error"])
+def test_a_copy_has_the_outcome(future, clone, end):
+    assert not standard.wait([clone(CallFuture())], 0.0).done
+    ENDS[end](future)
+    made = clone(future)
+    assert standard.wait([made], 0.0).done == {made}
+    assert repr(made) == repr(future)
+    assert end == "error" or made.result() == 7
+
+
+def test_a_subclass_may_skip_the_constructor():
+    class Fake(CallFuture[int]):
+        def __init__(self):
+            pass
+
+    fake = Fake()
+    assert (fake.done(), fake.cancel(), fake.cancelled()) == (False, False, False)
+    assert repr(fake) == "<Fake pending>"
 
 
 def test_a_forked_child_neither_waits_nor_cancels(future, monkeypatch):

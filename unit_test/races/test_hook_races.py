@@ -9,7 +9,7 @@ import pytest
 
 from libevrpc import RpcError, StatusCode
 from libevrpc.call.scope import CallScope
-from libevrpc.client.future import CallFuture
+from libevrpc.client.future import CallFuture, cancel_error
 from libevrpc.mprpc import MprpcController
 from libevrpc.server.calls.controller import EndHooks
 from libevrpc.server.calls.stop_notice import StopNotice
@@ -41,6 +41,20 @@ def test_a_waiter_sees_only_the_first_result_of_a_future(race, wait):
             waited, partial(future.settle, 1, None), partial(future.settle, 2, None)
         )
         assert seen == future.result()
+
+
+@pytest.mark.parametrize("error", [None, CANCELLED, cancel_error()])
+def test_a_callback_finds_the_outcome_in_the_standard_future_too(race, error):
+    """From Python 3.15 on, asyncio's callback reads it there."""
+
+    def look(done):
+        seen.append((concurrent.futures.Future.done(done), done.done(), done.exception(0.0)))
+
+    for _ in race.schedules("client/future"):
+        seen = []
+        future = CallFuture()
+        race.run(partial(future.settle, None, error), partial(future.add_done_callback, look))
+        assert seen == [(True, True, error)]
 
 
 def test_a_call_that_a_handler_begins_is_cancelled_with_it(race):
