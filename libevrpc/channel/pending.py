@@ -206,20 +206,41 @@ class PendingCore:
         calls: by their ids. Removing a key is atomic; the thread that removes a call completes it.
         launched: how many calls were begun.
         transport: takes the frames of requests as they are; None while they must pass the owner.
+        loop: the background loop.
+        futures, awaited: the calls with `on_done` on the background loop, and on loops of asyncio.
+        untimed: those of them whose deadlines the timer does not know yet.
+        expires_s: when the timer is due.
     """
 
-    __slots__ = ("calls", "calls_max", "launched", "transport")
+    __slots__ = (
+        "awaited",
+        "calls",
+        "calls_max",
+        "expires_s",
+        "futures",
+        "launched",
+        "loop",
+        "transport",
+        "untimed",
+    )
 
     # What the subclass does for the other cases:
     send: Callable[[ClientCall, Sized], bool]
     refuse: Callable[[ClientCall, bool], bool]
     complete: Callable[[ClientCall], None]
+    post_done: Callable[[ClientCall], None]
+    post_timer: Callable[[], None]
 
-    def __init__(self, calls_max: int) -> None:
+    def __init__(self, calls_max: int, loop: EventLoop) -> None:
         self.calls: dict[int, ClientCall] = {}
         self.calls_max = calls_max
         self.launched = 0
         self.transport: Transport | None = None
+        self.loop = loop
+        self.futures: dict[int, ClientCall] = {}
+        self.awaited: dict[int, ClientCall] = {}
+        self.untimed: dict[int, ClientCall] = {}
+        self.expires_s = inf
 
     def launch(self, call: ClientCall, frame: Sized, /) -> bool:
         """Enter a call and send its request; return False if it has failed, and is done."""
@@ -236,14 +257,47 @@ class PendingCore:
             accepted = self.send(call, frame)
         return accepted or self.refuse(call, False)
 
+    def start(self, call: ClientCall, frame: Sized | None, /) -> bool:
+        """Do `launch` for a call with `on_done`, which is not called if this returns False."""
+        if call.loop is None:
+            self.futures[call.correlation_id] = call
+        else:
+            self.awaited[call.correlation_id] = call
+        self.untimed[call.correlation_id] = call
+        if not self.launch(call, frame):  # type: ignore[arg-type]  # None: the owner's ping
+            self.forget(call)
+            return False
+        if call.deadline_s < self.expires_s:
+            self.post_timer()
+        return True
+
     def answer(self, reply: Reply, /) -> None:
         """Complete the call of a reply, unless the call has ended."""
         call = self.calls.pop(reply.correlation_id, None)
         if call is not None:
             call.reply = reply
             call.done = True  # before `wakeup` is read: a long read may just begin
-            if call.on_done is not None or call.wakeup is not None:
+            if call.on_done is not None:
+                self.deliver(call)
+            elif call.wakeup is not None:
                 self.complete(call)
+
+    def deliver(self, call: ClientCall, /) -> None:
+        """Pass a call that is done to its `on_done`, on its loop."""
+        assert call.on_done is not None
+        self.forget(call)
+        if (call.loop or self.loop).on_loop():
+            call.on_done(call)
+        else:
+            self.post_done(call)
+
+    def forget(self, call: ClientCall, /) -> None:
+        """Stop reading and timing for a call with `on_done`."""
+        if call.loop is None:
+            self.futures.pop(call.correlation_id, None)
+        else:
+            self.awaited.pop(call.correlation_id, None)
+        self.untimed.pop(call.correlation_id, None)
 
 
 class PendingCalls(PendingCore):
@@ -252,50 +306,19 @@ class PendingCalls(PendingCore):
     Attributes:
         waiters: calls whose threads sleep. A thread that removes another thread's call from here
             sets `done` or `made_reader`, and wakes that thread.
-        futures, awaited: the calls with `on_done` on the background loop, and on loops of asyncio.
         read_arrived: reads the replies that a blocked asyncio loop has left in the socket.
     """
 
     # Without slots, Python 3.11 is slow to find the methods of a subclass of a type in C.
-    __slots__ = (
-        "_deadlines",
-        "_expires_s",
-        "_loop",
-        "_owner",
-        "_timer",
-        "_untimed",
-        "awaited",
-        "futures",
-        "read_arrived",
-        "waiters",
-    )
+    __slots__ = ("_deadlines", "_owner", "_timer", "read_arrived", "waiters")
 
     def __init__(self, owner: PendingOwner, loop: EventLoop, calls_max: int) -> None:
-        super().__init__(calls_max)
+        super().__init__(calls_max, loop)
         self.waiters: dict[ClientCall, None] = {}
-        self.futures: dict[int, ClientCall] = {}
-        self.awaited: dict[int, ClientCall] = {}
         self.read_arrived: Callable[[], None] | None = None
         self._owner = owner
-        self._loop = loop
-        self._untimed: dict[int, ClientCall] = {}  # not yet in `_deadlines`
         self._deadlines = Deadlines(self.calls)
         self._timer: Timer | None = None
-        self._expires_s = inf
-
-    def start(self, call: ClientCall, frame: Sized | None) -> bool:
-        """Do `launch` for a call with `on_done`, which is not called if this returns False."""
-        if call.loop is None:
-            self.futures[call.correlation_id] = call
-        else:
-            self.awaited[call.correlation_id] = call
-        self._untimed[call.correlation_id] = call
-        if not self.launch(call, frame):  # type: ignore[arg-type]  # None: the owner's ping
-            self.forget(call)
-            return False
-        if call.deadline_s < self._expires_s:
-            self._loop.post(self._set_timer)
-        return True
 
     def send(self, call: ClientCall, frame: Sized) -> bool:
         """See `PendingOwner`."""
@@ -338,24 +361,11 @@ class PendingCalls(PendingCore):
             self.complete(call)
         return taken
 
-    def forget(self, call: ClientCall) -> None:
-        """Stop reading and timing for a call with `on_done`."""
-        if call.loop is None:
-            self.futures.pop(call.correlation_id, None)
-        else:
-            self.awaited.pop(call.correlation_id, None)
-        self._untimed.pop(call.correlation_id, None)
-
     def complete(self, call: ClientCall) -> None:
         """Mark a call that was removed as done; wake its thread, or call `on_done` on its loop."""
         call.done = True
-        on_done = call.on_done
-        if on_done is not None:
-            self.forget(call)
-            if (call.loop or self._loop).on_loop():
-                on_done(call)
-            else:
-                self.post_done(call)
+        if call.on_done is not None:
+            self.deliver(call)
         elif call.wakeup is not None:
             was_waiter = self.waiters.pop(call, self) is None
             if was_waiter or isinstance(call.wakeup, ReaderWakeup):
@@ -365,31 +375,35 @@ class PendingCalls(PendingCore):
         """Call `on_done` in a later turn of its loop."""
         on_done = call.on_done
         assert on_done is not None
-        if not (call.loop or self._loop).post(lambda: on_done(call)):
+        if not (call.loop or self.loop).post(lambda: on_done(call)):
             on_done(call)  # the loop has ended, so this thread has to do it
+
+    def post_timer(self) -> None:
+        """Let the loop set the timer again, because a new call expires before it."""
+        self.loop.post(self._set_timer)
 
     # -- deadlines: loop thread ---------------------------------------------------------
 
     def stop_timer(self) -> None:
         """Cancel the timer."""
         if self._timer is not None:
-            self._loop.cancel(self._timer)
+            self.loop.cancel(self._timer)
 
     def _set_timer(self) -> None:
         self.stop_timer()
-        self._expires_s = inf  # first: a call that is added meanwhile then sets the timer again
-        for call_id in list(self._untimed):
+        self.expires_s = inf  # first: a call that is added meanwhile then sets the timer again
+        for call_id in list(self.untimed):
             # A call that its thread has not entered yet stays here.
-            if call_id in self.calls and (call := self._untimed.pop(call_id, None)) is not None:
+            if call_id in self.calls and (call := self.untimed.pop(call_id, None)) is not None:
                 self._deadlines.add(call_id, call.deadline_s)
-        waiting_s = min((call.deadline_s for call in list(self._untimed.values())), default=inf)
+        waiting_s = min((call.deadline_s for call in list(self.untimed.values())), default=inf)
         earliest_s = min(self._deadlines.earliest_s(), waiting_s)
         if earliest_s < inf:
-            self._timer = self._loop.call_at(earliest_s, self._expire)
-            self._expires_s = earliest_s
+            self._timer = self.loop.call_at(earliest_s, self._expire)
+            self.expires_s = earliest_s
 
     def _expire(self) -> None:
-        self._expires_s = inf  # if this method fails, the next call sets the timer again
+        self.expires_s = inf  # if this method fails, the next call sets the timer again
         if self.awaited and self.read_arrived is not None:
             self.read_arrived()
         self._set_timer()

@@ -8,13 +8,20 @@
 
 typedef struct {
   PyObject_HEAD
-  PyObject *calls, *transport;
+  PyObject *calls, *transport, *loop, *futures, *awaited, *untimed;
   END_OF_OBJECTS;
   long long calls_max, launched;
+  double expires_s;
 } Pending;
 
 static int init_pending(Pending *self, PyObject *arguments, PyObject *Py_UNUSED(keywords)) {
-  return PyArg_ParseTuple(arguments, "L", &self->calls_max) && KEEP(self->calls, PyDict_New()) ? 0 : -1;
+  PyObject *loop;
+  if (!PyArg_ParseTuple(arguments, "LO", &self->calls_max, &loop)) return -1;
+  ASSIGN(self->loop, loop);
+  self->expires_s = INFINITY;
+  bool made = KEEP(self->calls, PyDict_New()) && KEEP(self->futures, PyDict_New()) &&
+              KEEP(self->awaited, PyDict_New()) && KEEP(self->untimed, PyDict_New());
+  return made ? 0 : -1;
 }
 
 static PyObject *launch(Pending *self, PyObject *const *arguments, Py_ssize_t count) {
@@ -31,12 +38,45 @@ static PyObject *launch(Pending *self, PyObject *const *arguments, Py_ssize_t co
   return sent ? result_of(Py_True) : CALL(refuse, SELF, call, Py_False);
 }
 
+static PyObject *table_of(Pending *self, PyObject *call) {
+  return GET(call, loop) == Py_None ? self->futures : self->awaited;
+}
+
+static PyObject *forget(Pending *self, PyObject *call) {
+  drop(pop(table_of(self, call), GET(call, correlation_id)));
+  drop(pop(self->untimed, GET(call, correlation_id)));
+  return result_of(Py_None);
+}
+
+static PyObject *start(Pending *self, PyObject *const *arguments, Py_ssize_t count) {
+  if (!takes(count, 2, 2)) return NULL;
+  PyObject *call = arguments[0];
+  PyObject *id = GET(call, correlation_id);
+  PyObject *table = table_of(self, call);
+  if (PyErr_Occurred() || PyDict_SetItem(table, id, call) || PyDict_SetItem(self->untimed, id, call)) return NULL;
+  if (!drop(launch(self, arguments, count))) {
+    drop(forget(self, call));
+    return result_of(Py_False);
+  }
+  if (number(GET(call, deadline_s)) < self->expires_s) DO(post_timer, SELF);
+  return result_of(Py_True);
+}
+
+static PyObject *deliver(Pending *self, PyObject *call) {
+  drop(forget(self, call));
+  PyObject *loop = GET(call, loop) == Py_None ? self->loop : GET(call, loop);
+  if (DO(on_loop, loop)) drop(call_function(GET(call, on_done), call, NULL));
+  else DO(post_done, SELF, call);
+  return result_of(Py_None);
+}
+
 static PyObject *answer(Pending *self, PyObject *reply) {
   PyObject *call = pop(self->calls, GET(reply, correlation_id));
   if (call) {
     SET(call, reply, reply);
     SET(call, done, Py_True);
-    if (GET(call, on_done) != Py_None || GET(call, wakeup) != Py_None) DO(complete, SELF, call);
+    if (GET(call, on_done) != Py_None) drop(deliver(self, call));
+    else if (GET(call, wakeup) != Py_None) DO(complete, SELF, call);
     Py_DECREF(call);
   }
   return result_of(Py_None);
@@ -44,12 +84,20 @@ static PyObject *answer(Pending *self, PyObject *reply) {
 
 static PyMemberDef Pending_members[] = {
     FIXED(Pending, calls),
+    FIXED(Pending, loop),
+    FIXED(Pending, futures),
+    FIXED(Pending, awaited),
+    FIXED(Pending, untimed),
+    VALUE(Pending, T_DOUBLE, expires_s),
     OBJECT(Pending, transport),
     VALUE(Pending, T_LONGLONG, calls_max),
     VALUE(Pending, T_LONGLONG, launched),
     {0},
 };
-static PyMethodDef Pending_methods[] = {METHOD(launch, launch, METH_FASTCALL), METHOD(answer, answer, METH_O), {0}};
+static PyMethodDef Pending_methods[] = {
+    METHOD(launch, launch, METH_FASTCALL), METHOD(start, start, METH_FASTCALL), METHOD(answer, answer, METH_O),
+    METHOD(deliver, deliver, METH_O),      METHOD(forget, forget, METH_O),      {0},
+};
 DEFINE_TYPE(PendingCore, Pending, init_pending);
 
 /* -- ReaderCore ------------------------------------------------------------------------------ */

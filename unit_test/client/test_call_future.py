@@ -2,7 +2,6 @@
 
 import asyncio
 import copy
-import pickle
 import threading
 from concurrent import futures as standard
 
@@ -91,9 +90,7 @@ def test_it_shares_no_private_name_with_the_standard_future(future):
     assert theirs.isdisjoint([*dir(Completion()), *vars(CallFuture)])
 
 
-@pytest.mark.parametrize(
-    "clone", [copy.copy, copy.deepcopy, lambda x: pickle.loads(pickle.dumps(x))]
-)
+@pytest.mark.parametrize("clone", [copy.copy, copy.deepcopy])
 @pytest.mark.parametrize("end", ["result", "error"])
 def test_a_copy_has_the_outcome(future, clone, end):
     assert not standard.wait([clone(CallFuture())], 0.0).done

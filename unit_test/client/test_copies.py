@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import inspect
 import os
 import pickle
 import subprocess
@@ -14,8 +15,10 @@ import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 
-from libevrpc import RpcClient, UsageError
+import libevrpc
+from libevrpc import RpcClient, UsageError, aio
 from libevrpc.balancing.balancers import RoundRobinBalancer
+from unit_test.support.net import dead_address
 from unit_test.support.rpc import ECHO, Serving, echo_pb2, request
 
 SAMPLE = str(Path(echo_pb2.__file__).parent)
@@ -90,3 +93,26 @@ def test_pickling_a_stub_of_an_own_pool_is_refused(
         pytest.raises(UsageError, match=r"S cannot be pickled.* pickle the client"),
     ):
         pickle.dumps(client.stub(pool.FindServiceByName("unit_test.own.S")))
+
+
+@libevrpc.service
+class Stock:
+    def count(self) -> int: ...
+
+
+@pytest.mark.parametrize(
+    ("client_class", "name"),
+    [(RpcClient, b"libevrpc.client.proxy\nProxy"), (aio.RpcClient, b"libevrpc.aio\n_Proxy")],
+)
+def test_a_proxy_is_loaded_from_its_class_and_three_arguments(client_class, name):
+    """Earlier releases have stored this form."""
+    arguments = pickle.dumps((client_class(dead_address()), Stock, {}), 0).removesuffix(pickle.STOP)
+    proxy = pickle.loads(pickle.GLOBAL + name + b"\n" + arguments + pickle.REDUCE + pickle.STOP)
+    for each in (proxy, pickle.loads(pickle.dumps(proxy))):
+        assert inspect.iscoroutinefunction(each.count) == (client_class is aio.RpcClient)
+
+
+def test_a_future_is_pickled_with_its_result():
+    future = libevrpc.CallFuture()
+    future.settle(7, None)
+    assert pickle.loads(pickle.dumps(future)).result(0.0) == 7
