@@ -29,8 +29,16 @@ _NO_WAKEUP_FD = -1
 _NO_SIGNAL = b"\0"
 """Python writes the number of each signal as one byte, and no signal has the number 0."""
 
-_own_write_fds: set[int] = set()
-"""The write ends of the open signal pipes. A signal handler can wait within another wait."""
+_open_pipes: dict[int, SignalPipe] = {}
+"""The signal pipes by their write ends. A signal handler can wait within another wait."""
+
+
+def _close_pipes_in_child() -> None:
+    for pipe in reversed(list(_open_pipes.values())):
+        pipe.after_fork()
+
+
+os.register_at_fork(after_in_child=_close_pipes_in_child)
 
 
 class InterruptibleEvent(StopNotice):
@@ -52,7 +60,7 @@ class SignalPipe:
         self._receives_signals = False
         self._outer_fd = _NO_WAKEUP_FD
         self._closed = False
-        _own_write_fds.add(self._write_fd)
+        _open_pipes[self._write_fd] = self
         # No thread may write to a closed descriptor, whose number could be in use again. The lock
         # is reentrant because a signal handler may call `wake` during `close`.
         self._lock = threading.RLock()
@@ -62,7 +70,7 @@ class SignalPipe:
         self._receives_signals = True
         # Python cannot report the descriptor without replacing it.
         earlier_fd = signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
-        if earlier_fd in _own_write_fds:
+        if earlier_fd in _open_pipes:
             self._outer_fd = earlier_fd
         elif earlier_fd != _NO_WAKEUP_FD:
             self._give_back(earlier_fd)
@@ -84,6 +92,8 @@ class SignalPipe:
 
     def clear(self) -> bytes:
         """Empty the pipe, and return what it held."""
+        if self._closed:
+            return b""
         try:
             return os.read(self.read_fd, 65536)
         except BlockingIOError:
@@ -92,12 +102,21 @@ class SignalPipe:
     def sleep(self, timeout_s: float) -> None:
         """Block until the pipe is readable or the time is over, and empty the pipe."""
         poll = select.poll()  # select() takes no descriptor from 1024 on.
-        poll.register(self.read_fd, select.POLLIN)
+        if not self._closed:  # A child that a signal handler has forked can return to this wait.
+            poll.register(self.read_fd, select.POLLIN)
         poll.poll(timeout_s * 1000.0)
         self.clear()
 
+    def after_fork(self) -> None:
+        """Close the pipe in a forked child, without reading what is meant for the parent."""
+        self._lock = threading.RLock()  # Its holder may be in the parent.
+        self._closed = True
+        self.close()
+
     def close(self) -> None:
-        """Stop receiving signals, and close the pipe."""
+        """Stop receiving signals, and close the pipe. Repeatable."""
+        if _open_pipes.get(self._write_fd) is not self:
+            return
         if self._receives_signals:
             self.clear()
             current_fd = signal.set_wakeup_fd(self._write_fd)
@@ -105,7 +124,7 @@ class SignalPipe:
                 self._give_back(current_fd)
         if self._receives_signals:
             signal.set_wakeup_fd(self._outer_fd, warn_on_full_buffer=False)
-        _own_write_fds.discard(self._write_fd)
+        del _open_pipes[self._write_fd]
         with self._lock:
             self._closed = True
             os.close(self.read_fd)

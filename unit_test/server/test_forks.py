@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode
-from unit_test.support.rpc import WAIT_S
+from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
 
@@ -44,7 +44,7 @@ server = RpcServer(sys.argv[1:])
 server.add_object(Forker())
 server.start()
 print(*server.addresses, flush=True)
-signal.pause()  # `server.wait` would open a pipe of its own, but only after a while
+server.wait()
 """
 
 
@@ -65,13 +65,15 @@ def test_nothing_of_a_killed_server_lives_on_in_its_child(
     assert forking.stdout is not None
     address, _ = forking.stdout.readline().split()
     with RpcClient(address, retries_max=0) as client:
+        # Two listeners and our connection; a pipe for each loop, and soon one for `wait`.
+        wait_until(lambda: client.call("Forker.kept") == [3, 8])
         child = client.call("Forker.fork")
         try:
             assert forking.stdout.readline() == "0 0 True 0\n"
-            # the parent goes on as before: two listeners and our connection; a pipe per loop
-            assert client.call("Forker.kept") == [3, 6]
+            # the parent goes on as before
+            assert client.call("Forker.kept") == [3, 8]
             future = client.future("Forker.slow", timeout_s=WAIT_S)
-            assert client.call("Forker.kept") == [3, 6]
+            assert client.call("Forker.kept") == [3, 8]
             forking.kill()
             forking.wait(WAIT_S)
             error = future.exception(WAIT_S)

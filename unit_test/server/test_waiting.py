@@ -16,6 +16,7 @@ from libevrpc import RpcClient, RpcServer
 from libevrpc.clock import monotonic_s
 from libevrpc.server import waiting
 from libevrpc.server.waiting import InterruptibleEvent, SignalPipe
+from unit_test.support.fork import result_in_child
 from unit_test.support.rpc import WAIT_S, wait_until
 
 QUIET_S = 0.3
@@ -159,3 +160,19 @@ def test_a_handler_runs_during_a_wait_without_the_pipe(programs_fd, has_descript
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert signal.set_wakeup_fd(-1) == programs_fd
+
+
+@pytest.mark.live
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_neither_keeps_the_pipe_nor_takes_its_parents_wakeup():
+    def in_child():
+        pipe.sleep(0.0)
+        has_no_descriptor = signal.set_wakeup_fd(-1) == -1
+        pipe.close()
+        return has_no_descriptor
+
+    with closing(SignalPipe()) as pipe:
+        assert pipe.receive_signals()
+        pipe.wake()
+        assert result_in_child(in_child)
+        assert pipe.clear()
