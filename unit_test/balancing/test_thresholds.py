@@ -14,7 +14,7 @@ from libevrpc.balancing.balancers import P2cBalancer
 from libevrpc.balancing.breaker import Breaker, BreakerPolicy
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.hangs import HangDetector
-from libevrpc.balancing.outliers import FAILED
+from libevrpc.balancing.outliers import FAILED, Outliers
 from libevrpc.balancing.overload import HostQueues
 from libevrpc.balancing.retry import FailureKind, Retry, RetryBudget, RetryPolicy, kind_of
 from libevrpc.balancing.slots import SlotTable
@@ -223,3 +223,91 @@ def test_a_slot_table_has_at_most_16384_members():
     assert len(SlotTable(members[1:], bytes(2))) == 1
     with pytest.raises(ValueError, match="16385 members"):
         SlotTable(members, bytes(2))
+
+
+@pytest.mark.parametrize(("latency_s", "ejected"), [(0.127, False), (0.129, True)])
+def test_slowness_is_measured_by_the_third_quartile_of_the_median_server(latency_s, ejected):
+    _, *states = balancer_of(1, 1, 1, 1)
+    outliers = Outliers()
+    outliers.update(states)
+    for factor, state in zip((0.5, 1, 2), states[1:], strict=True):
+        for milliseconds in range(32, 0, -1):
+            outliers.add(state, factor * milliseconds / 1000, 0.0)
+    checks = []
+    for now_s in range(3):
+        for _ in range(5):
+            outliers.add(states[0], latency_s, now_s)
+        checks.append(outliers.check(now_s))
+    assert checks == [False, False, ejected]
+
+
+@pytest.mark.parametrize(
+    ("usual_s", "own_timeout_s", "waits"),
+    [(0.16, 60, 4), (0.17, 60, 40), (0, 60, 40), (0, 2, 8), (0, 0.28, 2), (0, 0.27, 1)],
+)
+def test_how_many_waits_of_250_ms_show_a_hang(usual_s, own_timeout_s, waits):
+    hangs = HangDetector()
+    hangs.answered("b", 0.0, "m", usual_s)
+    verdicts = [hangs.timed_out("a", "m", 0.25, own_timeout_s, now_s) for now_s in range(50)]
+    assert verdicts.index(True) + 1 == waits
+
+
+@pytest.mark.parametrize(("closed_s", "isolation_s"), [(30, 0.2), (30.1, 0.1)])
+def test_a_breaker_remembers_its_isolation_for_30_seconds(closed_s, isolation_s):
+    breaker = Breaker(BreakerPolicy())
+    breaker.trip(0.0)
+    breaker.pinged(True, 1.0)
+    breaker.trip(1 + closed_s)
+    assert breaker.probe_due_s == pytest.approx(1 + closed_s + isolation_s)
+
+
+def test_a_host_changes_its_queue_only_above_the_rate():
+    queues = HostQueues(
+        AgentSettings(init_succ_cnt=5, err_rate=0.25, init_err_cnt=2, succ_rate=0.5)
+    )
+    queues.update("a")
+    for results, overloaded in [([True] + [False] * 3, False), ([False] + [True] * 4, True)]:
+        for ok in results:
+            assert queues.is_overloaded("a") == overloaded
+            queues.report("a", ok, 0.0)
+    assert not queues.is_overloaded("a")
+
+
+@pytest.mark.parametrize(("successes", "moved"), [(2, ["a"]), (3, [])])
+def test_a_window_that_ends_at_its_error_rate_overloads_the_host(successes, moved):
+    queues = HostQueues(AgentSettings(window_err_rate=0.5))
+    queues.update("a")
+    for ok in [False] * 2 + [True] * successes:
+        queues.report("a", ok, 0.0)
+    assert queues.expire(queues.due_s) == moved
+    assert queues.states["a"].errors == 0
+
+
+@pytest.mark.parametrize(
+    "fail",
+    [
+        lambda balancer, endpoint: balancer.set_aside(endpoint, 0.1),
+        lambda balancer, endpoint: balancer.probed(endpoint, 0.1, False),
+        lambda balancer, endpoint: balancer.finished(endpoint, 0.1, 0.0, False),
+    ],
+)
+@pytest.mark.parametrize("claim", [P2cBalancer.claim_probe, P2cBalancer.pick])
+def test_each_kind_of_failed_probe_plans_the_next_one(claim, fail):
+    balancer, state, _ = balancer_of(1, 1)
+    balancer.set_aside(state.endpoint, 0.0)
+    assert claim(balancer, 0.099) != state.endpoint
+    assert claim(balancer, 0.1) == state.endpoint
+    assert balancer.next_probe_s == pytest.approx(1.1)
+    fail(balancer, state.endpoint)
+    assert balancer.next_probe_s == pytest.approx(0.3)
+
+
+def test_a_declined_call_can_only_raise_the_latency_and_ends_a_run_of_failures():
+    balancer, state, _ = balancer_of(1, 1)
+    balancer.eject_outliers()
+    balancer.finished(state.endpoint, 0.0, 2.0, True)
+    balancer.finished(state.endpoint, 0.0, 0.0, False)
+    for latency_s in (3.0, 1.0):
+        balancer.finished_as_declined(state.endpoint, 0.0, latency_s)
+    assert (state.peak_s, balancer.mean_s, state.breaker.failing) == (3.0, 2.0, False)
+    assert list(state.results.latest) == [3.0, 2.0]

@@ -1,0 +1,121 @@
+"""What interceptors see of a call that ends in an unusual way, and how often a reply is encoded."""
+
+import contextlib
+
+import pytest
+
+from libevrpc import RpcError, StatusCode
+from libevrpc.protocols.events import RESPONSE_STREAM
+from libevrpc.server.calls.chain import start_non_blocking
+from unit_test.server.lone_table import LoneTable
+
+pytestmark = pytest.mark.virtual
+
+
+class Outcomes(list):
+    def __call__(self, call):
+        try:
+            yield
+        except RpcError as error:
+            self.append(error.code)
+            raise
+        self.append(call.response)
+
+
+@pytest.mark.parametrize(
+    ("end", "outcome"),
+    [
+        (lambda each: each.defer().reply(b"late"), b"late"),
+        (lambda each: each.defer().reply(bytes(20_000)), StatusCode.INTERNAL),
+        (lambda each: each.defer().fail(RpcError(StatusCode.ABORTED, "no")), StatusCode.ABORTED),
+        (lambda each: each.cancel(), StatusCode.CANCELLED),
+    ],
+)
+def test_an_interceptor_sees_how_a_deferred_call_ends(world, caplog, end, outcome):
+    lone = LoneTable(world, interceptors=[seen := Outcomes()], body_bytes_max=20_000)
+    call, _ = lone.defer()
+    assert seen == []
+    end(call.controller)
+    assert (seen, call.leave_interceptors) == ([outcome], None)
+    assert bool(caplog.records) == (outcome is StatusCode.INTERNAL)
+
+
+def test_an_interceptor_that_fails_after_a_deferred_reply_is_only_logged(world, caplog):
+    def broken(call):
+        yield
+        raise ValueError
+
+    lone = LoneTable(world, interceptors=[broken])
+    assert lone.defer()[1].reply(b"late")
+    assert (lone.answers, caplog.messages) == ([b"late"], ["handler failed method=Shop.buy"])
+
+
+@pytest.mark.parametrize(
+    "stop",
+    [lambda call: call.controller.cancel(), lambda call: call.controller.set_failed("no", 1)],
+)
+def test_a_call_that_ends_in_an_interceptor_skips_its_handler(world, stop):
+    lone = LoneTable(world, interceptors=[seen := Outcomes(), stop])
+    lone.run(seen.append)
+    assert seen == [StatusCode.CANCELLED]
+
+
+def test_an_outer_interceptor_sees_a_cancel_that_follows_the_handler(world):
+    def cancel(call):
+        yield
+        call.controller.cancel()
+
+    LoneTable(world, interceptors=[seen := Outcomes(), cancel]).run()
+    assert seen == [StatusCode.CANCELLED]
+
+
+def test_a_handler_gets_the_metadata_that_an_interceptor_has_replaced(world):
+    lone = LoneTable(world, interceptors=[lambda call: setattr(call, "metadata", {"key": "new"})])
+    lone.run(lambda controller: controller.metadata["key"].encode())
+    assert lone.answers == [b"new"]
+
+
+def passes(call):
+    yield
+
+
+@pytest.mark.parametrize(
+    ("result", "inner", "encodings"),
+    [([1], Outcomes(), 1), (bytearray(1), passes, 2), (bytearray(1), Outcomes(), 3)],
+)
+def test_only_hidden_state_is_encoded_again_after_a_read_and_at_the_end(
+    world, result, inner, encodings
+):
+    lone = LoneTable(world, interceptors=[passes, passes, inner])
+    encoded = []
+    lone.entry.encode = lambda value, content_type: encoded.append(value) or b"reply"
+    controllers = []
+    lone.run(lambda controller: controllers.append(controller) or result)
+    assert (len(encoded), lone.answers, controllers[0].encoded_reply) == (
+        encodings,
+        [b"reply"],
+        None,
+    )
+
+
+def test_a_generator_that_yields_after_an_abort_is_closed_and_sends_nothing(world):
+    def responses():
+        with contextlib.suppress(RpcError):
+            call.controller.abort(StatusCode.ABORTED, "no")
+        yield from (b"first", b"second")
+
+    lone = LoneTable(world, streams=RESPONSE_STREAM, interceptors=[passes])
+    call = lone.admit(streams=RESPONSE_STREAM)
+    generator = responses()
+    lone.run(lambda controller: generator, call)
+    call.stream.send.assert_not_called()
+    assert (list(generator), lone.answers[0].code, call.seen) == ([], StatusCode.ABORTED, None)
+
+
+@pytest.mark.parametrize(("last", "failed"), [(None, False), (b"long", True)])
+def test_a_non_blocking_stream_ends_with_none_or_an_unsendable_message(world, caplog, last, failed):
+    call = LoneTable(world, streams=RESPONSE_STREAM).admit(streams=RESPONSE_STREAM)
+    call.stream.check_length.side_effect = [None, RpcError(StatusCode.INTERNAL, "too long")]
+    start_non_blocking(lambda send: (send(b"a"), send(last)), call.new_controller(), bytes.upper)
+    call.stream.send.assert_called_once_with(b"A")
+    assert (call.ended, call.failed, "too long" in caplog.text) == (True, failed, failed)
