@@ -1,6 +1,7 @@
 """The deadlines of the futures of a connection: their order, and what each expiry costs."""
 
 import sys
+import threading
 from math import inf
 
 import pytest
@@ -10,7 +11,9 @@ from hypothesis import strategies as st
 from libevrpc.call.deadlines import Deadlines
 from libevrpc.channel import pending as module
 from libevrpc.channel.pending import ClientCall, PendingCalls
+from libevrpc.errors import Errno
 from libevrpc.protocols.events import Reply
+from unit_test.channel.fakes import ManualLoop
 
 
 class Scene:
@@ -136,3 +139,44 @@ def test_calls_that_have_ended_take_bounded_memory_and_do_not_expire():
     assert deadlines.pop_due(2.0) == ["first"]
     deadlines.add(1000, 3.0)
     assert deadlines.earliest_s() == inf
+
+
+def test_only_an_earlier_deadline_disturbs_the_loop(monkeypatch):
+    scene = Scene(monkeypatch)
+    scene.start(5)
+    timers = dict(scene.timers)
+    scene.start(5)
+    scene.start(6)
+    assert scene.timers == timers
+    scene.advance_to(6)
+    scene.start(7)
+    scene.advance_to(7)
+    assert scene.expired == [5, 5, 6, 7]
+
+
+@pytest.mark.parametrize("awaited", [False, True])
+def test_refused_and_answered_calls_are_counted_and_forgotten(monkeypatch, awaited):
+    pending = Scene(monkeypatch).pending
+    pending.calls_max = 1
+    done = []
+    loop = ManualLoop() if awaited else None
+    calls = [ClientCall(number, inf, done.append, loop) for number in (1, 2)]
+    assert [pending.start(call, b"") for call in calls] == [True, False]
+    pending.answer(Reply(1, 0, "", b""))
+    assert (done, pending.launched) == (calls[:1], 2)
+    assert pending.futures == pending.awaited == pending.untimed == {}
+
+
+def test_a_call_that_ends_as_it_is_refused_is_completed_once(monkeypatch):
+    scene = Scene(monkeypatch)
+    failure = module.CallFailure(Errno.CLOSED, "closed", sent=False)
+    scene.send = lambda call, frame: bool(scene.pending.settle(call, failure))
+    assert scene.start(inf).failure is failure
+
+
+def test_a_waiter_may_be_woken_twice():
+    call = ClientCall(1, inf, wakeup=threading.Lock())
+    call.wakeup.acquire()
+    call.wake()
+    call.wake()
+    assert not call.wakeup.locked()

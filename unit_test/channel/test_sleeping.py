@@ -1,9 +1,11 @@
 """A long call on the main thread is interrupted even if no signal reaches that thread."""
 
 import _thread
+import select
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from math import inf
 
 import pytest
 
@@ -59,3 +61,34 @@ def test_a_call_that_waits_for_its_reply(interrupted, ends, reads):
 def test_a_call_that_waits_for_a_ready_server(interrupted):
     with libevrpc.grpc.channel(dead_address()) as channel, interrupted():
         channel.unary_unary("/Foo/Sum")(b"", 2 * WAIT_S, wait_for_ready=True)
+
+
+@pytest.mark.virtual
+def test_only_the_main_thread_sleeps_in_short_steps(world):
+    steps_s = []
+
+    def wait(timeout):
+        steps_s.append(timeout)
+        world.advance(timeout)
+        return False
+
+    assert not sleeping.sleep_until(wait, world.now_s + 1.25)
+    assert not sleeping.sleep_until(wait, world.now_s - 1)
+    assert steps_s == pytest.approx([0.5, 0.5, 0.25, 0], abs=0.001)
+    assert sleeping.sleep_until(lambda timeout: True, inf)
+    with ThreadPoolExecutor(1) as pool:
+        longest_ms = pool.submit(sleeping.next_step_s, inf).result() * 1000
+    assert 3_600_000 < longest_ms < 2**31
+
+
+def test_a_closed_wakeup_does_not_wake_the_next_owner_of_its_descriptor():
+    old = sleeping.ReaderWakeup()
+    old.close()
+    new = sleeping.ReaderWakeup()
+    poll = select.poll()
+    poll.register(new.fd, select.POLLIN)
+    old.release()
+    assert not poll.poll(0)
+    new.release()
+    assert poll.poll(0)
+    new.close()
