@@ -530,8 +530,7 @@ class Attempts:
     def fail(self, error: RpcError, now_s: float) -> RpcError:
         """End the call with an error, and return the error as the caller gets it."""
         if self._is_cut_short(error, now_s) and _INHERITED not in error.text:
-            text = error.text + _INHERITED
-            error = RpcError(error.code, text, errno=error.errno, details=error.details)
+            error = _with_text(error, error.text + _INHERITED)
         if self._log is not None:
             self._log.on_reply(error)
         self._note_end(error, now_s)
@@ -550,8 +549,14 @@ def _joined(error: RpcError, registry_error: RpcError | None) -> RpcError:
     """Return the error of a call's last try with the text of the registry's error, if any."""
     if registry_error is None:
         return error
-    text = f"{error.text}; {registry_error.text}"
-    return RpcError(error.code, text, errno=error.errno, details=error.details)
+    return _with_text(error, f"{error.text}; {registry_error.text}")
+
+
+def _with_text(error: RpcError, text: str) -> RpcError:
+    """Return an error with another text. It keeps all else, such as the mark of `cancel_error`."""
+    changed = RpcError(error.code, text)
+    vars(changed).update(vars(error), text=text)
+    return changed
 
 
 def no_server_error(options: CallOptions) -> RpcError:
