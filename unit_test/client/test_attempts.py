@@ -1,75 +1,108 @@
 """`Attempts` decides from outcomes and the time that it is given: no clock, socket or thread."""
 
 import inspect
-from random import Random
+from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from libevrpc import ClientController, RpcError, StatusCode
-from libevrpc.balancing.balancers import balancer_named
 from libevrpc.balancing.endpoints import EndpointSet
-from libevrpc.balancing.retry import Retry, RetryBudget, RetryPolicy
-from libevrpc.call.interception import Chain
+from libevrpc.balancing.retry import Retry
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.client import attempts as module
 from libevrpc.client.attempts import Attempts, Wait
-from libevrpc.client.method import object_method
-from libevrpc.client.options import CallOptions, CallSettings
-from libevrpc.client.router import Router
-from libevrpc.config.settings import ClientSettings
+from libevrpc.client.status_retries import StatusRetries
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
-from libevrpc.protocols.events import MessageLimits, Reply
-from libevrpc.protocols.prpc.codec import PrpcDecoder
+from libevrpc.protocols.engine import NO_SERVICE_MARK
+from libevrpc.protocols.events import RESPONSE_STREAM, MessageLimits, Reply
+from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, PrpcDecoder
+from unit_test.client.fakes import (
+    BROKEN,
+    BUSY,
+    ONE,
+    RAISED,
+    SERVERS,
+    SEVEN,
+    STOPPING,
+    UNSENT,
+    Rig,
+    set_outcome,
+    spy,
+)
 
 START_S = 1e9
 """Far from any monotonic clock, so that a look at the real one would show."""
-SERVERS = tuple(Endpoint("127.0.0.1", port) for port in (1, 2, 3))
-UNSENT = CallFailure(111, "refused", sent=False)
-BROKEN = CallFailure(Errno.EOF, "closed", sent=True)
 STALE = CallFailure(Errno.STOPPING, "idle", sent=False, stale=True)
-SEVEN = Reply(1, 0, "", b"7")
+LATE = CallFailure(Errno.TIMED_OUT, "late", sent=True)
+MISSING = Reply(1, Errno.NO_SERVICE, "no service 'Foo' here", b"")
+REFUSED = replace(MISSING, payload=NO_SERVICE_MARK)
+AT_ONCE = Retry(0.0)
 
 
-class Play:
+class Play(Rig):
     """One call whose tries end as the test says. Times count from its start."""
 
     def __init__(self, servers=SERVERS, retries_max=2, idempotent=False, cached=False, **more):
-        loop = SimpleNamespace(post=lambda job: True)
-        self.balancer = balancer_named("round_robin", Random(1))
-        self.router = Router(
-            "Foo", self.balancer, RetryBudget(1.0), RetryPolicy(retries_max), Random(1), loop,
-            lambda endpoint: SimpleNamespace(endpoint=endpoint), RetryBudget(1.0),
-        )  # fmt: skip
-        self.router.update(EndpointSet(servers, remembered=cached))
+        super().__init__(servers, retries_max, cached)
+        self.router.random = lambda: 0.5
         self.controller = ClientController()
-        settings = CallSettings(ClientSettings(), loop, None, Chain([]))
-        options = CallOptions.defaults(object_method("Foo.x", 1), self.router, settings)
-        options.controller, options.idempotent = self.controller, idempotent
-        options.own_timeout_s = more.pop("own_timeout_s", 0.0)
-        options.set_timeout(more.pop("timeout_s", 10.0))
-        self.attempts = Attempts(options, b"[]", START_S, **more)
-        self.servers, self.timeouts_ms = [], []
+        self.controller.attachment = more.pop("attachment", b"")
+        self.options = self.new_options(more.pop("timeout_s", 10.0), **more.pop("settings", {}))
+        self.options.controller = self.controller
+        self.options.idempotent = idempotent
+        self.options.own_timeout_s = more.pop("own_timeout_s", 0.0)
+        self.options.settings.fails_fast = more.pop("fails_fast", False)
+        self.options.choose_path()
+        self.attempts = Attempts(self.options, more.pop("payload", b"[]"), START_S, **more)
+        self.servers = []
+        self.timeouts_ms = []
 
-    def send(self, at_s=0.0):
-        endpoint, _ = self.attempts.route(START_S + at_s)
+    def route(self, at_s=0.0):
+        return self.attempts.route(START_S + at_s)
+
+    def send(self, at_s=0.0, is_open=True):
+        endpoint, _ = self.route(at_s)
         call = ClientCall(1, self.attempts.deadline_s)
-        frame = self.attempts.request(call, endpoint, True, START_S + at_s)
-        (request,) = PrpcDecoder("server", MessageLimits()).receive_data(bytes(frame))
+        self.frame = self.attempts.request(call, endpoint, is_open, START_S + at_s)
         self.servers.append(endpoint)
-        self.timeouts_ms.append(request.timeout_ms)
+        if call.stream is None:  # only an engine can encode the offer of a stream
+            (self.request,) = PrpcDecoder("server", MessageLimits()).receive_data(bytes(self.frame))
+            self.timeouts_ms.append(self.request.timeout_ms)
         return call
 
-    def end(self, outcome, at_s=0.0):
-        """Make a try that begins and ends at this time, and return the next step."""
-        call = self.send(at_s)
-        setattr(call, "reply" if isinstance(outcome, Reply) else "failure", outcome)
-        return self.attempts.after(call, START_S + at_s)
+    def end(self, outcome, at_s=0.0, takes_s=0.0, is_open=True, **fields):
+        """Make a try that begins at this time, and return the next step."""
+        call = self.send(at_s, is_open)
+        set_outcome(call, outcome)
+        for name, value in fields.items():
+            setattr(call, name, value)
+        return self.attempts.after(call, START_S + at_s + takes_s)
 
-    @property
-    def in_flight(self):
-        return sum(state.in_flight for state in self.balancer.states())
+    def counted_retries_left(self):
+        """Let busy servers refuse the call until it fails, and return how often it was retried."""
+        return next(count for count in range(10) if type(self.end(BUSY)) is RpcError)
+
+    def retry_on(self, reply):
+        """Give the method a policy of two retries, after 1 s and 2 s."""
+        codes = frozenset({RpcError.from_errno(reply.error_code, "").code})
+        policy = StatusRetries(codes, 2, 1.0, 2.0, 60.0)
+        self.options.spec = replace(self.options.spec, status_retries=policy)
+        return self
+
+    def wait_for_ready(self, ready=False, auth_error=None):
+        self.router.ready = ready
+        self.options.waits_for = Mock(auth_error=lambda: auth_error, last_error=lambda: auth_error)
+        return self
+
+
+def fake_stream(connected):
+    def waited_s(started_s, now_s, succeeded):
+        return 0.25 if succeeded else 0.5
+
+    return SimpleNamespace(connected=connected, streams=RESPONSE_STREAM, waited_s=waited_s)
 
 
 def test_it_imports_no_clock():
@@ -166,7 +199,7 @@ def test_a_one_way_call_is_retried_only_if_it_was_not_sent(failure, step):
     assert play.in_flight == 0
 
 
-@pytest.mark.parametrize(("at_s", "named"), [(9.0, False), (10.0, True)])
+@pytest.mark.parametrize(("at_s", "named"), [(9.98, False), (9.99, True), (10.0, True)])
 def test_an_inherited_deadline_is_named_once_it_has_come(at_s, named):
     error = RpcError.from_errno(Errno.TIMED_OUT, "late")
     text = Play(own_timeout_s=30.0).attempts.fail(error, START_S + at_s).text
@@ -176,3 +209,343 @@ def test_an_inherited_deadline_is_named_once_it_has_come(at_s, named):
 def test_a_call_without_time_is_refused_before_any_try():
     with pytest.raises(RpcError, match="the deadline had passed"):
         Play(timeout_s=0.0)
+
+
+@pytest.mark.parametrize(
+    ("own_timeout_s", "errno", "times"),
+    [(0.0, Errno.TIMED_OUT, 0), (0.5, Errno.TIMED_OUT, 1), (0.5, Errno.INTERNAL, 0)],
+)
+def test_only_an_inherited_time_out_is_named_and_only_once(own_timeout_s, errno, times):
+    error = RpcError.from_errno(errno, "late")
+    for _ in range(2):  # a handler passes the error on to its own caller
+        error = Play(timeout_s=0.25, own_timeout_s=own_timeout_s).attempts.fail(error, START_S + 1)
+    assert error.text.count("inherited") == times
+
+
+# -- requests ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("attachment", [b"", b"12345"])
+def test_a_request_may_fill_its_limit_exactly(attachment):
+    given = {"attachment": attachment, "settings": {"body_bytes_max": 65536}}
+    room = 65536 - META_ROOM_BYTES - len(attachment)
+    Play(payload=bytes(room), **given).send()
+    with pytest.raises(RpcError, match="body_bytes_max") as caught:
+        Play(payload=bytes(room + 1), **given)
+    assert caught.value.grpc_code is StatusCode.RESOURCE_EXHAUSTED
+
+
+def test_metadata_may_fill_the_frame_exactly():
+    play = Play()
+    play.options.metadata = {"tenant": "blue"}
+    play.end(SEVEN)
+    play.options.settings.frame_bytes_max = len(play.frame)
+    play.end(SEVEN)
+    play.options.metadata = {"tenant": "green"}
+    with pytest.raises(RpcError, match="limit") as caught:
+        play.send()
+    assert (caught.value.grpc_code, play.in_flight) == (StatusCode.RESOURCE_EXHAUSTED, 0)
+
+
+def test_a_request_that_cannot_be_encoded_is_internal_for_grpcio():
+    play = Play()
+    encoder = Mock(encode=Mock(side_effect=RpcError.from_errno(Errno.BAD_REQUEST, "no")))
+    play.options.spec = replace(play.options.spec, encoder=encoder)
+    with pytest.raises(RpcError) as caught:
+        play.send()
+    assert caught.value.grpc_code is StatusCode.INTERNAL
+
+
+def test_a_call_without_a_controller_has_no_log_id():
+    play = Play()
+    play.attempts = Attempts(play.new_options(checksum=True), b"[]", START_S)
+    play.send()
+    assert play.request.log_id == 0
+
+
+def test_a_late_try_sends_the_shortest_time_out_since_zero_means_none():
+    play = Play()
+    play.send(10.0)
+    assert play.timeouts_ms == [1]
+
+
+def test_only_a_call_without_retries_is_pinned_to_its_server():
+    assert Play(retries_max=0).send().pinned
+    assert not Play(retries_max=1).send().pinned
+
+
+def test_the_log_has_each_try_and_counts_attachments(caplog):
+    caplog.set_level("INFO", "libevrpc.calls.client")
+    play = Play(attachment=b"12345", settings={"log_calls": True})
+    play.end(UNSENT)
+    play.attempts.finish(play.end(replace(SEVEN, attachment=b"123")), START_S)
+    first, retry, second, reply = caplog.messages
+    assert first.endswith(" bytes=7 try=1")
+    assert "111" in retry
+    assert second.endswith(" bytes=7 try=2")
+    assert " bytes=4" in reply
+
+
+# -- what the router learns -------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("is_open", "stream", "latency_s", "waited_s"),
+    [(True, None, 2.0, 2.0), (False, None, 0.0, 2.0), (True, fake_stream(True), 0.0, 0.25)],
+)
+def test_dials_and_streams_are_no_latency(is_open, stream, latency_s, waited_s):
+    play = Play(stream=stream)
+    succeeded = spy(play.router, "succeeded")
+    assert play.end(SEVEN, 1.0, 2.0, is_open) is SEVEN
+    succeeded.assert_called_once_with(*play.servers, START_S + 3.0, latency_s, "Foo.x", waited_s)
+
+
+@pytest.mark.parametrize(
+    ("kind", "latency_s", "waited_s"),
+    [({}, 9.0, 9.0), ({"oneway": True}, 0.0, 0.0), ({"stream": fake_stream(True)}, 0.0, 0.5)],
+)
+def test_a_server_is_blamed_only_for_the_time_that_it_was_awaited(kind, latency_s, waited_s):
+    late = CallFailure(Errno.TIMED_OUT, "late", sent=False)
+    play = Play(**kind)
+    failed = spy(play.router, "failed")
+    error = play.end(late, 1.0, 9.0)
+    failed.assert_called_once_with(*play.servers, error, START_S + 10.0, latency_s, False)
+    play = Play(own_timeout_s=30.0, **kind)
+    cut_short = spy(play.router, "cut_short")
+    play.end(late, 1.0, 9.0)
+    cut_short.assert_called_once_with(*play.servers, "Foo.x", START_S + 10.0, waited_s, 30.0)
+
+
+@pytest.mark.parametrize("outcome", [SEVEN, RAISED])
+def test_the_server_of_a_try_that_c_has_made_is_the_peer(outcome):
+    play = Play()
+    call = play.send()
+    call.reply = outcome
+    attempts = Attempts(play.options, b"[]", START_S)
+    step = attempts.after(call, START_S)
+    end = attempts.finish if step is SEVEN else attempts.fail
+    end(step, START_S)
+    assert play.controller.peer == call.endpoint.address
+
+
+def test_a_stream_is_retried_only_until_it_is_connected():
+    assert Play(stream=fake_stream(False)).end(STOPPING) == AT_ONCE
+    assert Play(stream=fake_stream(True)).end(STOPPING).text == "refused after its start"
+    assert Play(stream=fake_stream(False)).end(SEVEN).code is StatusCode.FAILED_PRECONDITION
+
+
+def test_a_one_way_call_ignores_errors_unless_its_server_is_stopping():
+    assert type(Play(oneway=True).end(RAISED)) is Reply
+    assert Play(oneway=True, cached=True, retries_max=0).end(STOPPING) == AT_ONCE
+
+
+def test_a_peer_that_breaks_the_protocol_is_unavailable_for_grpcio():
+    garbage = CallFailure(Errno.BAD_RESPONSE, "garbage", sent=True)
+    assert Play().end(garbage).grpc_code is StatusCode.UNAVAILABLE
+    assert Play().end(LATE).grpc_code is None
+
+
+@pytest.mark.parametrize(("failure", "text"), [(UNSENT, "refused; down"), (BROKEN, "closed")])
+def test_the_registrys_error_is_added_only_if_no_server_got_the_call(failure, text):
+    play = Play(retries_max=0)
+    play.router.registry_error = lambda: RpcError(StatusCode.UNAVAILABLE, "down")
+    assert play.end(failure).text == text
+
+
+# -- retries that `retries_max` does not count ------------------------------------------
+
+
+def test_a_cached_server_that_is_gone_leaves_all_retries():
+    play = Play(retries_max=1, cached=True, idempotent=True)
+    play.end(UNSENT)
+    assert play.send().repeatable
+    assert play.counted_retries_left() == 1
+
+
+def test_a_call_that_fails_fast_dials_each_server_once():
+    play = Play(retries_max=9, fails_fast=True)
+    *retries, error = (play.end(UNSENT, is_open=False) for _ in SERVERS)
+    assert (retries, error.text) == ([AT_ONCE] * 2, "refused")
+    play = Play(fails_fast=True)
+    play.end(UNSENT, is_open=False)
+    assert play.counted_retries_left() == 2
+
+
+@pytest.mark.parametrize(
+    ("failure", "at_s", "is_open"),
+    [
+        (UNSENT, 10.0, False),
+        (UNSENT, 0.0, True),
+        (BROKEN, 0.0, False),
+        (CallFailure(Errno.STOPPING, "stopping", sent=False), 0.0, False),
+    ],
+)
+def test_only_a_dial_that_fails_in_time_is_free(failure, at_s, is_open):
+    play = Play(retries_max=0, fails_fast=True)
+    assert play.end(failure, at_s, is_open=is_open).text == failure.text
+
+
+def test_a_call_that_fails_fast_ends_when_the_balancer_repeats_a_server():
+    play = Play(fails_fast=True)
+    play.end(UNSENT, is_open=False)
+    assert play.end(UNSENT, is_open=False, endpoint=play.servers[0]).text == "refused"
+
+
+def recalled(drain_s, **given):
+    play = Play(**given)
+    assert play.end(STOPPING, drain_ends_s=START_S + drain_s) == AT_ONCE
+    return play
+
+
+def test_a_recalled_call_pauses_for_free_until_the_drain_ends():
+    play = recalled(4.0, retries_max=1)
+    assert [play.end(BUSY, 1.0), play.end(UNSENT, 3.9)] == [Retry(0.2)] * 2
+    assert play.end(BUSY, 4.0).delay_s < 0.1
+    assert play.end(BUSY, 4.0).text == "busy"
+
+
+def test_a_recalled_call_pauses_while_no_server_is_listed_or_free():
+    play = recalled(4.0)
+    play.list()
+    assert play.route() == Retry(0.2)
+    play.list(Endpoint("127.0.0.1", 4, limit=1))
+    play.send()
+    assert play.route() == Retry(0.2)
+    assert play.route(4.0).code is StatusCode.RESOURCE_EXHAUSTED
+    play.router.close("closed")
+    assert play.route().errno == Errno.CLOSED
+
+
+def test_a_recall_outlasts_neither_an_execution_nor_the_deadline():
+    assert recalled(60.0).end(BROKEN).text == "closed"
+    assert recalled(60.0, retries_max=0).end(BUSY, 9.8).text == "busy"
+    assert Play().end(STOPPING, 10.0, drain_ends_s=START_S + 60.0).text == "stopping"
+
+
+@pytest.mark.parametrize("reply", [RAISED, MISSING])
+def test_the_policy_of_a_method_has_retries_of_its_own(reply):
+    play = Play().retry_on(reply)
+    assert [play.end(reply), play.end(reply)] == [Retry(1.0), Retry(2.0)]
+    assert play.attempts.fail(play.end(reply), START_S).text == reply.error_text
+    assert (play.controller.retries, play.counted_retries_left()) == (2, 2)
+
+
+def test_the_pause_of_a_policy_ends_the_call_at_its_deadline():
+    play = Play().retry_on(RAISED)
+    assert play.end(RAISED, 9.75) == Retry(0.25)
+    assert play.route(10.0).errno == Errno.TIMED_OUT
+    assert Play().retry_on(RAISED).end(RAISED, 10.0).text == "raised"
+
+
+def test_no_policy_repeats_a_call_whose_answer_has_begun():
+    assert Play().retry_on(RAISED).end(RAISED, has_headers=True).text == "raised"
+    assert Play(stream=fake_stream(True)).retry_on(RAISED).end(RAISED).text == "raised"
+    assert Play(stream=fake_stream(False)).retry_on(RAISED).end(RAISED) == Retry(1.0)
+
+
+@pytest.mark.parametrize(
+    ("retries", "random", "pushback", "delay_s"),
+    [
+        (0, 0.0, None, 1.6),
+        (0, 1.0, None, 2.4),
+        (1, 0.5, None, 6.0),
+        (2, 0.5, None, 10.0),
+        (0, 0.0, "250", 0.25),
+        (0, 0.0, "-1", None),
+        (3, 0.0, "250", None),
+    ],
+)
+def test_a_policy_backs_off_unless_the_server_names_the_pause(retries, random, pushback, delay_s):
+    policy = StatusRetries(frozenset({StatusCode.ABORTED}), 3, 2.0, 3.0, 10.0)
+    details = {"grpc-retry-pushback-ms": pushback} if pushback else {}
+    error = RpcError(StatusCode.ABORTED, "", details=details)
+    assert policy.delay_s(error, retries, random) == pytest.approx(delay_s)
+
+
+# -- waiting for a server ---------------------------------------------------------------
+
+
+def test_a_balancer_that_chooses_nothing_is_asked_again_until_the_deadline():
+    play = Play()
+    play.balancer.pick = lambda *_: None
+    assert play.route().event.is_set()
+    assert play.route() == Retry(0.01)
+    assert play.route(9.996).delay_s == pytest.approx(0.004, abs=1e-6)
+    assert play.route(10.0).text == "no server of Foo is known"
+
+
+@pytest.mark.parametrize(
+    ("wait_s", "code"), [(3.0, StatusCode.UNAVAILABLE), (10.0, StatusCode.DEADLINE_EXCEEDED)]
+)
+def test_grpcio_learns_which_time_ended_the_wait_for_a_list(wait_s, code):
+    play = Play(servers=(), fails_fast=True)
+    play.options.settings.server_wait_s = wait_s
+    shared = RpcError(StatusCode.UNAVAILABLE, "down")
+    play.router.registry_error = lambda: shared
+    wait = play.route(1.0)
+    assert (wait.until_s, play.route(2.0)) == (START_S + wait_s, wait)
+    assert (play.attempts.after_wait(wait).grpc_code, shared.grpc_code) == (code, None)
+
+
+def test_a_refused_token_is_tolerated_for_five_seconds():
+    refusal = RpcError(StatusCode.UNAUTHENTICATED, "wrong token")
+    play = Play().wait_for_ready(auth_error=refusal)
+    wait = play.route(4.9)
+    play.options.waits_for.connect.assert_called_once()
+    assert wait == Wait(play.router.connect_ended, None, START_S + 5.0)
+    assert play.attempts.after_wait(wait) == AT_ONCE
+    assert play.route(5.0).text == "wrong token"
+
+
+def test_the_wait_for_a_ready_server_ends_with_the_deadline_or_the_client():
+    play = Play().wait_for_ready()
+    wait = play.route(5.0)
+    assert wait.until_s == START_S + 10.0
+    assert play.attempts.after_wait(wait).text == "no server of Foo is known"
+    play.router.close("closed")
+    assert play.route().errno == Errno.CLOSED
+
+
+def test_only_so_many_calls_wait_for_a_ready_server(monkeypatch):
+    monkeypatch.setattr(module, "_WAITING_MAX", 1)
+    play = Play().wait_for_ready()
+    play.router.call_when(play.route().event, Mock())
+    assert play.route().code is StatusCode.RESOURCE_EXHAUSTED
+
+
+def test_a_call_that_waits_for_ready_stays_until_a_server_takes_it():
+    play = Play(retries_max=0).wait_for_ready(ready=True)
+    assert play.end(UNSENT) == Retry(0.05)
+    assert play.end(BROKEN).text == "closed"
+    play = Play(servers=(ONE,), cached=True).wait_for_ready(ready=True)
+    assert play.end(UNSENT, 2.0).until_s == START_S + 7.0
+
+
+# -- servers that lack the service ------------------------------------------------------
+
+
+def test_a_refusal_is_free_and_asks_the_registry():
+    play = Play(retries_max=1)
+    refresh = spy(play.router, "refresh")
+    assert play.end(REFUSED) == AT_ONCE
+    assert (refresh.call_count, play.in_flight, play.counted_retries_left()) == (1, 0, 1)
+
+
+@pytest.mark.parametrize(("reply", "retries"), [(REFUSED, 4), (MISSING, 6)])
+def test_the_search_for_a_service_ends_although_slow_servers_are_forgotten(reply, retries):
+    """Refusals are bounded by the number of servers, and other reports by `retries_max`."""
+    play = Play(retries_max=6, idempotent=True, timeout_s=1000.0)
+    *steps, error = (play.end(reply, 10.0 * number) for number in range(retries + 1))
+    assert (steps, error.errno) == ([AT_ONCE] * retries, Errno.NO_SERVICE)
+
+
+def test_a_search_needs_retries_and_time_and_an_unanswered_call():
+    assert type(Play(retries_max=0).end(REFUSED)) is RpcError
+    assert type(Play().end(REFUSED, 10.0)) is RpcError
+    assert type(Play().end(REFUSED, has_headers=True)) is RpcError
+
+
+def test_the_last_refusal_awaits_the_registry_only_for_a_cached_list():
+    assert type(Play(servers=(ONE,)).end(REFUSED)) is RpcError
+    play = Play(servers=(ONE,), cached=True)
+    assert play.end(REFUSED).event is play.router.registry_answered

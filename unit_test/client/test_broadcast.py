@@ -5,17 +5,28 @@ from __future__ import annotations
 import queue
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from libevrpc import CallFuture, RpcClient, RpcError, RpcServer, StatusCode, inline
+from libevrpc import (
+    CallFuture,
+    ClientController,
+    RpcClient,
+    RpcError,
+    RpcServer,
+    StatusCode,
+    inline,
+)
 from libevrpc import UsageError as Misuse
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.client import broadcast as broadcast_module
 from libevrpc.net.addresses import parse_endpoint
+from unit_test.client.fakes import RAISED, SERVERS, SEVEN, TWO, UNSENT, Rig
+from unit_test.support.clock import FakeClock
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import ECHO, WAIT_S, EchoHandler, echo_pb2, request, wait_until
 
@@ -147,7 +158,7 @@ def test_with_few_calls_at_once_every_server_is_called(
 
 
 def test_many_that_fail_at_once_need_no_stack(monkeypatch: pytest.MonkeyPatch) -> None:
-    target = "list://" + ",".join(f"10.255.{n // 250}.{n % 250 + 1}:9" for n in range(3000))
+    target = "list://" + ",".join(f"127.255.{n // 250}.{n % 250 + 1}:9" for n in range(3000))
     with RpcClient(target) as client:
         found = client.broadcast("Foo.Sum", [1], mode="all", timeout_s=1e-9)
     assert len(found) == 3000
@@ -276,3 +287,77 @@ def test_a_broadcast_past_its_deadline_leaves_no_callback(tmp_path: Path) -> Non
         with pytest.raises(RpcError):
             client.broadcast("Foo.Sum", [1], timeout_s=0.01)
         assert not client.route("Foo")[0]._callbacks  # noqa: SLF001 - they would stay for good
+
+
+@pytest.fixture
+def rig(world):
+    return Rig(clock=FakeClock(world.now_s))
+
+
+@pytest.fixture
+def begin(world):
+    """Give a function that starts a broadcast on another thread and returns its future."""
+
+    def start(options, mode):
+        future = pool.submit(broadcast_module.broadcast, mode, options, b"[]")
+        world.settle()
+        return future
+
+    with ThreadPoolExecutor(1) as pool:
+        yield start
+
+
+@pytest.mark.virtual
+def test_servers_take_turns_under_one_deadline(rig, begin, world, monkeypatch):
+    monkeypatch.setattr(broadcast_module, "AT_ONCE_MAX", 2)
+    options = rig.new_options(hedge_after_s=1.0)
+    options.hedged = True
+    options.controller = ClientController()
+    deadline_s = world.now_s + 10.0
+    future = begin(options, "all")
+    for running in (2, 2, 1):
+        world.advance(1.0)
+        assert (len(rig.calls), rig.loop.delays_s()) == (running, [])
+        call = rig.answer(SEVEN)
+        assert call.pinned
+        assert call.deadline_s == pytest.approx(deadline_s, abs=0.005)
+    assert future.result() == {each.address: 7 for each in SERVERS}
+    assert options.controller.peer == ""
+
+
+@pytest.mark.virtual
+def test_no_server_is_called_after_the_first_error(rig, begin, monkeypatch):
+    monkeypatch.setattr(broadcast_module, "AT_ONCE_MAX", 2)
+    future = begin(rig.new_options(), "first_error")
+    rig.answer(RAISED)
+    assert future.exception().text == "raised"
+    assert [each.endpoint for each in rig.calls] == [TWO]
+    assert rig.cancelled == rig.calls
+
+
+@pytest.mark.virtual
+def test_a_call_that_starts_during_the_first_error_is_cancelled(rig, begin):
+    rig.channel(TWO).start = lambda *_: rig.answer(RAISED)
+    future = begin(rig.new_options(), "first_error")
+    rig.loop.run()
+    assert future.exception().text == "raised"
+    assert [each.endpoint for each in rig.cancelled] == [TWO]
+
+
+@pytest.mark.virtual
+def test_a_cached_server_that_is_gone_is_an_error(begin):
+    rig = Rig(retries_max=0, cached=True)
+    future = begin(rig.new_options(), "all")
+    for _ in SERVERS:
+        rig.answer(UNSENT)
+    assert [each.text for each in future.result().values()] == ["refused"] * 3
+
+
+@pytest.mark.virtual
+def test_the_registry_is_awaited_until_the_deadline_or_its_answer(begin, world):
+    rig = Rig((), cached=True)
+    with world.takes(0.5):
+        assert "no server" in begin(rig.new_options(0.5), "all").exception().text
+    future = begin(rig.new_options(), "all")
+    rig.list()
+    assert (future.result(1.0), rig.router.waiting) == ({}, 0)

@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import threading
+import weakref
 from concurrent import futures as standard
 
 import pytest
@@ -116,3 +117,38 @@ def test_a_forked_child_neither_waits_nor_cancels(future, monkeypatch):
     assert not future.cancel()
     with pytest.raises(UsageError, match="parent process"):
         future.result()
+
+
+def test_callbacks_run_in_order_unless_they_are_removed(future):
+    seen = []
+    for number in range(3):
+        future.add_done_callback(lambda _, number=number: seen.append(number))
+        future.add_done_callback(seen.append)
+    assert future.remove_done_callback(seen.append) == 3
+    assert future.running()
+    future.settle(7, None)
+    assert (seen, future.running(), repr(future)) == ([0, 1, 2], False, "<CallFuture finished>")
+
+
+def test_the_first_outcome_counts_and_frees_the_call(future):
+    driver = weakref.ref(future.on_cancel)
+    future.settle(7, None)
+    future.settle(None, cancel_error())
+    assert (future.result(), driver()) == (7, None)
+
+
+def test_asyncio_takes_its_callback_back_after_a_wait_in_vain(future):
+    async def run():
+        await asyncio.wait([future], timeout=0.0)
+        return weakref.ref(asyncio.get_running_loop())
+
+    assert asyncio.run(run())() is None
+
+
+@pytest.mark.virtual
+@pytest.mark.parametrize("method", ["result", "exception"])
+@pytest.mark.parametrize("name", ["timeout", "timeout_s"])
+def test_a_wait_takes_its_time_out_and_no_longer(future, world, method, name):
+    for timeout_s in (-1.0, 0.25):
+        with world.takes(max(0.0, timeout_s)), pytest.raises(TimeoutError):
+            getattr(future, method)(**{name: timeout_s})
