@@ -8,9 +8,10 @@ import json
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
+from itertools import product
 from typing import Any
 
-from center.traffic.results import CLIENTS, SERVERS, Comparison, compare
+from center.traffic.results import CLIENTS, SERVERS, Comparison, Tally, compare, ideal_of
 from center.traffic.scenarios import SCENARIOS, Routing
 
 POLICIES = "defaults", "baseline", "ideal"
@@ -56,8 +57,8 @@ def _arguments(words: Sequence[str] | None) -> argparse.Namespace:
     return arguments
 
 
-def _row(name: str, result: Comparison) -> dict[str, Any]:
-    tallies = dict(zip(POLICIES, (result.defaults, result.baseline, result.ideal), strict=True))
+def _row(name: str, result: Comparison, ideal: Tally) -> dict[str, Any]:
+    tallies = dict(zip(POLICIES, (result.defaults, result.baseline, ideal), strict=True))
     return {
         "scenario": name,
         "servers": result.setup.servers,
@@ -86,14 +87,14 @@ def main(words: Sequence[str] | None = None) -> int:
         print(HEADER, flush=True)
     worse = 0
     with ProcessPoolExecutor(given.jobs, None, gc.set_threshold, (COLLECT_AFTER,)) as pool:
-        runs = [
-            (name, pool.submit(compare, SCENARIOS[name], n, seeds, given.clients, given.routings))
-            for name in given.scenarios
-            for n in given.servers
-        ]
-        for name, run in runs:
+        runs = []
+        for name, servers in product(given.scenarios, given.servers):
+            case = SCENARIOS[name], servers, seeds
+            run = pool.submit(compare, *case, given.clients, given.routings)
+            runs.append((name, run, pool.submit(ideal_of, *case)))
+        for name, run, ideal in runs:
             for result in run.result():
-                row = _row(name, result)
+                row = _row(name, result, ideal.result())
                 worse += not result.holds
                 print(json.dumps(row) if given.json else _line(row), flush=True)
     print(f"the defaults are worse than the baseline in {worse} lines", file=sys.stderr)

@@ -31,12 +31,13 @@ class VirtualLoop:
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self._due: list[tuple[float, int, Callable[[], object]]] = []
+        self._due: list[tuple[float, int, Callable[..., object], tuple[object, ...]]] = []
         self._numbers = count()
 
-    def call_at(self, at_s: float, callback: Callable[[], object]) -> None:
-        """Schedule a callback."""
-        heapq.heappush(self._due, (max(at_s, self.now_s), next(self._numbers), callback))
+    def call_at(self, at_s: float, callback: Callable[..., object], *given: object) -> None:
+        """Schedule a callback with its arguments; one for the past runs in the present."""
+        due_s = at_s if at_s > self.now_s else self.now_s  # `max` is several times slower
+        heapq.heappush(self._due, (due_s, next(self._numbers), callback, given))
 
     def post(self, callback: Callable[[], object]) -> None:
         """Schedule a callback for the present."""
@@ -46,8 +47,8 @@ class VirtualLoop:
         """Run all callbacks up to this time."""
         due = self._due
         while due and due[0][0] <= until_s:
-            self.now_s, _, callback = heapq.heappop(due)
-            callback()
+            self.now_s, _, callback, given = heapq.heappop(due)
+            callback(*given)
         self.now_s = until_s
 
 
@@ -119,10 +120,9 @@ class DefaultClient:
         end_s, error = outcome = self._servers[endpoint.address].submit(call)
         took_s = end_s - call.at_s
         if error is None:
-            report = partial(router.succeeded, endpoint, end_s, took_s, METHOD, took_s)
+            self._loop.call_at(end_s, router.succeeded, endpoint, end_s, took_s, METHOD, took_s)
         else:
-            report = partial(router.failed, endpoint, error, end_s, took_s, False)
-        self._loop.call_at(end_s, report)
+            self._loop.call_at(end_s, router.failed, endpoint, error, end_s, took_s, False)
         return endpoint.address, outcome
 
 
@@ -155,14 +155,14 @@ class XdsClient:
     def __init__(self, servers: Mapping[str, Server]) -> None:
         self._servers = servers
         self._addresses: list[str] = []
-        self._sums: list[float] = []
+        self._borders: list[float] = []  # between the draws of one server and of the next
 
     def update(self, published: ClusterMap, endpoints: EndpointSet) -> None:
         """See `Client`."""
         self._addresses = [each.address for each in published.servers]
-        self._sums = list(accumulate(shares_of(published.servers)))
+        self._borders = list(accumulate(shares_of(published.servers)))[:-1]
 
     def send(self, call: Call, key: bytes | None) -> tuple[str, Outcome]:
         """See `Client`."""
-        address = self._addresses[bisect(self._sums, call.draw, 0, len(self._sums) - 1)]
+        address = self._addresses[bisect(self._borders, call.draw)]
         return address, self._servers[address].submit(call)

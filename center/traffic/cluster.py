@@ -64,6 +64,7 @@ class Cluster:
         self._endpoints = EndpointSet(())
         self._clients = [self._new_client(index) for index in range(setup.clients)]
         self._outdated: set[Client] = set()
+        self._at_rest = False  # no round can change the map before the servers change
         self._register(STARTED_S)
         self._schedule()
 
@@ -74,27 +75,29 @@ class Cluster:
         results = []
         for call in calls:
             self._loop.run_until(call.at_s)
-            client = clients[int(call.caller * len(clients))]
+            client = clients[math.floor(call.caller * len(clients))]
             results.append(client.send(call, call.key if has_keys else None))
         self._loop.run_until(self._setup.scenario.duration_s)
         return results
 
     def _new_client(self, index: int) -> Client:
         tags = (ZONES[index % 5 == 4],) if self._setup.scenario.zones else ()
-        rng = Random(self._rng.random())
+        seed = self._rng.random()
         if self._setup.routing is Routing.XDS:
             return XdsClient(self._by_address)
         if self._baseline:
-            return RoundRobinClient(self._by_address, tags, rng)
-        return DefaultClient(self._by_address, tags, rng, self._loop)
+            return RoundRobinClient(self._by_address, tags, Random(seed))
+        return DefaultClient(self._by_address, tags, Random(seed), self._loop)
 
     def _schedule(self) -> None:
         """Schedule the restarts, and the periodic tasks, each with a random phase."""
         for stop_s in sorted({each.stop_s for each in self.servers} - {math.inf}):
             for at_s in (stop_s, stop_s + RESTART_S):
-                self._loop.call_at(at_s, partial(self._register, at_s))
+                self._loop.call_at(at_s, self._register, at_s)
         self._repeat(self._round)
         if self._baseline:
+            for server in self.servers:
+                server.reports = False
             return
         self._repeat(lambda: self._usage.update(self._usage_elsewhere))
         for server in self.servers:
@@ -119,23 +122,27 @@ class Cluster:
             if server.is_listed(now_s):
                 changes[address] = ServerEntry(address, (SERVICE,), tags=server.tags + fixed)
         self._plan(PlanRequest(changes, now_s))
+        self._at_rest = False
         for client in self._clients:
             self._deliver(client)
 
     def _round(self) -> None:
         """Publish new weights and slots, which reach each client within SPREAD_S."""
+        if self._at_rest:
+            return
         now_s = self._loop.now_s
         request = PlanRequest({}, now_s, weigh=True)
         changed = self._plan(request)
         while self._planner.in_round:
             changed |= self._plan(request)
         if not changed:
+            self._at_rest = self._baseline
             return
         for client in self._clients:
             if client not in self._outdated:
                 self._outdated.add(client)
                 at_s = now_s + SPREAD_S * self._rng.random()
-                self._loop.call_at(at_s, partial(self._deliver, client))
+                self._loop.call_at(at_s, self._deliver, client)
 
     def _deliver(self, client: Client) -> None:
         self._outdated.discard(client)

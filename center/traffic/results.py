@@ -34,6 +34,11 @@ class Tally:
             if error is None
         )
 
+    def merge(self, other: Tally) -> None:
+        """Count the calls of another tally."""
+        self.calls += other.calls
+        self.latencies.update(other.latencies)
+
     @property
     def failed(self) -> int:
         """The number of calls that failed or timed out."""
@@ -52,10 +57,9 @@ class Tally:
 
 @dataclass(slots=True)
 class Comparison:
-    """The same calls under three policies; `moved_keys` is the mean of `Cluster.moved_keys`."""
+    """The same calls under two policies; `moved_keys` is the mean of `Cluster.moved_keys`."""
 
     setup: Setup
-    ideal: Tally
     defaults: Tally = field(default_factory=Tally)
     baseline: Tally = field(default_factory=Tally)
     moved_keys: float = 0.0
@@ -77,16 +81,43 @@ def compare(
     routings: Sequence[Routing] = tuple(Routing),
 ) -> list[Comparison]:
     """Run a scenario for each number of clients and each routing, pooled over the seeds."""
-    ideal = Tally()
     setups = [Setup(scenario, servers, count, each) for each in routings for count in clients]
-    comparisons = [Comparison(setup, ideal) for setup in setups]
+    comparisons = [Comparison(setup) for setup in setups]
+    for seed in seeds:
+        calls = calls_of(scenario, servers, seed)
+        baselines = {
+            setup: _played(Cluster(setup, seed, baseline=True), calls)
+            for setup in dict.fromkeys(map(simplest_baseline, setups))
+        }
+        for each in comparisons:
+            defaults = Cluster(each.setup, seed)
+            each.defaults.merge(_played(defaults, calls))
+            each.baseline.merge(baselines[simplest_baseline(each.setup)])
+            each.moved_keys += defaults.moved_keys / len(seeds)
+    return comparisons
+
+
+def simplest_baseline(setup: Setup) -> Setup:
+    """Return the setup with one client if all clients of its baseline choose alike.
+
+    They differ in their turns, in their zones, and in when they learn that slots have moved.
+    """
+    keys_stay = not (setup.scenario.zones or setup.scenario.restarts)
+    if setup.routing is Routing.XDS or (setup.routing is Routing.KEYS and keys_stay):
+        return setup._replace(clients=1)
+    return setup
+
+
+def ideal_of(scenario: Scenario, servers: int, seeds: Sequence[int]) -> Tally:
+    """Run a scenario with one queue for all servers, pooled over the seeds."""
+    ideal = Tally()
     for seed in seeds:
         calls = calls_of(scenario, servers, seed)
         ideal.add(calls, shared_queue(servers_of(scenario, servers, seed), calls))
-        for each in comparisons:
-            defaults = Cluster(each.setup, seed)
-            baseline = Cluster(each.setup, seed, baseline=True)
-            for tally, cluster in ((each.defaults, defaults), (each.baseline, baseline)):
-                tally.add(calls, [outcome for _, outcome in cluster.play(calls)])
-            each.moved_keys += defaults.moved_keys / len(seeds)
-    return comparisons
+    return ideal
+
+
+def _played(cluster: Cluster, calls: Sequence[Call]) -> Tally:
+    tally = Tally()
+    tally.add(calls, [outcome for _, outcome in cluster.play(calls)])
+    return tally

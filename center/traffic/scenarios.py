@@ -133,7 +133,8 @@ class Setup(NamedTuple):
     routing: Routing
 
 
-class Call(NamedTuple):
+@dataclass(slots=True)
+class Call:
     """One call. Everything random about it is drawn beforehand, so all policies get the same calls.
 
     Attributes:

@@ -35,6 +35,7 @@ class Server:
 
     Attributes:
         stop_s: when it leaves the map for RESTART_S. It finishes the calls that it has.
+        reports: whether it records its calls for `report`.
     """
 
     def __init__(
@@ -45,6 +46,7 @@ class Server:
         self.trouble = trouble
         self.tags = tags
         self.stop_s = stop_s
+        self.reports = True
         self._free_s = [0.0] * workers  # a heap of the times at which the workers become free
         self._runs: list[tuple[float, float]] = []  # the starts and ends that are not counted yet
         self._outcomes: list[Outcome] = []  # likewise
@@ -77,27 +79,44 @@ class Server:
 
     def submit(self, call: Call) -> Outcome:
         """Queue a call."""
-        start_s = max(call.at_s, self._free_s[0])
+        free_s = self._free_s[0]
+        start_s = free_s if free_s > call.at_s else call.at_s  # `max` is several times slower
         end_s, outcome = self.run(call, start_s)
         if end_s > start_s:
             heapq.heapreplace(self._free_s, end_s)
+        if self.reports:
             self._runs.append((start_s, end_s))
-        self._outcomes.append(outcome)
+            self._outcomes.append(outcome)
         return outcome
+
+    def _count_runs(self, now_s: float) -> None:
+        unfinished = []
+        for start_s, end_s in self._runs:
+            if end_s <= now_s:
+                self._busy_s += end_s - start_s
+            elif start_s < now_s:
+                self._busy_s += now_s - start_s
+                unfinished.append((now_s, end_s))
+            elif start_s < end_s:
+                unfinished.append((start_s, end_s))
+        self._runs = unfinished
+
+    def _count_outcomes(self, now_s: float) -> None:
+        unfinished = []
+        for end_s, error in self._outcomes:
+            if end_s > now_s:
+                unfinished.append((end_s, error))
+            elif error is None:
+                self._successes += 1
+            else:
+                self._errors += 1
+                self._faults += is_fault(error)
+        self._outcomes = unfinished
 
     def report(self, now_s: float) -> Usage:
         """Return the usage since the last report."""
-        for start_s, end_s in self._runs:
-            if start_s < now_s:
-                self._busy_s += min(end_s, now_s) - start_s
-        self._runs = [(max(start, now_s), end) for start, end in self._runs if end > now_s]
-        for end_s, error in self._outcomes:
-            if end_s <= now_s and error is None:
-                self._successes += 1
-            elif end_s <= now_s and error is not None:
-                self._errors += 1
-                self._faults += is_fault(error)
-        self._outcomes = [each for each in self._outcomes if each[0] > now_s]
+        self._count_runs(now_s)
+        self._count_outcomes(now_s)
         return self._meter.measure(
             now_s, self._busy_s, self._successes, self._errors, self._faults, BACKGROUND_LOAD
         )

@@ -10,7 +10,7 @@ import pytest
 
 from center.core.weights import Weights
 from center.traffic.cluster import Cluster
-from center.traffic.results import Tally, compare
+from center.traffic.results import Tally, compare, simplest_baseline
 from center.traffic.scenarios import SCENARIOS, Routing, Scenario, Setup, Trouble, calls_of
 from center.traffic.servers import servers_of, shared_queue
 from libevrpc import Balancer, StatusCode
@@ -30,11 +30,16 @@ def play(scenario, servers, clients, routing, **options):
     return cluster, list(zip(calls, cluster.play(calls), strict=True))
 
 
+def moved_keys(scenario):
+    cluster = Cluster(Setup(scenario, 4, 1, Routing.KEYS), 0)
+    cluster.play(calls_of(scenario, 4, 0))
+    return cluster.moved_keys
+
+
 def tally(played, from_s, to_s):
+    within = [(call, outcome) for call, (_, outcome) in played if from_s <= call.at_s < to_s]
     made = Tally()
-    for call, (_, outcome) in played:
-        if from_s <= call.at_s < to_s:
-            made.add([call], [outcome])
+    made.add(*zip(*within, strict=True))
     return made
 
 
@@ -106,9 +111,9 @@ def test_an_earlier_rule_fails_the_short_run(plant, name, servers, routing, monk
 
 
 def test_weights_that_follow_the_load_chase_a_hot_key(monkeypatch):
-    assert play(SCENARIOS["hot-key"], 4, 1, Routing.KEYS)[0].moved_keys == 0
+    assert moved_keys(SCENARIOS["hot-key"]) == 0
     weights_follow_the_load(monkeypatch)
-    assert play(SCENARIOS["hot-key"], 4, 1, Routing.KEYS)[0].moved_keys > 0.2
+    assert moved_keys(SCENARIOS["hot-key"]) > 0.2
 
 
 # -- what the manual promises ---------------------------------------------------------
@@ -147,13 +152,17 @@ def test_beside_a_slow_server_the_keyed_p99_is_half_of_that_with_fixed_weights()
         Scenario("nearly idle", load=0.01),
         Scenario("busy", load=0.85, call_s=0.3),
         Scenario("one worker", load=0.6, workers=1, spread=1.0, patience=300),
-        SCENARIOS["cached-key"],
-        *(SCENARIOS[name] for name in ("hot-key", "zones", "bursts", "long-calls", "bad-requests")),
+        SCENARIOS["long-calls"],
+        # Fewer and longer calls cause the same loads with more noise, and are quicker to simulate.
+        *(
+            replace(SCENARIOS[name], call_s=0.3)
+            for name in ("cached-key", "hot-key", "zones", "bursts", "bad-requests")
+        ),
     ],
     ids=lambda scenario: scenario.title,
 )
 def test_equal_healthy_servers_keep_their_keys_for_ten_minutes(scenario):
-    assert play(replace(scenario, duration_s=600), 4, 1, Routing.KEYS)[0].moved_keys <= 0.01
+    assert moved_keys(replace(scenario, duration_s=600)) <= 0.01
 
 
 # -- the simulator itself -------------------------------------------------------------
@@ -167,6 +176,13 @@ def test_queues_wait_as_long_as_the_pollaczek_khinchine_formula_predicts():
     mean_s = fmean(end_s for end_s, _ in outcomes) - fmean(each.at_s for each in calls)
     assert mean_s == pytest.approx(1.5, rel=0.03)
     assert server.report(40_000).load == pytest.approx(0.5, rel=0.03)
+
+
+@pytest.mark.parametrize("routing", Routing)
+@pytest.mark.parametrize("name", ["canary", "zones", "restart"])
+def test_the_simplest_baseline_has_the_same_outcomes(name, routing):
+    setup = Setup(replace(SCENARIOS[name], duration_s=12), 4, 5, routing)
+    assert play(*setup, baseline=True)[1] == play(*simplest_baseline(setup), baseline=True)[1]
 
 
 def test_the_command_gives_the_same_results_in_every_process(monkeypatch):
