@@ -64,7 +64,7 @@ def test_sizes_about_a_step_come_back_whole(kind: int, size: int) -> None:
 
 @pytest.mark.parametrize("kind", PACKED)
 def test_a_bomb_is_noticed_one_step_above_the_limit(kind: int) -> None:
-    bomb = compress(kind, bytes(64 * MIB))
+    bomb = compress(kind, bytes(8 * MIB))
     tracemalloc.start()
     try:
         assert refusal(kind, bomb, MIB) == f"body inflates to over {MIB} bytes, the limit"

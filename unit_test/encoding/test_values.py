@@ -50,16 +50,16 @@ def peak_of_refusing(load: Callable[[bytes], Any], bomb: bytes) -> int:
     """Return the bytes of memory that it took."""
     tracemalloc.start()
     try:
-        with pytest.raises(BoundError, match="^more than 4194304 values in one message$"):
+        with pytest.raises(
+            BoundError, match=f"^more than {values.VALUES_MAX} values in one message$"
+        ):
             load(bomb)
         return tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
 
 
-@settings(max_examples=100)
-@given(trees(PACKED), st.integers(1, 130))
-def test_values_of_msgpack_are_counted_exactly(value: Any, times: int) -> None:
+def check_msgpack_count(value: Any, times: int) -> None:
     value = [value] * times
     data = msgpack.packb(value)
     with pytest.MonkeyPatch.context() as patch:
@@ -70,11 +70,7 @@ def test_values_of_msgpack_are_counted_exactly(value: Any, times: int) -> None:
             load_msgpack(data)
 
 
-@settings(max_examples=100)
-@given(trees(PLAIN), st.booleans(), st.sampled_from([None, 1]))
-def test_values_of_json_are_counted_exactly(
-    value: Any, ascii_only: bool, indent: int | None
-) -> None:
+def check_json_count(value: Any, ascii_only: bool, indent: int | None) -> None:
     data = json.dumps(value, ensure_ascii=ascii_only, indent=indent).encode(errors="surrogatepass")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(values, "VALUES_MAX", counted(value))
@@ -85,9 +81,7 @@ def test_values_of_json_are_counted_exactly(
                 load_json(data)
 
 
-@settings(max_examples=100)
-@given(trees(PLAIN), st.integers(1, 9), st.sampled_from(["utf-8", "utf-16", "utf-32-be"]))
-def test_json_never_has_more_values_than_are_counted(value: Any, piece: int, encoding: str) -> None:
+def check_json_count_is_never_too_low(value: Any, piece: int, encoding: str) -> None:
     data = json.dumps(value, ensure_ascii=False).encode(encoding, "surrogatepass")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(values, "_PIECE_BYTES", piece)
@@ -97,9 +91,7 @@ def test_json_never_has_more_values_than_are_counted(value: Any, piece: int, enc
                 load_json(data)
 
 
-@settings(max_examples=100)
-@given(trees(PACKED), st.integers(0, 400), st.binary(max_size=4))
-def test_garbled_bytes_are_left_to_the_decoder(value: Any, cut: int, junk: bytes) -> None:
+def check_garbled(value: Any, cut: int, junk: bytes) -> None:
     data = msgpack.packb(value)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(values, "VALUES_MAX", 0)
@@ -108,6 +100,31 @@ def test_garbled_bytes_are_left_to_the_decoder(value: Any, cut: int, junk: bytes
                 load_msgpack(text)
             with suppress(BoundError):
                 check_json(text)
+
+
+# Drawing a tree costs far more than checking it, so each tree serves two checks.
+@settings(max_examples=100)
+@given(trees(PACKED), st.integers(1, 130), st.integers(0, 400), st.binary(max_size=4))
+def test_msgpack_is_counted_exactly_and_garbled_bytes_are_left_to_the_decoder(
+    value: Any, times: int, cut: int, junk: bytes
+) -> None:
+    check_msgpack_count(value, times)
+    check_garbled(value, cut, junk)
+
+
+@settings(max_examples=100)
+@given(
+    trees(PLAIN),
+    st.booleans(),
+    st.sampled_from([None, 1]),
+    st.integers(1, 9),
+    st.sampled_from(["utf-8", "utf-16", "utf-32-be"]),
+)
+def test_json_is_counted_exactly_and_never_too_low_in_any_pieces_or_encoding(
+    value: Any, ascii_only: bool, indent: int | None, piece: int, encoding: str
+) -> None:
+    check_json_count(value, ascii_only, indent)
+    check_json_count_is_never_too_low(value, piece, encoding)
 
 
 @pytest.mark.parametrize(
@@ -119,7 +136,10 @@ def test_garbled_bytes_are_left_to_the_decoder(value: Any, cut: int, junk: bytes
     ],
     ids=["lists", "maps", "heads"],
 )
-def test_sixteen_megabytes_of_empty_containers_are_never_made(bomb: bytes) -> None:
+def test_sixteen_megabytes_of_empty_containers_are_never_made(
+    bomb: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(values, "VALUES_MAX", VALUES_MAX // 16)  # tracemalloc slows the counting
     assert peak_of_refusing(load_msgpack, bomb) < 1 << 20
 
 
@@ -140,7 +160,7 @@ def test_large_messages_pass() -> None:
 
 def test_as_many_values_as_there_may_be_pass() -> None:
     assert len(load_msgpack(b"\xdd\x00\x3f\xff\xff" + b"\xc0" * (VALUES_MAX - 1))) == VALUES_MAX - 1
-    with pytest.raises(BoundError):
+    with pytest.raises(BoundError, match="^more than 4194304 values in one message$"):
         load_msgpack(b"\xdd\x00\x40\x00\x00" + b"\xc0" * VALUES_MAX)
     assert len(load_json(b"[" + b"1," * (VALUES_MAX - 2) + b"1]")) == VALUES_MAX - 1
     with pytest.raises(BoundError):

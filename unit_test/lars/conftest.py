@@ -1,3 +1,4 @@
+import os
 from contextlib import ExitStack, closing
 
 import pytest
@@ -62,7 +63,10 @@ def site(tmp_path):
 
 
 @pytest.fixture
-def maria(tmp_path, mariadb):
+def maria(tmp_path, mariadb, monkeypatch):
+    # For each connection, PyMySQL's `_create_ssl_ctx` parses all CA certificates of the system,
+    # although it verifies nothing with them.
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
     with Site(mariadb.new_database(), tmp_path) as made:
         yield made
 

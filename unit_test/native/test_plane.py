@@ -15,6 +15,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from functools import cache
+from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -163,6 +164,15 @@ NAMES = st.sampled_from(["S", "a.B", "\u00e4" * 70]) | st.text(min_size=1, max_s
 BYTES = st.binary(max_size=9)
 METADATA = st.dictionaries(st.text(max_size=4), st.text(max_size=200), max_size=3)
 TRACES = dict.fromkeys(("log_id", "trace_id", "span_id", "parent_span_id"), NUMBERS)
+IDS = st.integers(1, 300) | st.integers(1, 2**63 - 1)
+OPTIONAL_FIELDS = st.fixed_dictionaries(
+    {}, optional={"compress_type": st.just(0), "checksum_type": st.just(0), "content_type": SMALL}
+)
+REQUEST_FIELDS = st.fixed_dictionaries(
+    dict.fromkeys(("service_name", "method_name"), NAMES.map(str.encode)),
+    optional={**TRACES, "timeout_ms": SMALL, "request_id": BYTES},
+)
+RESPONSE_FIELDS = st.sampled_from([{}, {"error_code": 0}])
 
 
 def field(number, value):
@@ -186,28 +196,28 @@ def frame_of(encoded, rest):
 @st.composite
 def plain_frames(draw, side):
     """Draw a frame that C has to take; brpc also writes the fields that are zero."""
-    zeros = {"compress_type": st.just(0), "checksum_type": st.just(0), "content_type": SMALL}
-    meta = RpcMeta(**draw(st.fixed_dictionaries({}, optional=zeros)))
-    meta.correlation_id = draw(st.integers(1, 300) | st.integers(1, 2**63 - 1))
+    meta = RpcMeta(**draw(OPTIONAL_FIELDS))
+    meta.correlation_id = draw(IDS)
     if side == "server":
-        names = {name: NAMES.map(str.encode) for name in ("service_name", "method_name")}
-        optional = {**TRACES, "timeout_ms": SMALL, "request_id": BYTES}
-        first = request_meta(**draw(st.fixed_dictionaries(names, optional=optional)))
+        first = request_meta(**draw(REQUEST_FIELDS))
     else:
-        first = RpcMeta(response=draw(st.sampled_from([{}, {"error_code": 0}]))).SerializeToString()
+        first = RpcMeta(response=draw(RESPONSE_FIELDS)).SerializeToString()
     meta.user_fields.extend(codec.write_fields(draw(METADATA)))
     if attachment := draw(BYTES):
         meta.attachment_size = len(attachment)
     return frame_of(first + meta.SerializeToString(), draw(BYTES) + attachment)
 
 
+request_fields = attrgetter(*sorted(set(Request.__slots__) - {"head", "allows_shortcuts"}))
+reply_fields = attrgetter(*Reply.__slots__)
+
+
 def value_of(event):
     """Return an event in a form that can be compared; C takes more requests as plain."""
     if isinstance(event, Request):
-        names = sorted(set(Request.__slots__) - {"head", "allows_shortcuts"})
-        return event.head.name, event.content_type, [getattr(event, name) for name in names]
+        return event.head.name, event.content_type, request_fields(event)
     if isinstance(event, Reply):
-        return [getattr(event, name) for name in Reply.__slots__]
+        return reply_fields(event)
     fields = [getattr(event, name) for name in event.__slots__]
     return type(event).__name__, [value_of(x) if type(x) is Request else str(x) for x in fields]
 

@@ -26,13 +26,14 @@ def test_a_short_run_finds_no_fault(monkeypatch, capsys):
 
 
 @pytest.mark.parametrize(
-    ("owner", "name", "value"),
+    ("owner", "name", "value", "trial"),
     [
-        (HeaderDecoder, "_evict", lambda self: None),
-        (Http2Sender, "unblock", lambda self, stream: None),
-        (fields, "_check_cached", lambda *_: ("", [])),
+        (HeaderDecoder, "_evict", lambda self: None, "header_blocks"),
+        (Http2Sender, "unblock", lambda self, stream: None, "calls_to_our_server"),
+        (fields, "_check_cached", lambda *_: ("", []), "faulty_frames"),
     ],
 )
-def test_a_planted_fault_is_found(monkeypatch, capsys, owner, name, value):
+def test_a_planted_fault_is_found(monkeypatch, capsys, owner, name, value, trial):
+    monkeypatch.setattr(http2, "TRIALS", {trial: http2.TRIALS[trial]})
     monkeypatch.setattr(owner, name, value)
     assert run(monkeypatch, capsys, 200)[0] == 1

@@ -48,6 +48,22 @@ def usage_of(address):
     return Usage(0.1, 0.95 if address == "s1:80" else 0.45, 500 - faults, faults, faults)
 
 
+@pytest.fixture
+def shared_assignments(monkeypatch):
+    """Compute each table once: both planners call the same `assign`, which is a pure function."""
+    made = {}
+
+    def assign_once(previous, weights, policy, kind, loans):
+        key = previous, tuple(weights.items()), policy, kind, tuple(loans.items())
+        if key not in made:
+            made[key] = assign(previous, weights, policy, kind, loans)
+        return made[key]
+
+    monkeypatch.setattr(tables, "assign", assign_once)
+    monkeypatch.setattr("unit_test.center.core.full_planner.assign", assign_once)
+
+
+@pytest.mark.usefixtures("shared_assignments")
 @pytest.mark.parametrize("seed", [*range(20), 34])
 def test_random_histories_give_the_maps_of_the_full_planner(seed, monkeypatch):
     monkeypatch.setattr(planning, "STEP_WORK", 1e9)

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from dataclasses import dataclass
+from functools import lru_cache
 from random import Random
 from statistics import fmean, median
 
@@ -43,6 +44,13 @@ class Machine:
         return Usage(span_s, load, served + self.free_calls, errors, faults)
 
 
+@lru_cache(maxsize=1)  # most rounds move no slot
+def slots_of(addresses, packed_owners):
+    """Return the owner of each slot, and how many slots each owner has."""
+    owners = [addresses[each] for each in packed_owners[::2]]
+    return owners, Counter(owners)
+
+
 class Service:
     """The machines a, b, ... share `calls` a second to the service S."""
 
@@ -77,8 +85,7 @@ class Service:
     def run(self, seconds):
         for _ in range(seconds):
             self.now_s += 1
-            before = self.owners()
-            owned = Counter(before)
+            before, owned = self._slots()
             for name, each in self.machines.items():
                 calls = self.calls * owned[name] / len(before)
                 self.usage[name] = each.usage(calls, 1 + self.now_s / 1e9)
@@ -88,9 +95,12 @@ class Service:
         return [each.weight for each in self.map.servers]
 
     def owners(self):
+        return self._slots()[0]
+
+    def _slots(self):
         table = self.map.table_of("S")
-        addresses = [self.map.servers[each].address for each in table.members]
-        return [addresses[each] for each in table.owners[::2]]
+        addresses = tuple(self.map.servers[each].address for each in table.members)
+        return slots_of(addresses, table.owners)
 
 
 def about(*weights):

@@ -11,6 +11,7 @@ class WholePlanner(SlotPlanner):
     def __init__(self, *given, **named):
         super().__init__(*given, **named)
         self._listed, self._unreported = {}, ()
+        self._last_map = self._last_state = None
 
     def next_map(self, previous, servers, now_s, *, weigh=False, unreported=()):
         """Return the map after the changes, and with `weigh` after all steps of a round."""
@@ -23,8 +24,10 @@ class WholePlanner(SlotPlanner):
             or address in self._unreported
         }
         self._listed, self._unreported = listed, unreported
-        state = MapState.of(previous)
+        state = self._last_state if previous is self._last_map else MapState.of(previous)
         state = state.patched(self.plan(state, PlanRequest(changes, now_s, weigh, unreported)))
         while weigh and self.in_round:
             state = state.patched(self.plan(state, PlanRequest({}, now_s, True)))
-        return replace(state.whole(), epoch=1, version=previous.version + 1)
+        self._last_state = replace(state, epoch=1, version=previous.version + 1)
+        self._last_map = self._last_state.whole()
+        return self._last_map

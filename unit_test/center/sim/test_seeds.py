@@ -45,9 +45,11 @@ def run_apart(*lines: str) -> str:
 
 def test_seeds_are_played_once_and_in_order_by_several_processes() -> None:
     printed = run_apart(
-        f"for each in outcomes(range({program.CHUNK + 1}), 2): print(verdict(each))"
+        "import center.sim.__main__ as program",
+        "program.CHUNK = 2",
+        "for each in outcomes(range(3), 2): print(verdict(each))",
     )
-    wanted = [f"seed {seed}: every invariant holds" for seed in range(program.CHUNK + 1)]
+    wanted = [f"seed {seed}: every invariant holds" for seed in range(3)]
     assert printed.splitlines() == wanted
 
 

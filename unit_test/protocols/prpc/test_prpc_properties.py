@@ -35,6 +35,7 @@ from unit_test.protocols.prpc.prpc_frames import (
 )
 
 MANY = settings(max_examples=400)
+"""Drawing an example costs far more than checking it, so checks of like values share a test."""
 SIDES = st.sampled_from(("server", "client"))
 INT64 = st.integers(-(2**63), 2**63 - 1) | st.integers(0, 300)
 UNICODE = st.characters(codec="utf-8")
@@ -76,18 +77,15 @@ MIXED = st.tuples(STREAMS, st.binary(max_size=14)).map(b"".join)
 
 
 @MANY
-@given(SIDES, MIXED, CUTS)
-def test_any_cut_gives_the_same_events(side: str, data: bytes, at: list[int]) -> None:
-    whole = decode(side, data)
-    decoder = PrpcDecoder(side, SMALL)  # type: ignore[arg-type]
-    assert feed(decoder, cut(data, at)) == whole
-
-
-@MANY
-@given(SIDES, MIXED | st.binary(max_size=300), CUTS)
-def test_any_bytes_give_events_or_one_named_error_and_never_fill_memory(
-    side: Literal["server", "client"], data: bytes, at: list[int]
+@given(SIDES, MIXED, st.binary(max_size=300), CUTS)
+def test_any_cut_gives_the_same_events_or_one_named_error_and_never_fills_memory(
+    side: Literal["server", "client"], frames: bytes, noise: bytes, at: list[int]
 ) -> None:
+    check_cut(side, frames, at)
+    check_cut(side, noise, at)
+
+
+def check_cut(side: Literal["server", "client"], data: bytes, at: list[int]) -> None:
     decoder = PrpcDecoder(side, SMALL)
     received_bytes = 0
     events: list[tuple[object, ...]] = []
@@ -96,6 +94,7 @@ def test_any_bytes_give_events_or_one_named_error_and_never_fill_memory(
         events += feed(decoder, [chunk])
         assert decoder.buffered_bytes <= min(received_bytes, SMALL.body_bytes_max + 12)
     assert [event[0] for event in events[:-1]].count("Broken") == 0
+    assert events == decode(side, data)
 
 
 @MANY
@@ -200,7 +199,12 @@ def test_decoder_and_protobuf_agree_on_what_can_be_decoded(meta: bytes) -> None:
     timeout_ms=st.integers(0, 2**33), log_id=INT64, compress_type=st.integers(0, 4),
     content_type=st.sampled_from((0, 1, 1001)), user_fields=FIELDS, checksum=st.booleans(),
 )  # fmt: skip
-def test_request_round_trip(service, method, correlation_id, payload, timeout_ms, **more) -> None:
+def test_requests_and_replies_round_trip(service, method, timeout_ms, log_id, **shared) -> None:
+    check_request(service, method, timeout_ms=timeout_ms, log_id=log_id, **shared)
+    check_reply(**shared)
+
+
+def check_request(service, method, correlation_id, payload, timeout_ms, **more) -> None:
     first = encode_request(service, method, correlation_id, payload, timeout_ms=timeout_ms, **more)
     encoder = PrpcEncoder(service, method, more["content_type"])
     for metadata in (None, more["user_fields"]):
@@ -223,12 +227,7 @@ def test_request_round_trip(service, method, correlation_id, payload, timeout_ms
     }  # fmt: skip
 
 
-@MANY
-@given(
-    correlation_id=INT64, payload=BODY, attachment=BODY, compress_type=st.integers(0, 4),
-    content_type=st.sampled_from((0, 1, 1001)), user_fields=FIELDS, checksum=st.booleans(),
-)  # fmt: skip
-def test_reply_round_trip(correlation_id, payload, **more) -> None:
+def check_reply(correlation_id, payload, **more) -> None:
     data = encode_reply(correlation_id, payload, **more)
     [(kind, *fields)] = decode("client", data)
     assert kind == "Reply"
@@ -283,7 +282,12 @@ AS_BRPC = brpc_meta()
 
 @MANY
 @given(TEXT, TEXT, INT64, st.integers(0, 2**31 - 1), FIELDS)
-def test_brpc_reads_what_we_write(service, method, correlation_id, timeout_ms, user_fields) -> None:
+def test_brpc_and_we_read_each_other(service, method, correlation_id, timeout_ms, fields) -> None:
+    check_brpc_reads_ours(service, method, correlation_id, timeout_ms, fields)
+    check_we_read_brpc(service, method, correlation_id, timeout_ms, fields)
+
+
+def check_brpc_reads_ours(service, method, correlation_id, timeout_ms, user_fields) -> None:
     data = encode_request(
         service, method, correlation_id, b"x", timeout_ms=timeout_ms, user_fields=user_fields
     )
@@ -297,9 +301,7 @@ def test_brpc_reads_what_we_write(service, method, correlation_id, timeout_ms, u
     assert int.from_bytes(data[8:12], "big") == len(data) - 13
 
 
-@MANY
-@given(TEXT, TEXT, INT64, st.integers(0, 2**31 - 1), FIELDS)
-def test_we_read_what_brpc_writes(service, method, correlation_id, timeout_ms, user_fields) -> None:
+def check_we_read_brpc(service, method, correlation_id, timeout_ms, user_fields) -> None:
     meta = AS_BRPC(correlation_id=correlation_id, user_fields=user_fields or {})
     meta.request.service_name = service
     meta.request.method_name = method
