@@ -2,6 +2,7 @@
 
 import socket
 import weakref
+from errno import ECONNRESET
 from unittest.mock import Mock
 
 import pytest
@@ -338,3 +339,16 @@ def test_an_interrupted_caller_withdraws_its_request(wire, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         wire.connection.run(ClientCall(7, 0), b"x")
     assert [call_id for call_id, _ in wire.engine.cancelled] == [7]
+
+
+@pytest.mark.parametrize(
+    ("number", "errno"), [(Errno.TLS, Errno.TLS), (ECONNRESET, Errno.FAILED_SOCKET)]
+)
+def test_of_the_errors_of_a_read_only_those_of_tls_keep_their_number(world, wire, number, errno):
+    wire.engine.takes_frames = True
+    wire.connect()
+    call = wire.start()
+    wire.connection.pending.transport.on_read_error(OSError(number, "why"))
+    world.settle()
+    assert failed(call) == (errno, True)
+    assert "why" in call.failure.text

@@ -371,3 +371,13 @@ def test_an_asyncio_loop_pauses_for_a_reader_and_resumes_if_needed(world, owner,
     owner.start(3, FakeWatcher())
     owner.run(4, frame=lambda: False)  # another hand-over
     assert watcher.steps[2:] == ([] if answered else ["watch"])
+
+
+def test_a_waiter_that_is_interrupted_just_before_it_reads_hands_over(dialling, after, monkeypatch):
+    monkeypatch.setattr(shared_reader.SharedReader, "read_until_done", interrupt)
+    after(0.1, dialling.connect)
+    with pytest.raises(KeyboardInterrupt):
+        dialling.run(1)
+    assert "interrupted" in dialling.down.text
+    dialling.reader.on_shut()
+    assert dialling.transport.released

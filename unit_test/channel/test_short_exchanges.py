@@ -1,5 +1,6 @@
 """Each step of a connection for one call, with a fake loop, dialer and transport."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -8,6 +9,7 @@ from libevrpc.channel import short_connections
 from libevrpc.channel.pending import CallFailure, ClientCall
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
+from libevrpc.protocols.events import MessageLimits
 from unit_test.channel.fakes import ManualLoop, failed
 from unit_test.support.channel import LIMITS
 
@@ -190,3 +192,11 @@ def test_closing_leaves_no_socket_dial_or_timer(scene):
     assert failed(connecting) == (Errno.CLOSED, False)
     assert transport.released
     assert (scene.connects, len(scene.loop.timers)) == ([], 0)
+
+
+def test_the_reply_to_a_one_way_call_is_dropped_whatever_its_length(scene):
+    scene.connection.options = replace(LIMITS, limits=MessageLimits(body_bytes_max=1))
+    scene.start(oneway=True)
+    transport = scene.accept()
+    transport.owner.on_bytes(b"too long")
+    assert not transport.closed
