@@ -311,3 +311,17 @@ def test_a_declined_call_can_only_raise_the_latency_and_ends_a_run_of_failures()
         balancer.finished_as_declined(state.endpoint, 0.0, latency_s)
     assert (state.peak_s, balancer.mean_s, state.breaker.failing) == (3.0, 2.0, False)
     assert list(state.results.latest) == [3.0, 2.0]
+
+
+def test_a_server_that_has_recovered_needs_two_new_checks_to_be_ejected():
+    _, state, *peers = balancer_of(1, 1, 1)
+    outliers = Outliers()
+    outliers.update([state, *peers])
+    checks = []
+    for now_s, results in enumerate([[FAILED] * 5, [0.01] * 32, [FAILED] * 5, [FAILED]]):
+        for result in results:
+            outliers.add(state, result, now_s)
+            for peer in peers:
+                outliers.add(peer, 0.01, now_s)
+        checks.append(outliers.check(now_s))
+    assert checks == [False, False, False, True]

@@ -1,6 +1,7 @@
 """Exactly which endpoint each balancer takes next, with the random numbers fixed."""
 
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -8,6 +9,7 @@ from libevrpc import Endpoint
 from libevrpc.balancing.balancers import balancer_named
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.balancing.pool import Providers
+from libevrpc.balancing.slots import SlotTable
 from libevrpc.config.settings import AgentSettings
 
 
@@ -110,3 +112,24 @@ def test_p2c_takes_an_idle_and_quick_endpoint_without_a_comparison(peak_s, mean_
     balancer.mean_s = mean_s
     balancer.better = lambda one, two, now_s: two
     assert ports(balancer, 1) == [port]
+
+
+def test_a_server_that_leaves_and_reaches_its_limit_again_counts_as_full():
+    balancer, _ = made("random", [])
+    endpoint = Endpoint("h", 1, limit=1)
+    balancer.update(EndpointSet((endpoint,)))
+    for _ in range(3):
+        assert not balancer.limit_reached()
+        balancer.started(endpoint, 0.0)
+        assert balancer.limit_reached()
+        balancer.finished(endpoint, 0.0, 0.0, True)
+
+
+def test_keys_use_one_slot_table_until_the_list_changes(monkeypatch):
+    make = mock.Mock(wraps=SlotTable)
+    monkeypatch.setattr("libevrpc.balancing.base.SlotTable", make)
+    balancer, _ = made("random", [1, 1])
+    for tables in (1, 2):
+        assert balancer.pick(0.0, b"key") == balancer.pick(0.0, b"key")
+        assert make.call_count == tables
+        balancer.update(listed([1, 1, 1]))

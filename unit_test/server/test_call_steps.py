@@ -10,6 +10,7 @@ from libevrpc import RpcError, StatusCode
 from libevrpc.call.deadlines import Deadlines
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno
 from libevrpc.protocols.events import RESPONSE_STREAM, UNARY
+from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.table import CallTable, Interruption
 from unit_test.server.lone_table import LoneTable
 
@@ -318,6 +319,7 @@ def test_a_quick_success_skips_the_checks_and_the_record(world, monkeypatch):
     lone.table.poller.at_home = True
     monkeypatch.setattr(CallTable, "screen", raising(AssertionError()))
     monkeypatch.setattr(CallTable, "record", raising(AssertionError()))
+    monkeypatch.setattr(ServerCall, "finish_run", raising(AssertionError()))
     lone.admit()
     assert (lone.answers, lone.closed) == ([b"", b""], [])
 

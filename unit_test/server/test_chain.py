@@ -119,3 +119,9 @@ def test_a_non_blocking_stream_ends_with_none_or_an_unsendable_message(world, ca
     start_non_blocking(lambda send: (send(b"a"), send(last)), call.new_controller(), bytes.upper)
     call.stream.send.assert_called_once_with(b"A")
     assert (call.ended, call.failed, "too long" in caplog.text) == (True, failed, failed)
+
+
+def test_an_interceptor_sees_a_deferred_reply_that_the_handler_itself_sends(world):
+    lone = LoneTable(world, interceptors=[seen := Outcomes()])
+    lone.run(lambda controller: controller.defer().reply(b"early"))
+    assert seen == lone.answers == [b"early"]
