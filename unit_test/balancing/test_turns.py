@@ -133,3 +133,11 @@ def test_keys_use_one_slot_table_until_the_list_changes(monkeypatch):
         assert balancer.pick(0.0, b"key") == balancer.pick(0.0, b"key")
         assert make.call_count == tables
         balancer.update(listed([1, 1, 1]))
+
+
+def test_a_key_returns_to_its_owner_for_one_call_when_a_probe_is_due():
+    balancer, _ = made("random", [1, 1])
+    owner = balancer.pick(0.0, b"key")
+    balancer.set_aside(owner, 0.0)
+    picks = [balancer.pick(now_s, b"key") for now_s in (0.099, 0.1, 0.1)]
+    assert [each == owner for each in picks] == [False, True, False]
