@@ -290,6 +290,14 @@ def test_a_server_that_lacks_a_service_is_avoided_for_five_seconds():
     assert not router.redirects
 
 
+def test_each_call_asks_an_avoided_server_once_while_the_others_are_down():
+    router = Rig((ONE, TWO)).router
+    router.note_lacking(ONE, "Foo", 10.0)
+    router.failed(TWO, GONE, 10.0, 0.0, True)
+    assert router.pick_for("Foo", None, (), 10.0)[0] == ONE
+    assert router.pick_for("Foo", None, (ONE, TWO), 10.0)[0] == TWO
+
+
 def test_a_single_server_is_never_avoided():
     router = Rig((ONE,)).router
     assert not router.note_lacking(ONE, "Foo", 10.0)
