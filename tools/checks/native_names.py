@@ -26,6 +26,7 @@ CLASSES: dict[str, dict[str, str]] = {
         "call": ".channel.pending:ClientCall",
         "frames": ".protocols.prpc.codec:PrpcDecoder",
         "lock": "_thread:LockType",
+        "loop": ".net.eventloop:EventLoop",
         "owner": ".channel.connection:Connection",
         "reply": ".protocols.events:Reply",
         "transport": ".net.transport:Transport",
