@@ -144,7 +144,7 @@ class Node:
     @property
     def incarnation(self) -> int:
         """A random number that is new at each start; it is part of every message."""
-        return self._role.incarnation
+        return self.role.incarnation
 
     @property
     def role(self) -> Role:

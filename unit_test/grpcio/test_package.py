@@ -1,5 +1,6 @@
 """Only `libevrpc.grpc` needs grpcio."""
 
+import importlib
 import subprocess
 import sys
 
@@ -28,3 +29,11 @@ except ImportError as error:
 def test_grpc_needs_no_library_and_the_missing_one_is_named():
     lines = subprocess.check_output([sys.executable, "-c", PROGRAM], text=True, timeout=30)
     assert lines == "1\nlibevrpc.grpc needs grpcio: pip install grpcio\n"
+
+
+def test_the_error_without_grpcio_has_the_missing_modules_name(monkeypatch):
+    monkeypatch.setitem(sys.modules, "grpc", None)
+    monkeypatch.delitem(sys.modules, "libevrpc.grpc", raising=False)
+    with pytest.raises(ModuleNotFoundError, match="pip install grpcio") as raised:
+        importlib.import_module("libevrpc.grpc")
+    assert raised.value.name == "grpc"

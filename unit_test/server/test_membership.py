@@ -1,0 +1,40 @@
+"""What a child process takes over from its parent, and a drain that a handler asks for."""
+
+import pytest
+
+from libevrpc import RpcServer, UsageError
+from libevrpc.server.server import parts_of
+from unit_test.support.rpc import Foo
+
+pytestmark = pytest.mark.virtual
+
+
+def test_a_child_takes_over_only_what_its_parent_has_changed():
+    def follow():
+        membership = parts_of(child).membership
+        membership.follow_parent(parts_of(parent).membership.state_for_children())
+        return child.settings.weight, membership.standing().ready
+
+    parent, child = RpcServer(weight=2), RpcServer()
+    for each in (parent, child):
+        each.add_object(Foo())
+    assert follow() == (2, True)
+    child.announce(weight=5)
+    child.set_ready(False)
+    assert follow() == (5, False)
+    parent.set_ready(True)  # the value is not new, but the request is
+    assert follow() == (5, True)
+    parent.announce(weight=3)
+    parent.remove_service("Foo")
+    assert follow() == (3, True)
+    with pytest.raises(UsageError, match="'Foo' is not served"):
+        child.remove_service("Foo")
+
+
+def test_a_handler_that_drains_does_not_wait_for_its_own_call(rpc_serve):
+    class Admin:
+        def leave(self):
+            return served.server.drain(wait_s=30, force=True)
+
+    served = rpc_serve(Admin())
+    assert served.client.call("Admin.leave", timeout_s=20) is True
