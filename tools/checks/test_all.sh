@@ -13,7 +13,8 @@ run() {
   local folder status=0
   folder=$(mktemp -d)  # runs that share pytest's own folder can fail while they clean it
   # The ignored tests would take a quarter of the time, and judge only weights and the source text.
-  "$1" -m pytest -q --basetemp "$folder/tests" -m 'not live and not sim and not slow' "${@:2}" \
+  # `make test-plane` runs the virtual tests on the oldest Python.
+  "$1" -m pytest -q --basetemp "$folder/tests" -m 'not (live or virtual or sim or slow)' "${@:2}" \
     --ignore unit_test/center/traffic --ignore unit_test/test_tidy.py \
     >"$folder/log" 2>&1 || status=$?
   "$1" --version | cat - "$folder/log"
