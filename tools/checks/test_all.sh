@@ -10,12 +10,15 @@ shift
 
 # Prints at its end, so that the outputs do not mix.
 run() {
-  local folder status=0
+  local folder status=0 oldest_only=()
+  # These compute for long and use only the plain language, so the oldest Python and `make test` suffice.
+  "$1" -c 'import sys; sys.exit(sys.version_info >= (3, 12))' ||
+    oldest_only=(--ignore=unit_test/{balancing,center/core,tools})
   folder=$(mktemp -d)  # runs that share pytest's own folder can fail while they clean it
   # The ignored tests would take a quarter of the time, and judge only weights and the source text.
   # `make test-plane` runs the virtual tests on the oldest Python.
   "$1" -m pytest -q --basetemp "$folder/tests" -m 'not (live or virtual or sim or slow)' "${@:2}" \
-    --ignore unit_test/center/traffic --ignore unit_test/test_tidy.py \
+    --ignore unit_test/center/traffic --ignore unit_test/test_tidy.py "${oldest_only[@]}" \
     >"$folder/log" 2>&1 || status=$?
   "$1" --version | cat - "$folder/log"
   rm -rf "$folder"
