@@ -176,3 +176,13 @@ def test_a_forked_child_neither_keeps_the_pipe_nor_takes_its_parents_wakeup():
         pipe.wake()
         assert result_in_child(in_child)
         assert pipe.clear()
+
+
+def test_a_pipe_that_a_fork_has_closed_leaves_the_next_one_alone():
+    old = SignalPipe()
+    old.after_fork()
+    with closing(SignalPipe()) as new:  # it gets the same descriptors
+        new.wake()
+        old.sleep(0.0)
+        old.close()
+        assert new.clear()
