@@ -82,7 +82,7 @@ def test_only_a_first_try_that_gets_a_server_earns_retries(router: Router) -> No
 
 
 def earned(rig):
-    """Return how many calls the retry budget has been told of."""
+    """Return how many calls the retry budget has counted."""
     return sum((*each.args, 1)[1] for each in rig.budget.called.call_args_list)
 
 
