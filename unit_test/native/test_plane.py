@@ -440,10 +440,15 @@ def test_calls_leak_nothing(serve, inline):
 
 
 SHORT_OF_MEMORY = """
-import _testcapi, logging, sys
+import _testcapi, logging, sys, threading
 from libevrpc import RpcServer
 
+both_workers = threading.Barrier(2)
+
 class Memory:
+    def meet(self):
+        both_workers.wait()
+
     def fail(self, after):
         _testcapi.set_nomemory(after, after + 1)
 
@@ -454,8 +459,8 @@ class Memory:
         return text
 
 logging.disable()
-server = RpcServer("127.0.0.1:0", threads=1, drain_s=0)
-server.add_object(Memory(), inline=sys.argv[1] == "True" or ["fail", "restore"])
+server = RpcServer("127.0.0.1:0", threads=1, workers=2, drain_s=0)
+server.add_object(Memory(), inline=["fail", "restore"] + ["echo"] * (sys.argv[1] == "True"))
 with server:
     print(server.address, flush=True)
     sys.stdin.read()
@@ -479,6 +484,11 @@ def test_an_allocation_that_fails_costs_at_most_a_connection(inline):
             except (AssertionError, ConnectionError):
                 return None
 
+        # All workers start now, because `Thread.start` waits for ever if the new thread lacks
+        # memory (python/cpython#140746).
+        with closing(Raw(address)) as raw, closing(Raw(address)) as other:
+            other.call("Memory.meet", b"[]", content_type=1)
+            assert call(raw, "meet", b"[]") == other.reply().error_code == 0
         for after in range(150):
             with closing(Raw(address)) as raw, closing(Raw(address)) as other:
                 assert [call(each, "echo", b'["a"]') for each in (other, raw, raw)] == [0, 0, 0]

@@ -194,15 +194,17 @@ def test_a_lone_call_waits_for_a_worker_that_is_slow_to_wake(monkeypatch):
     assert pool.threads == 2
 
 
-def test_a_worker_that_cannot_be_started_is_tried_again(monkeypatch, caplog):
+@pytest.mark.parametrize("error", [RuntimeError("can't start new thread"), MemoryError()])
+def test_a_worker_that_cannot_be_started_is_tried_again(monkeypatch, caplog, error):
     def refuse(thread):
-        raise RuntimeError("can't start new thread")
+        raise error
 
     pool, ran = WorkerPool(1, 10), threading.Event()
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
         pool.submit([SimpleNamespace(run=ran.set, fast=True)])
     assert "worker 0 cannot be started" in caplog.text
+    assert pool.may_stall()
     wait_until(lambda: pool.wake_if_stalled() or ran.is_set())
     pool.stop()
     assert not pool.submit([None])

@@ -291,13 +291,12 @@ class WorkerPool:
             target=self._work, args=(sleep, sleep.release), name=f"libevrpc-work-{number}"
         )
         thread.daemon = True
-        self._searching = True
         try:
             thread.start()
-        except RuntimeError as exc:  # the system has no more; `wake_if_stalled` tries again
-            self._searching = False
+        except (RuntimeError, MemoryError) as exc:  # `wake_if_stalled` tries again
             log.error("worker %d cannot be started: %s", number, exc)
             return
+        self._searching = True
         self._threads.append(thread)
 
     # -- a worker -----------------------------------------------------------------------
