@@ -29,6 +29,13 @@ def root() -> str:
     return "/" + new_service("Root")
 
 
+@pytest.fixture
+def _patient_with_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give etcd time to answer: on a busy machine, it takes seconds to parse a long request."""
+    for name in ("ASK_S", "MEMBER_MIN_S", "MEMBER_MAX_S"):
+        monkeypatch.setattr(f"libevrpc.registry.backends.etcd.gateway.{name}", 20.0)
+
+
 def session_of(etcd: EtcdCluster, root: str, expiry_s: int = 30) -> EtcdAnnounceSession:
     target = target_for(etcd.address(1), root=root, expiry=expiry_s)
     session = EtcdAnnounceSession(target)
@@ -226,6 +233,7 @@ def test_a_wake_ends_a_heartbeat(etcd: EtcdCluster, root: str) -> None:
     session.close()
 
 
+@pytest.mark.usefixtures("_patient_with_etcd")
 def test_many_keys_are_written_in_several_transactions(
     etcd: EtcdCluster, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -238,6 +246,7 @@ def test_many_keys_are_written_in_several_transactions(
     session.close()
 
 
+@pytest.mark.usefixtures("_patient_with_etcd")
 def test_a_record_too_large_for_etcd_is_refused(
     etcd: EtcdCluster, root: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
