@@ -120,7 +120,7 @@ test-faults: $(STAMP)
 	@$(BIN)/python -m pytest unit_test/faults $(ARGS)
 
 test-dist: $(STAMP) dist
-	@$(BIN)/python -m pytest unit_test/packages $(ARGS)
+	@$(BIN)/python -m pytest -n 2 --dist loadgroup unit_test/packages $(ARGS)
 
 test-all: $(STAMP)
 	@tools/checks/test_all.sh "$(OTHER_PYTHONS)" $(ARGS)

@@ -9,14 +9,16 @@ trap 'rm -r "$work"' EXIT
 
 # Shows a command's output only if the command fails.
 quietly() { "$@" >"$work/log" 2>&1 || { cat "$work/log" >&2; return 1; }; }
+# Installing pip in each venv would take longer than building the wheel.
+pip_in_venv() { "$bin/python" -m pip --python "$work/venv" "$@"; }
 
 quietly "$bin/python" -m build --sdist --outdir "$work/dist"
 for python in "$bin/python" "$@"; do
   echo "building the wheel for $("$python" --version)" >&2
   rm -rf "$work/wheel"
-  quietly "$python" -m venv --clear "$work/venv"
+  quietly "$python" -m venv --without-pip --clear "$work/venv"
   # The interpreter's own linker command would store its library folder in the extension (RUNPATH).
-  LDSHARED="${CC:-cc} -shared -s" quietly "$work/venv/bin/pip" wheel --verbose --no-deps \
+  LDSHARED="${CC:-cc} -shared -s" quietly pip_in_venv wheel --verbose --no-deps \
     --no-cache-dir --wheel-dir "$work/wheel" "$work"/dist/*.tar.gz
   # The extension is optional, so a build succeeds without it.
   [[ $("$python" -m zipfile --list "$work"/wheel/*.whl) = *native/_native.*.so* ]] || {
@@ -28,7 +30,7 @@ for python in "$bin/python" "$@"; do
   PATH=$bin:$PATH quietly auditwheel repair --plat "manylinux_2_17_$(uname -m)" \
     --wheel-dir "$work/wheel/repaired" "$work"/wheel/*.whl
   # Load the extension of the finished wheel, which needs no dependency.
-  quietly "$work/venv/bin/pip" install --no-deps --no-compile "$work"/wheel/repaired/*.whl
+  quietly pip_in_venv install --no-deps --no-compile "$work"/wheel/repaired/*.whl
   quietly "$work/venv/bin/python" -I -c 'import libevrpc.native._native'
   mv "$work"/wheel/repaired/*.whl "$work/dist"
 done

@@ -11,7 +11,7 @@ import pytest
 from libevrpc import __version__
 from unit_test.support.manual import ROOT, TUTORIAL, Reader
 
-pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.live, pytest.mark.slow, pytest.mark.spread, pytest.mark.timeout(600)]
 
 WHEEL = f"libevrpc-{__version__}-cp3{sys.version_info.minor}-*manylinux_2_17_*.whl"
 SDIST = f"libevrpc-{__version__}.tar.gz"
@@ -34,8 +34,8 @@ def built(pattern):
 )
 def test_an_install_runs_the_cluster_of_the_tutorial(source, compiler, plane, tmp_path):
     python = tmp_path / "venv/bin/python"
-    subprocess.run([sys.executable, "-m", "venv", tmp_path / "venv"], check=True)
-    install = [python, "-m", "pip", "install", "--no-compile"]
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv"], check=True)
+    install = [sys.executable, "-m", "pip", "--python", python, "install", "--no-compile"]
     install.append(source if "://" in source else built(source))
     # A shared cache would give this install the wheel that another compiler has built.
     own = {"CC": compiler, "PIP_CACHE_DIR": str(tmp_path / "cache")}
