@@ -19,7 +19,7 @@ from libevrpc.channel.pending import (
     dial_failure,
     send_failure,
 )
-from libevrpc.clock import monotonic_s
+from libevrpc.channel.sleeping import sleep_until
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions, LoopDialer, Outcome
@@ -86,7 +86,7 @@ class ShortConnections(ConnectionState):
         try:
             if not self._may_launch(call) or not self.pending.launch(call, frame):
                 return
-            if not wakeup.acquire(timeout=max(0.0, call.deadline_s - monotonic_s())):
+            if not sleep_until(wakeup.acquire, call.deadline_s):
                 if self.pending.take(call):
                     self.expire(call)
                     call.done = True

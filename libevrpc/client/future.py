@@ -14,8 +14,10 @@ import typing
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, InvalidStateError
 from contextvars import copy_context
+from math import inf
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self
 
+from libevrpc.channel.sleeping import next_step_s
 from libevrpc.errors import EvrpcError, RpcError, StatusCode, UsageError
 from libevrpc.net import background_loop
 from libevrpc.net.eventloop import on_any_loop
@@ -288,6 +290,9 @@ def cancel_error() -> RpcError:
 def waited(future: Completion[Response]) -> Response:
     """Return the result of a call; cancel it if the wait is interrupted."""
     try:
+        while not future.done():
+            with contextlib.suppress(TimeoutError):  # signal handlers run between the steps
+                future.exception(next_step_s(inf))
         return future.result()
     finally:
         future.cancel()

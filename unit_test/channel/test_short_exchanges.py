@@ -53,7 +53,7 @@ class Scene:
         )
         monkeypatch.setattr(short_connections, "LoopDialer", lambda *_: dialer)
         monkeypatch.setattr(short_connections, "Transport", lambda sock, *_, **__: sock)
-        for module in ("pending", "short_connections"):
+        for module in ("pending", "sleeping"):
             monkeypatch.setattr(f"libevrpc.channel.{module}.monotonic_s", lambda: self.loop.now_s)
         self.connection = short_connections.ShortConnections(
             Endpoint("peer", 1), self.loop, LIMITS, self.downs.append

@@ -3,6 +3,7 @@
 import _thread
 import select
 import signal
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from math import inf
@@ -10,10 +11,12 @@ from math import inf
 import pytest
 
 import libevrpc.grpc
+from libevrpc import RpcClient
 from libevrpc.channel import sleeping
 from libevrpc.clock import monotonic_s
 from unit_test.support.net import dead_address
 from unit_test.support.rpc import WAIT_S, wait_until
+from unit_test.support.streams import KINDS, message
 
 pytestmark = pytest.mark.live
 
@@ -56,6 +59,14 @@ def test_a_call_that_waits_for_its_reply(interrupted, ends, reads):
         ends.connection.run(call, b"x")
     assert isinstance(call.wakeup, sleeping.ReaderWakeup) == reads
     assert ends.in_flight == 0
+
+
+@pytest.mark.parametrize("settings", [{"wire": "mprpc"}, {"hedge_after_s": 1.0}], ids=str)
+def test_a_call_whose_reply_the_loop_reads(interrupted, settings):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        _, port = silent.getsockname()
+        with RpcClient(f"127.0.0.1:{port}", **settings) as client, interrupted():
+            client.stub(KINDS).One(message(), timeout_s=2 * WAIT_S, idempotent=True)
 
 
 def test_a_call_that_waits_for_a_ready_server(interrupted):
