@@ -18,6 +18,9 @@ from libevrpc.server.waiting import SignalPipe, waking
 if TYPE_CHECKING:
     import asyncio
 
+_MISSED_SIGNAL_S = 2.0
+"""How late `run_async` handles a signal that has not woken its loop; see `_woken_by_signals`."""
+
 
 @dataclass(slots=True)
 class _SharedPipe:
@@ -78,10 +81,19 @@ async def run_on_loop_until_signal(parts: ServerParts) -> None:
         await _start_unless_signalled(parts, signals)
         try:
             with waking([signals.arrived, parts.lifecycle.stop_begun], wake):
-                await must_stop.wait()
+                await _wait_in_steps(must_stop)
         finally:
             log.info("stopping")
             await parts.server.stop_async()
+
+
+async def _wait_in_steps(event: asyncio.Event) -> None:
+    """Wait for an event. Python runs the pending signal handlers after each step."""
+    import asyncio
+
+    while not event.is_set():
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(event.wait(), _MISSED_SIGNAL_S)
 
 
 @contextlib.contextmanager
@@ -92,12 +104,13 @@ def _woken_by_signals(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
     must be closed in the reverse order of their opening.
 
     If the program removes the last handler of `loop.add_signal_handler` meanwhile, asyncio clears
-    the wakeup descriptor. Such a signal is then handled only when the loop next wakes.
+    the wakeup descriptor without notice. The program may also set one that the loop does not read.
+    A signal then waits for the next step of `_wait_in_steps`.
     """
     if loop not in _pipes:
         pipe = SignalPipe()
         loop.add_reader(pipe.read_fd, pipe.clear)
-        # If the wakeup descriptor is taken, the loop has taken it, and wakes for signals itself.
+        # If the wakeup descriptor is taken, usually the loop has it, and wakes for signals itself.
         pipe.receive_signals()
         _pipes[loop] = _SharedPipe(pipe)
     shared = _pipes[loop]

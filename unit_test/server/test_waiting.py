@@ -14,7 +14,7 @@ import pytest
 
 from libevrpc import RpcClient, RpcServer
 from libevrpc.clock import monotonic_s
-from libevrpc.server import waiting
+from libevrpc.server import running, waiting
 from libevrpc.server.waiting import InterruptibleEvent, SignalPipe
 from unit_test.support.fork import result_in_child
 from unit_test.support.rpc import WAIT_S, wait_until
@@ -72,7 +72,7 @@ WAITS = {
 
 @pytest.mark.live
 @pytest.mark.parametrize("wait", WAITS)
-def test_a_server_sleeps_while_a_call_waits_and_during_its_drain(wait):
+def test_a_server_sleeps_while_a_call_waits_and_during_its_drain(wait, monkeypatch):
     def watch():
         try:
             assert gate.entered.wait(WAIT_S)
@@ -86,6 +86,7 @@ def test_a_server_sleeps_while_a_call_waits_and_during_its_drain(wait):
             gate.opened.set()
             server.stop()
 
+    monkeypatch.setattr(running, "_MISSED_SIGNAL_S", 4 * WAIT_S)  # The signal must wake the loop.
     gate = Gate()
     server = RpcServer("127.0.0.1:0", drain_s=4 * WAIT_S)
     server.add_object(gate)
@@ -101,6 +102,26 @@ def test_a_server_sleeps_while_a_call_waits_and_during_its_drain(wait):
         watched.result()
         assert reply.result() is True
     assert signal.set_wakeup_fd(-1) == -1
+
+
+@pytest.mark.live
+def test_a_signal_stops_a_server_after_asyncio_has_cleared_the_wakeup_descriptor(monkeypatch):
+    def send():
+        wait_until_asleep()
+        signal_this_thread(signal.SIGTERM)
+        wait_until(lambda: server.stopping)
+
+    async def run():
+        serving = asyncio.create_task(server.run_async())
+        await asyncio.sleep(0)
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGUSR1, print)
+        loop.remove_signal_handler(signal.SIGUSR1)
+        await asyncio.gather(serving, asyncio.to_thread(send))
+
+    monkeypatch.setattr(running, "_MISSED_SIGNAL_S", 3 * QUIET_S)
+    server = RpcServer("127.0.0.1:0")
+    asyncio.run(run())
 
 
 @pytest.mark.live
