@@ -133,12 +133,14 @@ def test_the_servers_of_one_loop_stop_in_any_order(order):
         await asyncio.sleep(0)
         for index in order:
             assert servers[index].addresses
+            assert signal.getsignal(signal.SIGTERM) != handlers[signal.SIGTERM]
             await servers[index].stop_async()
             await asyncio.wait_for(tasks[index], WAIT_S)
 
     handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
     try:
         asyncio.run(run_both())
+        assert {number: signal.getsignal(number) for number in handlers} == handlers
     finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)

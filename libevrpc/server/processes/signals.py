@@ -12,6 +12,9 @@ from libevrpc.errors import UsageError
 from libevrpc.server.processes.forks import reset_signals_in_children
 from libevrpc.server.waiting import InterruptibleEvent, wait_until
 
+_replaced: dict[StopSignals, dict[signal.Signals, Any]] = {}
+"""The handlers that each open block has replaced, the oldest block first."""
+
 
 class StopSignals:
     """Handles SIGTERM and SIGINT within a `with` block. Main thread only.
@@ -31,7 +34,6 @@ class StopSignals:
         self._on_first = on_first
         self._on_second = on_second
         self._count = 0
-        self._before: dict[signal.Signals, Any] = {}
         if threading.current_thread() is not threading.main_thread():
             raise UsageError(
                 "signals can be handled on the main thread only: call run() there, or start(),"
@@ -40,8 +42,9 @@ class StopSignals:
 
     def __enter__(self) -> StopSignals:
         reset_signals_in_children(True)
+        _replaced[self] = {}
         for number in (signal.SIGTERM, signal.SIGINT):
-            self._before[number] = signal.signal(number, self._on_signal)
+            _replaced[self][number] = signal.signal(number, self._on_signal)
         return self
 
     def __exit__(
@@ -50,9 +53,15 @@ class StopSignals:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        for number, handler in self._before.items():
+        blocks = list(_replaced)
+        later_blocks = blocks[blocks.index(self) + 1 :]
+        handlers = _replaced.pop(self)
+        if later_blocks:  # The servers of one asyncio loop may stop in any order.
+            _replaced[later_blocks[0]] = handlers
+            return
+        for number, handler in handlers.items():
             signal.signal(number, handler)
-        reset_signals_in_children(False)
+        reset_signals_in_children(bool(_replaced))
 
     @property
     def received(self) -> bool:
