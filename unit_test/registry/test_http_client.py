@@ -170,7 +170,10 @@ def test_an_answer_that_continues_after_the_deadline_is_given_up(
         ask(parse_endpoint(peers.address), clock() + WAIT_S)
 
 
-def test_a_dead_resolver_causes_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dead_resolver_causes_a_timeout(
+    clock: FakeClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(http_client, "monotonic_s", clock)
     over = threading.Event()
 
     def dead(host: str, family: int) -> list[str]:
@@ -180,7 +183,7 @@ def test_a_dead_resolver_causes_a_timeout(monkeypatch: pytest.MonkeyPatch) -> No
     resolve_with(monkeypatch, dead)
     try:
         with pytest.raises(HttpError, match=r"cannot resolve: no answer within 0\.[0-9]+ s"):
-            ask(Endpoint("registry.invalid", 1), monotonic_s() + 0.05)
+            ask(Endpoint("registry.invalid", 1), clock() + 0.05)
     finally:
         over.set()
 
