@@ -21,10 +21,9 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
+from socket import AF_INET
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))  # the packages of tools/
-
-from socket import AF_INET
 
 from launch import etcd as etcd_kind
 from launch import zookeeper as zookeeper_kind
