@@ -12,6 +12,7 @@ import dataclasses
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cache
 from typing import ClassVar, Self
 
 from libevrpc.config import rules
@@ -822,6 +823,7 @@ def spelled_tags(text: str) -> str:
     return ", ".join(re.sub(r"\s*=\s*", "=", text).replace(",", " ").split())
 
 
-def rules_of(kind: type[Settings]) -> dict[str, Rule]:
+@cache
+def rules_of(kind: type[Settings]) -> Mapping[str, Rule]:
     """Return the rule of each setting, in the order of the fields."""
     return {each.name: each.metadata["rule"] for each in dataclasses.fields(kind)}

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from _pytest.runner import runtestprotocol
 from launch.process import keep_compiled
 
 TOGETHER = {
@@ -97,6 +98,23 @@ def pytest_configure(config: pytest.Config) -> None:
             return
     keep_compiled(folder / "compiled")
     os.environ.pop(TRACED, None)
+
+
+def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> bool | None:
+    """Have a worker send one report for a test that passes, unless an option shows more.
+
+    The usual five messages cost more than most tests.
+    """
+    options = item.config.option
+    shows_more = options.verbose > 0 or options.durations is not None or options.xmlpath
+    if shows_more or not hasattr(item.config, "workerinput"):
+        return None
+    reports = runtestprotocol(item, log=False, nextitem=nextitem)
+    has_passed = all(report.passed for report in reports)
+    for report in reports:
+        if report.when == "call" or not has_passed:
+            item.ihook.pytest_runtest_logreport(report=report)
+    return True
 
 
 @pytest.hookimpl(wrapper=True)
