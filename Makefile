@@ -133,7 +133,7 @@ test-old: $(STAMP)
 	    encoding lars observe protocols registry server net/test_tls.py net/test_tls_identities.py))
 
 test-released: $(STAMP)
-	@JOBS=$(JOBS) tools/checks/test_released.sh $(ARGS)
+	@tools/checks/test_released.sh $(ARGS)
 
 # mypy needs MkDocs, for the hook in tools/generate.
 check: $(STAMP) $(VENV)/.for-docs

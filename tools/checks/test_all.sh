@@ -17,7 +17,9 @@ run() {
   folder=$(mktemp -d)  # runs that share pytest's own folder can fail while they clean it
   # The ignored tests would take a quarter of the time, and judge only weights and the source text.
   # `make test-plane` runs the virtual tests on the oldest Python.
-  "$1" -m pytest -q --basetemp "$folder/tests" -m 'not (live or virtual or sim or slow)' "${@:2}" \
+  # Rewriting all assertions for each Python is slow. Pass --assert=rewrite to see a failure's values.
+  "$1" -m pytest -q --assert=plain --basetemp "$folder/tests" \
+    -m 'not (live or virtual or sim or slow)' "${@:2}" \
     --ignore unit_test/center/traffic --ignore unit_test/test_tidy.py "${oldest_only[@]}" \
     >"$folder/log" 2>&1 || status=$?
   "$1" --version | cat - "$folder/log"

@@ -14,12 +14,13 @@ root=$PWD python=$PWD/.venv/bin/python
 git cat-file -e "$release" 2>/dev/null || {
   echo "this needs a clone with the commit $release: try git fetch --unshallow" >&2; exit 1; }
 copy=$(mktemp -d)
-trap 'rm -r "$copy"' EXIT
+export PYTHONPYCACHEPREFIX=$root/.venv/pycache  # the dependencies are compiled there already
+trap 'rm -rf "$copy" "$PYTHONPYCACHEPREFIX$copy"' EXIT
 # The release's own packages are never unpacked, so no test or child process can import them.
 git archive "$release" config samples tools unit_test setup.cfg | tar x -C "$copy"
 ln -s "$root/libevrpc" "$root/center" "$copy"
 cd "$copy"
-export PYTHONPATH=$copy PYTHONPYCACHEPREFIX=$copy/.pycache
+export PYTHONPATH=$copy
 for package in libevrpc center; do
   found=$("$python" -c "import $package; print($package.__path__[0])")
   [ "$found" -ef "$root/$package" ] || { echo "$package is imported from $found" >&2; exit 1; }
@@ -28,4 +29,4 @@ echo "the tests of $release, on the packages in $root"
 
 run() { "$python" -m pytest -q "${excluded[@]/#/--deselect=}" "$@"; }
 run samples/shop -o pythonpath=samples/shop
-run -n "${JOBS:-6}" --dist loadgroup --no-loadscope-reorder "${tests[@]}" "$@"
+run -n 3 --dist loadgroup --no-loadscope-reorder "${tests[@]}" "$@"
