@@ -12,7 +12,6 @@ import dataclasses
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import cache
 from typing import ClassVar, Self
 
 from libevrpc.config import rules
@@ -823,7 +822,6 @@ def spelled_tags(text: str) -> str:
     return ", ".join(re.sub(r"\s*=\s*", "=", text).replace(",", " ").split())
 
 
-@cache
-def rules_of(kind: type[Settings]) -> Mapping[str, Rule]:
+def rules_of(kind: type[Settings]) -> dict[str, Rule]:
     """Return the rule of each setting, in the order of the fields."""
     return {each.name: each.metadata["rule"] for each in dataclasses.fields(kind)}
