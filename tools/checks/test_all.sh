@@ -10,16 +10,17 @@ shift
 
 # Prints at its end, so that the outputs do not mix.
 run() {
-  local folder status=0 oldest_only=()
+  local folder status=0 oldest_only=() marks='live or virtual or sim or slow'
   # These compute for long and use only the plain language, so the oldest Python and `make test` suffice.
-  "$1" -c 'import sys; sys.exit(sys.version_info >= (3, 12))' ||
+  if "$1" -c 'import sys; sys.exit(sys.version_info < (3, 12))'; then
     oldest_only=(--ignore=unit_test/{balancing,center/core,tools})
+    marks+=' or hypothesis'
+  fi
   folder=$(mktemp -d)  # runs that share pytest's own folder can fail while they clean it
   # The ignored tests would take a quarter of the time, and judge only weights and the source text.
   # `make test-plane` runs the virtual tests on the oldest Python.
   # Rewriting all assertions for each Python is slow. Pass --assert=rewrite to see a failure's values.
-  "$1" -m pytest -q --assert=plain --basetemp "$folder/tests" \
-    -m 'not (live or virtual or sim or slow)' "${@:2}" \
+  "$1" -m pytest -q --assert=plain --basetemp "$folder/tests" -m "not ($marks)" "${@:2}" \
     --ignore unit_test/center/traffic --ignore unit_test/test_tidy.py "${oldest_only[@]}" \
     >"$folder/log" 2>&1 || status=$?
   "$1" --version | cat - "$folder/log"

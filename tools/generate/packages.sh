@@ -12,14 +12,14 @@ quietly() { "$@" >"$work/log" 2>&1 || { cat "$work/log" >&2; return 1; }; }
 # Installing pip in each venv would take longer than building the wheel.
 pip_in_venv() { "$bin/python" -m pip --python "$work/venv" "$@"; }
 
-quietly "$bin/python" -m build --sdist --outdir "$work/dist"
-for python in "$bin/python" "$@"; do
+build_wheel() {
+  local python=$1 dist=$work/dist work=$work
+  work=$(mktemp -d -p "$work")  # each build has its own venv and log
   echo "building the wheel for $("$python" --version)" >&2
-  rm -rf "$work/wheel"
-  quietly "$python" -m venv --without-pip --clear "$work/venv"
+  quietly "$python" -m venv --without-pip "$work/venv"
   # The interpreter's own linker command would store its library folder in the extension (RUNPATH).
   LDSHARED="${CC:-cc} -shared -s" quietly pip_in_venv wheel --verbose --no-deps \
-    --no-cache-dir --wheel-dir "$work/wheel" "$work"/dist/*.tar.gz
+    --no-cache-dir --wheel-dir "$work/wheel" "$dist"/*.tar.gz
   # The extension is optional, so a build succeeds without it.
   [[ $("$python" -m zipfile --list "$work"/wheel/*.whl) = *native/_native.*.so* ]] || {
     grep -iE 'error:|failed' "$work/log" >&2 || true
@@ -32,8 +32,14 @@ for python in "$bin/python" "$@"; do
   # Load the extension of the finished wheel, which needs no dependency.
   quietly pip_in_venv install --no-deps --no-compile "$work"/wheel/repaired/*.whl
   quietly "$work/venv/bin/python" -I -c 'import libevrpc.native._native'
-  mv "$work"/wheel/repaired/*.whl "$work/dist"
-done
+  mv "$work"/wheel/repaired/*.whl "$dist"
+}
+
+quietly "$bin/python" -m build --sdist --outdir "$work/dist"
+export bin work
+export -f build_wheel quietly pip_in_venv
+printf '%s\n' "$bin/python" "$@" |
+  xargs --delimiter='\n' --max-procs=0 -I{} bash -euo pipefail -c 'build_wheel "$1"' build {}
 quietly "$bin/twine" check --strict "$work"/dist/*
 rm -rf dist
 mv "$work/dist" dist
