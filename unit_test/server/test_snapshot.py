@@ -1,6 +1,7 @@
 """Which changes of a result a server can notice, and which interceptors it expects to make one."""
 
 import functools
+from collections import deque
 from decimal import Decimal
 from ipaddress import ip_network
 from types import SimpleNamespace
@@ -9,7 +10,7 @@ import pytest
 
 from libevrpc.interceptors import log_call
 from libevrpc.server.calls.check_points import CheckPoints
-from libevrpc.server.calls.snapshot import Snapshot
+from libevrpc.server.calls.snapshot import Snapshot, snapshot_of
 from unit_test.support.rpc import request
 
 
@@ -129,3 +130,19 @@ def test_a_reply_is_not_checked_before_an_interceptor_that_may_repair_it(outer, 
 
 def test_a_wrapper_of_a_built_in_interceptor_may_change_the_result():
     assert CheckPoints([log_call, functools.wraps(log_call)(lambda call: None)]).observers == 1
+
+
+@pytest.mark.parametrize("kind", [list, set, dict, deque])
+def test_a_change_of_a_subclass_of_a_collection_is_noticed(kind):
+    value = type("Own", (kind,), {})({"key": 1})
+    snapshot = snapshot_of(value)
+    assert not (snapshot.has_changed() or snapshot.has_hidden_state)
+    value.clear()
+    assert snapshot.has_changed()
+
+
+def test_messages_share_a_snapshot_that_cannot_see_their_changes():
+    snapshot = snapshot_of(request("one"))
+    assert snapshot is snapshot_of(request("other"))
+    assert snapshot.has_hidden_state
+    assert not (snapshot.has_changed() or snapshot.has_iterator or snapshot.has_rows())

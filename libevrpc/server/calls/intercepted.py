@@ -12,7 +12,7 @@ from libevrpc.protocols.engine import Outcome
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.check_points import CheckPoints
 from libevrpc.server.calls.controller import ServerController
-from libevrpc.server.calls.snapshot import Snapshot
+from libevrpc.server.calls.snapshot import Snapshot, snapshot_of
 from libevrpc.server.services.methods import END_OF_STREAM, MethodEntry
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
@@ -152,7 +152,7 @@ class InterceptedCall(Call):
         self._snapshot = None
         may_be_changed = len(self.entered) > self._points.observers
         if may_be_changed and type(self.stored_response) not in _SCALARS:
-            self._snapshot = Snapshot(self.stored_response)
+            self._snapshot = snapshot_of(self.stored_response)
 
     def _replace_extras(self, controller: ServerController, extras: object) -> None:
         """Make the outcome of the body that is encoded already, with other metadata."""

@@ -10,7 +10,7 @@ import inspect
 from collections import deque
 from collections.abc import Iterable, Iterator
 from enum import Enum, auto
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import chain, repeat
 from operator import is_
 from pathlib import PurePath
@@ -65,6 +65,8 @@ class Snapshot:
 
     def has_changed(self) -> bool:
         """Return True if a part was added, removed or replaced. An expired row is no change."""
+        if not self._visited:  # the value has no part that can be compared
+            return False
         if self._read_layout() != self._layout:
             return True
         if not all(map(is_, self._read_parts(), self._parts)):
@@ -142,6 +144,19 @@ class Snapshot:
             self.has_iterator = True
         elif nature is not _Nature.IMMUTABLE:
             self.has_hidden_state = True
+
+
+def snapshot_of(value: Any) -> Snapshot:
+    """Return a snapshot. Values that show no parts, such as protobuf messages, share one."""
+    kind: Any = type(value)
+    if _nature_of(kind) is _Nature.HIDDEN:
+        return _hidden_snapshot()
+    return Snapshot(value)
+
+
+@cache
+def _hidden_snapshot() -> Snapshot:
+    return Snapshot(object())
 
 
 def _column(group: list[Any], name: str) -> Iterable[Any]:
