@@ -147,3 +147,15 @@ def test_the_pauses_between_probes_grow_most_for_a_quiet_client(calls, pauses_s)
         assert fleet.outliers.probe(fleet.now_s) is fleet.servers[0]
         assert fleet.outliers.probe(fleet.now_s) is None
         fleet.add(0, FAILED)
+
+
+def test_a_server_that_returns_is_not_judged_by_its_earlier_failures():
+    fleet = Fleet(3)
+    fleet.add(0, *[FAILED] * 16)
+    fleet.check(times=2)
+    assert fleet.ejected == [0]
+    assert fleet.add(0, *[USUAL_S] * 12)[-1]
+    fleet.check()
+    fleet.add(0, *[USUAL_S] * 8, FAILED)
+    fleet.check(times=2)
+    assert fleet.ejected == []
