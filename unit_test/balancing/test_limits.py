@@ -70,8 +70,9 @@ def test_different_limits_are_shown_as_a_range() -> None:
     assert balancer.limit_reached().endswith("as they allow (1..2)")
 
 
-def test_without_servers_no_limit_is_reached() -> None:
+def test_without_servers_or_limits_no_limit_is_reached() -> None:
     assert not made("random").limit_reached()
+    assert not made("random", Endpoint("b", 1)).limit_reached()
 
 
 def test_one_server_with_a_limit_is_counted_too() -> None:
