@@ -206,9 +206,9 @@ def test_all_addresses_of_a_name_share_the_time(monkeypatch: pytest.MonkeyPatch)
 
             monkeypatch.setattr(dialer, "_connect", noting)
             with pytest.raises(HttpTimeoutError):
-                ask(Endpoint("registry.invalid", 1), monotonic_s() + 0.2)
+                ask(Endpoint("registry.invalid", 1), monotonic_s() + 1.0)
             assert connects
-            assert sum(connects) <= 0.2
+            assert sum(connects) <= 1.0
 
 
 def test_without_time_there_is_no_connection() -> None:
