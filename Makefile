@@ -103,8 +103,8 @@ $(VENV)/.dataclasses: unit_test/support/compiled_dataclasses.py $(STAMP)
 	@touch $@
 
 test: SUITE += $(if $(COVERAGE),,-m 'not slow')
-test: MINUTES = $(if $(COVERAGE),ten,five)
-test-full: MINUTES = ten
+test: MINUTES = $(if $(COVERAGE),twenty,ten)
+test-full: MINUTES = twenty
 test test-full: export LIBEVRPC_TEST_COMPILED := $(CURDIR)/$(VENV)/dataclasses
 test test-full: $(VENV)/.dataclasses $(VENV)/.collected
 	@$(if $(ARGS),,echo 'running the tests: up to $(MINUTES) minutes on two quiet cores' >&2)
