@@ -40,7 +40,14 @@ MODULES: dict[str, tuple[str, ...]] = {
     "libevrpc.tinyrpc": (),
 }
 """The public modules and the names that they export. An empty tuple stands for `__all__`."""
-INTERNAL = {"libevrpc.clock", "libevrpc.compat", "libevrpc.errors", "libevrpc.native"}
+INTERNAL = {
+    "libevrpc.clock",
+    "libevrpc.compat",
+    "libevrpc.errors",
+    "libevrpc.grpc.channel_credentials",
+    "libevrpc.grpc.server_credentials",
+    "libevrpc.native",
+}
 """Modules directly below a public package that have an `__all__`, but are not for users."""
 
 
