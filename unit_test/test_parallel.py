@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from unit_test.support.parallel import PATIENT_S
+
 pytestmark = [pytest.mark.live, pytest.mark.slow]
 ROOT = Path(__file__).parents[1]
 
@@ -15,13 +17,15 @@ ROOT = Path(__file__).parents[1]
 def run_shared(folder: Path, processes: str, *runner: str, **environ: str) -> str:
     """Run the tests in `folder` in processes that share them; `runner` starts pytest."""
     arguments = ["-q", "-n", processes, "--dist", "loadgroup", "--no-loadscope-reorder"]
+    # Without the compiled files of this run, each process would compile pytest and its plugins.
+    environ.setdefault("PYTHONPYCACHEPREFIX", sys.pycache_prefix or "")
     done = subprocess.run(
         [sys.executable, *runner, "-m", "pytest", *arguments, "-p", "no:cacheprovider", folder],
         cwd=folder,
         env={"PYTHONPATH": f"{ROOT}:{ROOT}/tools", "PATH": "/usr/bin:/bin", **environ},
         capture_output=True,
         text=True,
-        timeout=50,
+        timeout=PATIENT_S,
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
@@ -86,7 +90,7 @@ def test_programs():
 def test_programs_keep_compiled_files_where_the_environment_forbids_it(tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["unit_test.support.parallel"]\n')
     (tmp_path / "test_compiling.py").write_text(COMPILING)
-    run_shared(tmp_path, "0", PYTHONDONTWRITEBYTECODE="1")
+    run_shared(tmp_path, "0", PYTHONDONTWRITEBYTECODE="1", PYTHONPYCACHEPREFIX="")
 
 
 QUICKENED = """
