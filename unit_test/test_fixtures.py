@@ -12,7 +12,7 @@ from launch import process as node
 from launch.process import PORTS, shuffled_share
 
 from unit_test.support import loopback as guard
-from unit_test.support.leak import leaked_files, leaked_threads, open_files
+from unit_test.support.leak import files_left_open, leaked_files, leaked_threads, open_files
 from unit_test.support.net import dead_address, free_ports
 
 
@@ -37,7 +37,7 @@ def test_a_descriptor_left_behind_is_named() -> None:
     before = open_files()
     reading, writing = os.pipe()
     try:
-        assert [leak.split(":")[0] for leak in leaked_files(before)] == [
+        assert [leak.split(":")[0] for leak in files_left_open(before, within_s=0.01)] == [
             f"descriptor {reading} -> pipe",
             f"descriptor {writing} -> pipe",
         ]
@@ -45,6 +45,12 @@ def test_a_descriptor_left_behind_is_named() -> None:
         os.close(reading)
         os.close(writing)
     assert leaked_files(before) == []
+
+
+def test_a_descriptor_that_another_thread_closes_in_time_is_no_leak() -> None:
+    before = open_files()
+    threading.Timer(0.1, socket.socket().close).start()
+    assert files_left_open(before, within_s=20.0) == []
 
 
 def test_free_ports_differ() -> None:

@@ -16,6 +16,7 @@ import libevrpc.grpc
 from libevrpc import RpcServer, UsageError
 from libevrpc.server.processes.signals import StopSignals
 from libevrpc.server.waiting import InterruptibleEvent
+from unit_test.support.leak import leaked_files, open_files
 from unit_test.support.rpc import WAIT_S, wait_until
 
 
@@ -157,12 +158,12 @@ def test_run_on_another_thread_is_refused() -> None:
         except UsageError as exc:
             caught.append(exc)
 
-    open_before = os.listdir("/proc/self/fd")
+    open_before = open_files()
     other = threading.Thread(target=run)
     other.start()
     other.join()
     assert "call run() there, or start(), wait() and stop()" in str(caught[0])
-    assert len(os.listdir("/proc/self/fd")) == len(open_before)
+    assert not leaked_files(open_before)
     server.start()  # nothing has begun
     server.stop(0.0)
 

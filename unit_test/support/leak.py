@@ -20,6 +20,10 @@ JOIN_WITHIN_S = 20.0
 """Longest wait for all threads of a finished test. It is generous for busy machines; only a failing
 test waits so long."""
 
+CLOSE_WITHIN_S = 5.0
+"""Longest wait for descriptors that a native thread closes, as grpcio does with its pollers."""
+POLL_S = 0.01
+
 FD_FOLDER = Path("/proc/self/fd")
 
 
@@ -43,6 +47,15 @@ def leaked_files(before: dict[int, str]) -> list[str]:
     ]
 
 
+def files_left_open(before: dict[int, str], within_s: float) -> list[str]:
+    """Wait for the new descriptors to close; name those that are still open after `within_s`."""
+    deadline_s = monotonic_s() + within_s
+    while (leaks := leaked_files(before)) and monotonic_s() < deadline_s:
+        gc.collect()  # closes what is only unreachable; an unclosed socket still warns, and fails
+        threading.Event().wait(POLL_S)
+    return leaks
+
+
 def leaked_threads(before: set[threading.Thread], within_s: float) -> list[str]:
     """Join the new threads; name those that still run after `within_s`."""
     deadline_s = monotonic_s() + within_s
@@ -58,8 +71,6 @@ def no_leak() -> Iterator[None]:
     threads, files = set(threading.enumerate()), open_files()
     yield
     leaks = leaked_threads(threads, JOIN_WITHIN_S)
-    if leaked_files(files):
-        gc.collect()  # closes what is only unreachable; an unclosed socket still warns, and fails
-        leaks += leaked_files(files)
+    leaks += files_left_open(files, CLOSE_WITHIN_S)
     if leaks:
         pytest.fail("left behind: " + "; ".join(leaks), pytrace=False)
