@@ -37,7 +37,7 @@ export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-full test-plane test-faults test-dist test-all test-old test-released check fmt \
-	docs dist ladder bench sim services install clean python
+	docs dist ladder network bench sim services install clean python
 
 help:
 	@echo 'make demo         run a cluster under load, and kill its centers and servers'
@@ -55,6 +55,7 @@ help:
 	@echo 'make dist         build the sdist and a manylinux wheel for each supported Python found, in dist/'
 	@echo 'make ladder       measure the CPU time of a call with each feature, beside grpcio'
 	@echo 'make bench        the same, then calls per second under load beside other frameworks'
+	@echo 'make network      measure streams and long messages on links with delay and loss, beside grpcio'
 	@echo 'make sim          simulate SEEDS=$(SEEDS) clusters'
 	@echo 'make services     install the programs that further tests need (as root, on Debian)'
 	@echo 'make install      install the libevrpc program under PREFIX=$(PREFIX)'
@@ -168,6 +169,9 @@ dist: $(VENV)/.for-dist
 
 ladder: .venv-bench/.installed
 	@.venv-bench/bin/python tools/bench/ladder.py $(ARGS)
+
+network: .venv-bench/.installed
+	@.venv-bench/bin/python tools/bench/network.py $(ARGS)
 
 # ARGS are for the comparison under load, which then runs alone.
 bench: .venv-bench/.installed $(if $(ARGS),,ladder)
