@@ -22,6 +22,7 @@ from libevrpc.config.textfile import cannot_read
 from libevrpc.errors import ConfigError, Errno
 from libevrpc.native import Lock, accelerated
 from libevrpc.net.addresses import Endpoint
+from libevrpc.net.switch_interval import Batch, run_batch
 from libevrpc.observe.oneline import one_line
 from libevrpc.observe.throttle import Throttle
 
@@ -30,6 +31,8 @@ log = logging.getLogger(__name__)
 CHUNK_BYTES = 256 * 1024
 """Encrypted at a time, which bounds what a connection holds beyond its transport's limits."""
 RECORD_BYTES = 16 * 1024
+BATCH_BYTES_MIN = 2 * RECORD_BYTES
+"""Fewer received bytes have too few records to gain from a `Batch`."""
 HELLO = b"\x16\x03"
 """How a handshake record begins (RFC 8446, 5.1)."""
 _NO_TLS = (
@@ -96,6 +99,7 @@ class TlsSocket(socket.socket):
         self.owed = 0
         self._shaken = False
         self._peer_closed = False
+        self._was_contended = False
         self.at_record = False
         self.plaintext = False
 
@@ -123,12 +127,21 @@ class TlsSocket(socket.socket):
     @accelerated
     def recv(self, size: int, flags: int = 0, /) -> bytes:
         """See the class."""
+        if self._was_contended:
+            return run_batch(self._recv_contended, size)
         while not self._peer_closed and (data := super().recv(max(size, RECORD_BYTES))):
             if plain := self.decrypt(data):
                 return plain
             if not self.gettimeout() and not self._peer_closed:
                 raise BlockingIOError
         return b""
+
+    def _recv_contended(self, size: int, batch: Batch) -> bytes:
+        """Do `recv` with a short interval from its start, which saves two waits for each read."""
+        self._was_contended = False
+        if not self.gettimeout():  # else it would stay short while the socket blocks
+            batch.shorten()
+        return self.recv(size)
 
     def decrypt(self, data: bytes) -> bytes:
         """Take what has arrived, and return the plaintext that is complete now."""
@@ -145,7 +158,9 @@ class TlsSocket(socket.socket):
         """Take bytes that arrive before the handshake is over."""
         return self._decrypt(data)
 
-    def _decrypt(self, data: bytes) -> bytes:
+    def _decrypt(self, data: bytes, batch: Batch | None = None) -> bytes:
+        if len(data) >= BATCH_BYTES_MIN and batch is None:
+            return run_batch(self._decrypt, data)
         parts = []
         try:
             with self.tls_lock:
@@ -155,6 +170,8 @@ class TlsSocket(socket.socket):
                     self.tls.do_handshake()
                     self._shaken = True
                 while self.incoming.pending and not self._peer_closed:
+                    if batch is not None:
+                        batch.step()
                     parts.append(self.tls.read(RECORD_BYTES))
                     self._peer_closed = not parts[-1]
                 self.at_record = not self._peer_closed
@@ -163,6 +180,8 @@ class TlsSocket(socket.socket):
         except ssl.SSLZeroReturnError:
             self._peer_closed = True
         finally:
+            if batch is not None:
+                self._was_contended = batch.is_contended()
             if self.outgoing.pending:  # the handshake, an alert or a new key
                 with self.order_lock, contextlib.suppress(OSError):
                     self._flush(b"")
@@ -180,15 +199,23 @@ class TlsSocket(socket.socket):
         with self.order_lock:
             if self.records and not self._flush(b""):
                 raise BlockingIOError
-            taken = self.owed
-            self.owed = 0
-            while taken < len(data):
-                chunk = memoryview(data)[taken : taken + CHUNK_BYTES]
-                taken += len(chunk)
-                if not self._flush(chunk):
-                    self.owed = 1
-                    return taken - 1
-            return taken
+            if len(data) > CHUNK_BYTES:  # `ssl` encrypts a whole chunk in one step
+                return run_batch(self._send_chunks, data)
+            return self._send_chunks(data, None)
+
+    def _send_chunks(self, data: Any, batch: Batch | None) -> int:
+        """Do `send` once no records wait. Under `order_lock`."""
+        taken = self.owed
+        self.owed = 0
+        while taken < len(data):
+            if batch is not None:
+                batch.step()
+            chunk = memoryview(data)[taken : taken + CHUNK_BYTES]
+            taken += len(chunk)
+            if not self._flush(chunk):
+                self.owed = 1
+                return taken - 1
+        return taken
 
     def sendall(self, data: Any, flags: int = 0, /) -> None:
         """Send a greeting on a socket with a time-out."""

@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import Callable
 
+from libevrpc.net.switch_interval import usual_interval
 from libevrpc.observe.failures import escape_traceback
 
 _DEFAULT_SWITCH_INTERVAL_S = 0.005
@@ -54,14 +55,16 @@ def lower_switch_interval(holder: object, interval_s: float) -> None:
     """Set the interpreter's switch interval until `restore`, unless it has been set already."""
 
     def change() -> _Undo | None:
-        if sys.getswitchinterval() != _DEFAULT_SWITCH_INTERVAL_S:
-            return None
-        sys.setswitchinterval(interval_s)
-        rounded_s = sys.getswitchinterval()  # CPython stores whole microseconds.
+        with usual_interval():
+            if sys.getswitchinterval() != _DEFAULT_SWITCH_INTERVAL_S:
+                return None
+            sys.setswitchinterval(interval_s)
+            rounded_s = sys.getswitchinterval()  # CPython stores whole microseconds.
 
         def undo() -> None:
-            if sys.getswitchinterval() == rounded_s:  # Otherwise the program has set its own.
-                sys.setswitchinterval(_DEFAULT_SWITCH_INTERVAL_S)
+            with usual_interval():
+                if sys.getswitchinterval() == rounded_s:  # Otherwise the program has set its own.
+                    sys.setswitchinterval(_DEFAULT_SWITCH_INTERVAL_S)
 
         return undo
 
