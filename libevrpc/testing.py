@@ -46,6 +46,8 @@ def serve(*services: object, interceptors: Iterable[Interceptor] = (), **setting
             listen=("127.0.0.1:0",), drain_s=0.0, switch_interval_s=0.0, keep_freed_bytes=0
         )
     )
+    for name in ("half_request_timeout_s", "handshake_timeout_s"):
+        del defaults[name]  # if given, they limit the total time
     server = RpcServer(interceptors=interceptors, **(defaults | settings))
     for each in services:
         if isinstance(each, tuple) and isinstance(each[-1], type):

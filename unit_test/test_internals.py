@@ -5,6 +5,7 @@ import decimal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from itertools import compress, starmap
 from typing import Protocol
 
 import grpc
@@ -116,3 +117,17 @@ def test_version_tag(monkeypatch):
         monkeypatch.setattr(Session, "on_bytes", on_bytes)
         served.client.call("Mirror.back", "after")
     assert b"after" in b"".join(received)
+
+
+def test_iterators_run_no_bytecode():
+    """Threads switch, and signal handlers run, only between the bytecodes of a frame."""
+    frames = []
+    found = []
+    chain = map(found.append, compress([1], map(bool, starmap(sys.getswitchinterval, [()]))))
+    profile = sys.getprofile()
+    sys.setprofile(lambda frame, event, _: event == "call" and frames.append(frame))
+    try:
+        list(chain)
+    finally:
+        sys.setprofile(profile)
+    assert (found, frames) == ([1], [])

@@ -8,19 +8,34 @@ from collections.abc import Callable, Sized
 from typing import Any, Generic, Protocol, TypeVar
 
 from libevrpc.errors import RpcError
-from libevrpc.net.pieces import Frame
+from libevrpc.net.pieces import LONG_BYTES, Frame
 from libevrpc.net.transport import Transport
-from libevrpc.protocols.engine import ClientEngine, Engine, Outcome, Sender, ServerEngine
+from libevrpc.protocols.engine import (
+    ROUND_BYTES_MAX,
+    ClientEngine,
+    Engine,
+    Outcome,
+    Sender,
+    ServerEngine,
+)
 from libevrpc.protocols.events import Event, Later, Request, StreamEvent, Writable
 
-CROWDED_BYTES = 2**20
-"""While more bytes than this wait for the kernel, streams pause, so that calls get through."""
+CROWDED_BYTES = LONG_BYTES
+"""While more bytes than this wait for the kernel, long messages and streams wait in their engine,
+so that short calls pass them."""
+FIRST_ROUND_BYTES = 256 * 1024
+ROUND_BYTES_MIN = 64 * 1024
+"""An engine's round doubles when the kernel takes all of it, and is halved when it does not. So a
+short call waits behind little on a slow link, and a fast link needs few system calls."""
+FLUSH_BYTES_MAX = 8 * 2**20
+"""After sending this much, a step leaves the rest to the loop, and the lock to other calls."""
 SPARE_BYTES = 8 * 2**20
 """How much of errors and notices may wait beyond `unsent_bytes_max`: as much as one read of the
 shortest requests can cause. Closing the connection instead would lose the replies of calls that
 ran, and brpc's clients repeat a call whose connection broke."""
-STREAM_SPARE_BYTES = 2**30
-"""The same while there are streams, whose engine may send messages that it has held back."""
+FINISHED_BYTES_MAX = 2 * 2**30
+"""How much may wait beyond `unsent_bytes_max` in the replies of handlers that had started before
+the connection was full: the longest replies of all workers, with the default settings."""
 
 AnyEngine = TypeVar("AnyEngine", bound=Engine, covariant=True)
 _Result = TypeVar("_Result")
@@ -48,14 +63,17 @@ class Binding(Generic[AnyEngine]):
 
     Attributes:
         streams: the open streams, by their ids.
+        is_full: a reply has left more than `unsent_bytes_max` waiting; see `post_when_room`.
     """
 
     __slots__ = (
         "_excess_bytes",
         "_lock",
         "_posted",
-        "_watching",
+        "_room_job",
+        "_round_bytes",
         "engine",
+        "is_full",
         "owner",
         "streams",
         "transport",
@@ -69,7 +87,10 @@ class Binding(Generic[AnyEngine]):
         self._lock = threading.RLock()  # an HTTP page is made under it, and may answer calls
         self._excess_bytes = 0  # by which the last admitted message passed `unsent_bytes_max`
         self._posted = 0  # how many jobs of `poster` have not run
-        self._watching = False  # `_check_crowded` is planned
+        self._round_bytes = FIRST_ROUND_BYTES
+        self._room_job: Callable[[], object] | None = None
+        self.is_full = False
+        engine.round_bytes = FIRST_ROUND_BYTES
 
     @property
     def is_busy(self) -> bool:
@@ -121,14 +142,22 @@ class Binding(Generic[AnyEngine]):
             return True
         return self.take(event)
 
-    def request(self: Binding[ClientEngine], call: Sender | None, prepared: Sized | None) -> bool:
-        """Send a request, or a ping if `prepared` is None; return False if it is refused."""
+    def request(
+        self: Binding[ClientEngine],
+        call: Sender | None,
+        prepared: Sized | None,
+        admitted: bool = False,
+    ) -> bool:
+        """Send a request, or a ping if `prepared` is None; return False if it is refused.
+
+        An `admitted` request has waited for `has_room_again`, and may exceed the limit.
+        """
 
         def step() -> bool:
             if self.transport.closed:
                 return False
-            waiting_bytes = self.engine.unsent_bytes or self.transport.unsent_bytes
-            if waiting_bytes and not self.has_room_for(len(prepared or b""), 0):
+            is_behind = self.engine.unsent_call_bytes or self.transport.unsent_bytes
+            if is_behind and not (admitted or self._has_room_for(len(prepared or b""))):
                 return False
             if call is None or prepared is None:
                 frame = self.engine.ping(call)
@@ -147,11 +176,29 @@ class Binding(Generic[AnyEngine]):
             return True
 
         def step() -> bool:  # under the lock, or several replies would take the same room
-            if has_room := self.has_room_for(len(outcome), own_bytes):
-                engine.respond(request, outcome)
-            return has_room
+            excess_bytes = self._waiting_bytes() + len(outcome) - self.transport.unsent_bytes_max
+            if excess_bytes > FINISHED_BYTES_MAX:
+                return False
+            if excess_bytes > 0:
+                self.is_full = True
+            engine.respond(request, outcome)
+            return True
 
         return self.act(step, admitted=True)
+
+    def post_when_room(self, job: Callable[[], object]) -> None:
+        """Post `job` once the connection probably `has_room_again`. It replaces an earlier job."""
+        with self._lock:
+            self._room_job = job
+            self._watch_room()
+
+    def has_room_again(self) -> bool:
+        """Return True, and clear `is_full`, if a quarter of `unsent_bytes_max` is free."""
+        with self._lock:
+            if self._waiting_bytes() > self._resume_bytes() and not self.transport.closed:
+                return False
+            self.is_full = False
+            return True
 
     def post(self, job: Callable[[], object]) -> None:
         """Run `job` on the loop; the binding `is_busy` until then."""
@@ -175,52 +222,66 @@ class Binding(Generic[AnyEngine]):
         with self._lock:
             self._posted += change
 
-    def has_room_for(self, size: int, own_bytes: int) -> bool:
-        """Return whether a request or reply of this size may wait; up to `own_bytes` always may."""
+    def _waiting_bytes(self) -> int:
+        """Count what waits for the peer, except for streams: their readers may stop for long."""
         transport = self.transport
-        unsent_bytes = self.engine.unsent_bytes
-        if transport.stalled_since_s is not None:  # else its unsent bytes only wait to share a send
-            unsent_bytes += transport.unsent_bytes
-        return not unsent_bytes or size <= max(transport.unsent_bytes_max - unsent_bytes, own_bytes)
+        if transport.stalled_since_s is None:  # its unsent bytes only wait to share a send
+            return self.engine.unsent_call_bytes
+        return self.engine.unsent_call_bytes + transport.unsent_bytes
 
-    def has_room(self, stream_id: int) -> bool:
-        """Return whether a stream may send a message; if not, it gets an event when it may."""
-        return self.engine.has_room(stream_id) and not self._is_crowded()
+    def _resume_bytes(self) -> int:
+        return self.transport.unsent_bytes_max * 3 // 4
+
+    def _has_room_for(self, size: int) -> bool:
+        waiting_bytes = self._waiting_bytes()
+        if size < LONG_BYTES:  # a short request passes those that wait in the engine
+            waiting_bytes -= self.engine.unsent_call_bytes
+        return not waiting_bytes or waiting_bytes + size <= self.transport.unsent_bytes_max
+
+    def _watch_room(self) -> None:
+        """Leave the job of `post_when_room` to the transport, once the engine has little enough."""
+        left_bytes = self._resume_bytes() - self.engine.unsent_call_bytes
+        if self._room_job is not None and (left_bytes >= 0 or self.transport.closed):
+            self.transport.post_when_sent(max(0, left_bytes), self._room_job)
+            self._room_job = None
 
     def _flush(self, admitted: bool = False) -> None:
         transport = self.transport
         engine = self.engine
-        while frames := engine.data_to_send(bool(engine.unsent_bytes) and self._is_crowded()):
+        first_bytes = left_bytes = engine.unsent_bytes
+        while frames := engine.data_to_send():
             for frame in frames:
                 if not self._send(frame, None, admitted) and not transport.closed:
                     transport.close("too much waits for the peer to read")
-            if not engine.unsent_bytes:
-                return
+            if transport.unsent_bytes > CROWDED_BYTES and engine.round_bytes:
+                self._round_bytes = max(self._round_bytes // 2, ROUND_BYTES_MIN)
+                self._pause_rounds()
+            if not engine.unsent_bytes or not engine.round_bytes or transport.closed:
+                break
+            if left_bytes - engine.unsent_bytes > self._round_bytes // 2:
+                self._round_bytes = min(self._round_bytes * 2, ROUND_BYTES_MAX)
+                engine.round_bytes = self._round_bytes
+            left_bytes = engine.unsent_bytes
+            if first_bytes - left_bytes >= FLUSH_BYTES_MAX:
+                self._pause_rounds()
+        if self._room_job is not None:
+            self._watch_room()
+
+    def _pause_rounds(self) -> None:
+        self.engine.round_bytes = 0
+        self.transport.post_when_sent(CROWDED_BYTES, lambda: self.act(self._resume_rounds))
+
+    def _resume_rounds(self) -> None:
+        self.engine.round_bytes = self._round_bytes
 
     def _send(self, frame: Frame, sender: Sender | None, admitted: bool) -> bool:
         transport = self.transport
-        if not admitted:  # messages that streams have left above the limit take no spare room
-            spare_bytes = STREAM_SPARE_BYTES if self.streams else SPARE_BYTES
-            return transport.send(frame, sender, spare_bytes + self._excess_bytes)
+        if not admitted:  # what admitted messages have left above the limit takes no spare room
+            return transport.send(frame, sender, SPARE_BYTES + self._excess_bytes)
         sent = transport.send(frame, sender, sys.maxsize)
         excess_bytes = transport.unsent_bytes - transport.unsent_bytes_max
         self._excess_bytes = excess_bytes if excess_bytes > 0 else 0
         return sent
-
-    def _is_crowded(self) -> bool:
-        if self.transport.unsent_bytes <= CROWDED_BYTES:
-            return False
-        if not self._watching:
-            self._watching = True
-            self.transport.post_when_sent(CROWDED_BYTES, self._check_crowded)
-        return True
-
-    def _check_crowded(self) -> None:
-        self._watching = False
-        if not self._is_crowded():
-            self.act(lambda: None)
-            for stream_id in list(self.streams):
-                self.take(Writable(stream_id))
 
     def _call_later(self, delay_s: float, job: Callable[[], object]) -> None:
         transport = self.transport

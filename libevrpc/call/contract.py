@@ -11,7 +11,7 @@ import inspect
 import logging
 import re
 from collections import abc
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sized
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple, TypeVar, get_args, get_origin
 
@@ -218,6 +218,11 @@ class MethodContract:
         if positional:  # an interceptor has replaced the request
             keywords = self.signature.bind_partial(*positional, **keywords).arguments
         return self.arguments.encode(keywords, content_type)
+
+    def lend_request(self, request: Any) -> Sized:
+        """Do `encode_request` for a blocking call without a stream; see `Codec.lend`."""
+        positional, keywords = request
+        return self.encode_request(request) if positional else self.arguments.lend(keywords)
 
     # -- the server ---------------------------------------------------------------------
 

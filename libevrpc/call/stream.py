@@ -250,8 +250,9 @@ class Stream:
             raise copy(self._error)  # the stream must not keep the frames of its readers
 
     def _writable(self) -> bool:
-        binding = self._binding
-        return self._ended or self._sent_all or (binding is not None and binding.has_room(self._id))
+        if self._ended or self._sent_all:
+            return True
+        return self._binding is not None and self._binding.engine.has_room(self._id)
 
     def _readable(self) -> bool:
         return bool(self._inbox) or self._received_all or self._ended
@@ -266,6 +267,10 @@ class Stream:
         if self.compress_type:
             data = self._binding.engine.deflated(self._id, data, self.compress_type)
         self._binding.act(self._binding.engine.send_message, self._id, data, admitted=True)
+        self._note_sent(data)
+
+    def _note_sent(self, data: bytes) -> None:
+        """Take a message that the engine has got."""
 
     def _take(self) -> bytes | None:
         if not self._inbox:
@@ -375,10 +380,11 @@ class ServerStream(Stream):
 
 
 class ClientStream(Stream):
-    """A stream that exists before a server is chosen; senders wait until one accepts it.
+    """A stream that exists before a server is chosen; senders wait until it has room there.
 
     Attributes:
         connected: a server has accepted it, or a message has passed, so the call is not retried.
+            Early messages do not count: each try sends them again.
         takes_turns: the program sends each message itself. Then the time in which it waits for a
             response also counts for `waited_s`.
         aborted: it has ended because the handler that uses it was cancelled.
@@ -395,6 +401,7 @@ class ClientStream(Stream):
         self.on_headers: Callable[[Mapping[str, str]], object] | None = None
         self._headers: Mapping[str, str] | None = None
         self._has_sent = False
+        self._early: list[bytes] | None = None  # see `ClientEngine.takes_early_messages`
         # Since when the sender has waited for room, or has sent its last message; 0 while the
         # program has yet to give the next one.
         self._servers_turn_s = 0.0
@@ -452,9 +459,14 @@ class ClientStream(Stream):
             sent = send()
             if self._ended or not sent:
                 self._release()
-            elif self._sent_all:
+                return sent
+            for data in self._early or ():
+                binding.act(binding.engine.send_message, call_id, data, admitted=True)
+            if self._sent_all:
                 binding.act(binding.engine.end_stream, call_id)
-            return sent
+            elif binding.engine.takes_early_messages(call_id):
+                self._notify()
+            return True
 
     def on_event(self, event: StreamEvent) -> None:
         """See `Stream.on_event`."""
@@ -463,6 +475,8 @@ class ClientStream(Stream):
         if type(event) is not Message or self._headers is None or not self.connected:
             with self._lock:
                 self.connected |= type(event) is Message or type(event) is StreamOpened
+                if self.connected:
+                    self._early = None
                 self._sent_all |= type(event) is StreamOpened and not event.writable
                 if self._headers is None and isinstance(event, Headers | Message):
                     self._headers = event.fields if isinstance(event, Headers) else {}
@@ -495,7 +509,7 @@ class ClientStream(Stream):
 
     def _is_open(self) -> bool:
         binding = self._binding
-        has_room = binding is not None and binding.has_room(self._id)
+        has_room = binding is not None and binding.engine.has_room(self._id)
         return has_room or self.connected or self._has_begun()
 
     def _begin_servers_turn(self) -> None:
@@ -511,8 +525,12 @@ class ClientStream(Stream):
             self._begin_servers_turn()
         return ready
 
-    def _put(self, data: bytes) -> None:
-        super()._put(data)
-        self.connected = True
+    def _note_sent(self, data: bytes) -> None:
+        assert self._binding is not None
+        if not self.connected and self._binding.engine.takes_early_messages(self._id):
+            self._early = self._early or []
+            self._early.append(data)
+        else:
+            self.connected = True
         self._has_sent = True
         self._servers_turn_s = 0.0

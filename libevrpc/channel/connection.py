@@ -27,6 +27,7 @@ from libevrpc.net.addresses import Endpoint
 from libevrpc.net.background_loop import watch_forks
 from libevrpc.net.dialer import DialOptions, Outcome
 from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.pieces import LONG_BYTES
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.engine import ClientEngine, Oneway
 from libevrpc.protocols.events import (
@@ -48,7 +49,7 @@ MakeEngine = Callable[[Endpoint, ConnectionOptions], ClientEngine]
 
 
 def _prpc_engine(endpoint: Endpoint, options: ConnectionOptions) -> ClientEngine:
-    return PrpcClient(options.limits, options.stream_buffer_bytes_max, options.token)
+    return PrpcClient(options.limits, options.stream_buffer_bytes_max, options.token, monotonic_s)
 
 
 class Connection(ConnectionState):
@@ -91,7 +92,7 @@ class Connection(ConnectionState):
         # Guards `_binding`, `_queued`, `down` and `pending.transport`.
         self._state_lock = threading.RLock()
         self._binding: Binding[ClientEngine] | None = None
-        self._queued: dict[ClientCall, Sized | None] = {}  # sent once there is a socket
+        self._queued: dict[ClientCall, Sized | None] = {}  # until there is a socket with room
         self._dial = Dial(self._engine)
         self._drain_timer_set = False
 
@@ -150,7 +151,7 @@ class Connection(ConnectionState):
     # -- see `PendingOwner` -------------------------------------------------------------
 
     def send(self, call: ClientCall, frame: Sized | None) -> bool:
-        """Send a request by the engine, or queue it until there is a socket; None is a ping."""
+        """Send a request by the engine, or queue it until that is possible; None is a ping."""
         if self.down is not None or self.going_away:
             return False
         if (binding := self._binding) is None:
@@ -158,7 +159,40 @@ class Connection(ConnectionState):
                 if (binding := self._binding) is None:
                     self._queued[call] = frame
                     return True
-        return self._send_on(binding, call, frame)
+        # A long request stays behind those that wait for room, or they might never get any.
+        is_behind = self._queued and call.waits_for_room and len(frame or b"") >= LONG_BYTES
+        if not is_behind and self._send_on(binding, call, frame):
+            return True
+        return self._wait_for_room(binding, call, frame)
+
+    def _wait_for_room(
+        self, binding: Binding[ClientEngine], call: ClientCall, frame: Sized | None
+    ) -> bool:
+        """Queue a request that a full connection has refused; return False if it may not wait."""
+        with self._state_lock:
+            if not call.waits_for_room or binding.transport.closed or self.going_away:
+                return False
+            if call.correlation_id in self.pending.calls:  # else it was withdrawn meanwhile
+                self._queued[call] = frame
+        binding.post_when_room(self._send_queued)
+        return True
+
+    def _send_queued(self) -> None:
+        """Send the requests that wait, while there is room. Loop thread."""
+        binding = self._binding
+        assert binding is not None
+        refused = []
+        with self._state_lock:  # a call that ends meanwhile is withdrawn after it was sent
+            while self._queued and (self.going_away or binding.has_room_again()):
+                call = next(iter(self._queued))
+                frame = self._queued.pop(call)
+                if self.going_away or not self._send_on(binding, call, frame, admitted=True):
+                    refused.append(call)
+            if self._queued:
+                binding.post_when_room(self._send_queued)
+        for call in refused:
+            self.pending.settle(call, self.send_failure())
+        self._close_if_drained()
 
     def send_failure(self) -> CallFailure:
         """Return why a request was refused just now."""
@@ -193,15 +227,20 @@ class Connection(ConnectionState):
             self._queued.pop(call, None)
         if (binding := self._binding) is not None:
             binding.act(self._engine.cancel, call.correlation_id, expired)
+            binding.transport.copy_borrowed()  # the server may still get the rest, and run the call
 
     def _send_on(
-        self, binding: Binding[ClientEngine], call: ClientCall, frame: Sized | None
+        self,
+        binding: Binding[ClientEngine],
+        call: ClientCall,
+        frame: Sized | None,
+        admitted: bool = False,
     ) -> bool:
         if call.stream is None:
-            sent = binding.request(call, frame)
+            sent = binding.request(call, frame, admitted)
         else:
             sent = call.stream.offer(
-                binding, call.correlation_id, partial(binding.request, call, frame)
+                binding, call.correlation_id, partial(binding.request, call, frame, admitted)
             )
         if self._engine.takes_frames and self.pending.transport is None and self.open:
             with self._state_lock:
@@ -241,7 +280,9 @@ class Connection(ConnectionState):
         if data:
             self.on_events(binding, binding.receive(data))
             self._reader.frames = None if engine.partial else engine.frames
-            binding.transport.expect(*engine.expected_bytes())
+            missing_bytes, buffered_bytes = engine.expected_bytes()
+            if missing_bytes:
+                binding.transport.expect(missing_bytes, buffered_bytes, engine.expected_place())
             if not self.answered and self.down is None:
                 self.answered = True
                 if self.on_answer is not None:
@@ -375,6 +416,8 @@ class Connection(ConnectionState):
         with self._state_lock:
             self.going_away = True
             self.pending.transport = None
+            if self._queued and self._binding is not None:
+                self._loop.post(self._send_queued)
 
     def _close_if_drained(self) -> None:
         """End a connection that takes no more calls and has none in flight."""
@@ -424,6 +467,7 @@ class Connection(ConnectionState):
         watch_forks(transport)
         transport.start(self, reading=False)
         self._reader.begin(transport)
+        self._heartbeats.transport = transport
         binding = Binding(self._engine, transport, self)
         calls = self.pending.calls
         with self._state_lock:
@@ -442,6 +486,8 @@ class Connection(ConnectionState):
         for call, frame in queued.items():
             done = self._is_done_when_sent(call, frame)
             lost = transport.closed and not transport.took_from(call.offset)
+            if call not in sent and self._wait_for_room(binding, call, frame):
+                continue
             if call not in sent or (done and lost):
                 self.pending.settle(call, self.send_failure())
             elif done:

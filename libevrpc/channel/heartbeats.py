@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from enum import Enum
+from math import inf
 from typing import Protocol
 
 from libevrpc.channel.pending import CallFailure, PendingCalls
@@ -12,6 +13,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
+from libevrpc.net.transport import Transport
 
 ANSWER_S = 1.0
 """How long a server that left a call unanswered may take to answer a heartbeat."""
@@ -50,7 +52,7 @@ class HeartbeatClient:
         self._silent_from_s = now_s  # silence before this instant does not count
 
     def step(self, now_s: float, last_read_s: float) -> HeartbeatStep:
-        """Return what to do at `now_s`, given when a byte last arrived.
+        """Return what to do at `now_s`, given the server's last sign of life.
 
         A client that is late with its own ping gives the server another two thirds of the
         time-out: during a pause of the client or of the whole machine the server had no ping to
@@ -94,6 +96,7 @@ class Heartbeats:
     Attributes:
         sent_oneway: there were requests without a reply. Their callers never read, so they would
             miss a GOAWAY and the answers to heartbeats.
+        transport: set once there is a socket.
     """
 
     def __init__(
@@ -110,6 +113,12 @@ class Heartbeats:
         self._checking = False
         self._launched = 0  # calls at the last check
         self._read_before_s = 0.0
+        self.transport: Transport | None = None
+        # The oldest unanswered ping: when it was sent, and where it is in the connection's bytes.
+        self._pinged_s = -inf
+        self._ping_offset = 0
+        self._acknowledged_bytes = 0
+        self._upload_moved_s = -inf
 
     @property
     def has_new_calls(self) -> bool:
@@ -150,19 +159,39 @@ class Heartbeats:
         self._launched = self._pending.launched
         step = HeartbeatStep.WAIT
         if schedule is not None:
-            step = schedule.step(now_s, reader.last_read_s)
+            step = schedule.step(now_s, self._last_life_s())
         if step is HeartbeatStep.DEAD:
             text = f"{self._connection.peer} stopped answering heartbeats"
             self._connection.end(CallFailure(Errno.FAILED_SOCKET, text, sent=True))
             return
         if step is HeartbeatStep.PING:
-            self._connection.ping()
+            self._ping()
         # Both of these readers cause a `check_soon` when they stop reading.
         has_lasting_reader = reader.loop_reads or reader.reads_long
         if not has_lasting_reader:
             self.check_soon()
         elif schedule is not None:
             self._check_at(schedule.due_s())
+
+    def _ping(self) -> bool:
+        transport = self.transport
+        if transport is not None and self._reader.last_read_s >= self._pinged_s:
+            self._pinged_s = monotonic_s()
+            self._ping_offset = transport.bytes_out + transport.unsent_bytes
+            self._acknowledged_bytes = transport.acknowledged_bytes()
+        return self._connection.ping()
+
+    def _last_life_s(self) -> float:
+        """Return when a byte last arrived, or the requests ahead of an unanswered ping last moved.
+
+        Later bytes prove nothing: the kernel of a frozen server acknowledges them too.
+        """
+        if self.transport is not None and self._reader.last_read_s < self._pinged_s:
+            acknowledged_bytes = self.transport.acknowledged_bytes()
+            if self._acknowledged_bytes < acknowledged_bytes < self._ping_offset:
+                self._acknowledged_bytes = acknowledged_bytes
+                self._upload_moved_s = monotonic_s()
+        return max(self._reader.last_read_s, self._upload_moved_s)
 
     def check_server(self) -> None:
         """Find out whether a server that left a call unanswered is only slow. Any thread."""
@@ -199,8 +228,6 @@ class Heartbeats:
     def _ask(self, judge: Callable[[bool], object]) -> bool:
         """Ping the server if possible; after `ANSWER_S`, call `judge` with True if it is silent."""
         asked_s = monotonic_s()
-        if asked := self._connection.ping():
-            self._loop.call_at(
-                asked_s + ANSWER_S, lambda: judge(self._reader.last_read_s < asked_s)
-            )
+        if asked := self._ping():
+            self._loop.call_at(asked_s + ANSWER_S, lambda: judge(self._last_life_s() < asked_s))
         return asked

@@ -5,7 +5,8 @@ A `ClientCall` is one attempt on one connection. It passes through these states:
     new -> in flight -> taken -> done
 
 - *New*: only its caller knows it. If `launch` refuses it, it is done at once.
-- *In flight*: it is in `PendingCalls.calls`. Its request is sent, or queued until the dial ends.
+- *In flight*: it is in `PendingCalls.calls`. Its request is sent, or queued until there is a
+  socket with room for it.
 - *Taken*: a reply, its deadline, a cancellation or the end of the connection has removed it from
   `calls`. Removing is atomic, so only one thread goes on to set `reply` or `failure`.
 - *Done*: `done` is set. Then the caller's thread is woken, or `on_done` runs on the call's loop.
@@ -132,6 +133,7 @@ class ClientCall:
         has_headers: that metadata has arrived.
         pinned: it must stay with its server, like the calls of a broadcast.
         drain_ends_s: if it was recalled from a stopping server: when that server's drain ends.
+        hedged: it is a try of a hedged call, which the background loop drives for any caller.
     """
 
     correlation_id: int
@@ -155,6 +157,13 @@ class ClientCall:
     has_headers: bool = False
     pinned: bool = False
     drain_ends_s: float = 0.0
+    hedged: bool = False
+
+    @property
+    def waits_for_room(self) -> bool:
+        """False for a future and a one-way call: a program could make them without any bound."""
+        is_future = self.on_done is not None and self.loop is None and self.stream is None
+        return self.hedged or not (is_future or self.oneway)
 
     def wake(self) -> None:
         """Wake the waiting caller, after `done` or `made_reader` was set."""
@@ -251,11 +260,9 @@ class PendingCore:
         # connection clears `transport` before it looks for calls. So one thread notices the other.
         self.calls[call.correlation_id] = call
         transport = self.transport
-        if transport is not None and type(frame) is bytes:
-            accepted = transport.send(frame, call)
-        else:
-            accepted = self.send(call, frame)
-        return accepted or self.refuse(call, False)
+        if transport is not None and type(frame) is bytes and transport.send(frame, call):
+            return True
+        return self.send(call, frame) or self.refuse(call, False)
 
     def start(self, call: ClientCall, frame: Sized | None, /) -> bool:
         """Do `launch` for a call with `on_done`, which is not called if this returns False."""

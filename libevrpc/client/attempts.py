@@ -140,7 +140,7 @@ class Attempts:
             text = "the deadline had passed before the call was made"
             raise self.fail(RpcError.from_errno(Errno.TIMED_OUT, text), now_s)
         if compress_type:
-            self._payload = compress(compress_type, self._payload)
+            self._payload = compress(compress_type, bytes(self._payload))
         size = len(self._payload) + len(attachment)
         if size > settings.request_bytes_max:
             text = f"request of {size} bytes, limit {settings.request_bytes_max} (body_bytes_max)"
@@ -225,6 +225,7 @@ class Attempts:
             timeout_ms = max(1, math.ceil((self.deadline_s - now_s) * 1000.0))
         if options.idempotent:  # the last try stays with a silent server
             call.repeatable = self._has_retries_left()
+            call.hedged = options.hedged and not self.oneway
         call.pinned = not options.router.retries_max
         if extras is not None:
             call.oneway = self.oneway

@@ -242,14 +242,16 @@ class ClientBase:
             self._keep_spec((method, content_type, result), spec)
         return spec
 
-    def typed_spec(self, name: str, method: MethodContract, content_type: int | None) -> MethodSpec:
+    def typed_spec(
+        self, name: str, method: MethodContract, content_type: int | None, waits: bool
+    ) -> MethodSpec:
         """Return the spec of a method of the typed service `name`. Not for users."""
         if content_type is None:
             content_type = ContentType.MSGPACK
-        key = name, content_type, method
+        key = name, content_type, (method, waits)
         spec = self._object_specs.get(key)
         if spec is None:
-            spec = typed_method(self.client_protocol, name, method, content_type)
+            spec = typed_method(self.client_protocol, name, method, content_type, waits)
             self._keep_spec(key, spec)
         return spec
 

@@ -208,9 +208,9 @@ def _typed(parse: Callable[[bytes], Any], label: str, hint: Any) -> Callable[[by
 
 
 def typed_method(
-    protocol: ClientProtocol, service: str, method: MethodContract, content_type: int
+    protocol: ClientProtocol, service: str, method: MethodContract, content_type: int, waits: bool
 ) -> MethodSpec:
-    """Return the spec of a typed service's method.
+    """Return the spec of a typed service's method, for a caller that `waits` on its thread or not.
 
     Raises:
         UsageError: the protocol cannot carry its arguments and its exceptions.
@@ -218,10 +218,12 @@ def typed_method(
     spec = protocol.object_spec(f"{service}/{method.name}", content_type, None)
     if not spec.features.metadata:
         raise UsageError(f"{spec.label}: a proxy needs wire = prpc or grpc; use client.call(...)")
-    encode = method.encode_request
+    encode: Callable[..., Sized] = method.encode_request
     parse = method.result.decode
     if content_type != ContentType.MSGPACK:  # their default, which saves each call two partials
         encode, parse = (partial(each, content_type=content_type) for each in (encode, parse))
+    elif waits and method.arguments.has_arrays and not any(method.streams):
+        encode = method.lend_request
     return replace(spec, encode=encode, parse=parse).streaming(method.streams)
 
 
@@ -321,7 +323,9 @@ class _Grpc(_Prpc):
             address = format_address(endpoint.dns_name or endpoint.host, endpoint.port)
             origin = scheme, authority or ("localhost" if endpoint.path else address)
             read_token = options.read_token or (lambda: options.token)
-            return GrpcClient(options.limits, origin, read_token, monotonic_s)
+            return GrpcClient(
+                options.limits, origin, read_token, monotonic_s, options.stream_buffer_bytes_max
+            )
 
         self.connections = partial(Connection, make_engine=make_engine)
         self._encoder = GrpcEncoder

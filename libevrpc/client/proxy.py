@@ -36,7 +36,9 @@ class ProxyArguments(CallArguments, total=False):
 class ProxyOwner(Protocol):
     """The client of a proxy; see `ClientBase`."""
 
-    def typed_spec(self, name: str, method: MethodContract, content_type: int | None) -> MethodSpec:
+    def typed_spec(
+        self, name: str, method: MethodContract, content_type: int | None, waits: bool
+    ) -> MethodSpec:
         """Return the spec of a method of the service `name`."""
 
     def call_options(
@@ -103,7 +105,7 @@ class Proxy:
             raise AttributeError(f"service {self._contract.name} has no method {name!r}{hint}")
         given = self._options.get
         service = given("name") or self._contract.name
-        spec = self._client.typed_spec(service, method, given("content_type"))
+        spec = self._client.typed_spec(service, method, given("content_type"), self._style.waits)
         options = partial(
             self._client.call_options,
             spec,

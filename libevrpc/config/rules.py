@@ -91,7 +91,8 @@ def stream_buffer() -> Any:
     return size(
         64 * MIB,
         "maximum amount of unread data in one raw stream, beyond which the stream is reset. Must"
-        " be at least the sender's window (max_buf_size in brpc)",
+        " be at least the sender's window (max_buf_size in brpc). The windows of a connection's"
+        " streams also grow by at most this much together, and those of a server by four times it",
         MIB,
     )
 

@@ -182,13 +182,13 @@ class ServerSettings(Settings):
     )
     unsent_bytes_max: int = rules.size(
         64 * MIB,
-        "maximum size of the replies waiting to be sent on one connection. Further replies are"
-        " dropped, and their calls fail with RESOURCE_EXHAUSTED (4008)",
+        "size of the replies waiting to be sent on one connection above which its further calls"
+        " wait to be started",
     )
     unsent_pause_bytes: int = rules.size(
         4 * MIB,
-        "the server stops reading from a connection while more than this is waiting to be sent on"
-        " it",
+        "the server takes no requests from a connection while more than this is waiting for its"
+        " socket, or is held by the requests that wait because of `unsent_bytes_max`",
     )
     connections_max: int = rules.count(
         20_000, "maximum number of open connections. Further connections are closed at once"
@@ -204,11 +204,14 @@ class ServerSettings(Settings):
     )
     handshake_timeout_s: float = rules.span(
         30.0,
-        "time within which a new connection must send its first message. 0 means no limit",
+        "time within which a new connection must send its first message. 0 means no limit. Unless"
+        " you set it, each 64 KiB of a message that needs no token start the time anew",
         0.0,
     )
     half_request_timeout_s: float = rules.span(
-        30.0, "a request must be complete within this time after its first byte"
+        30.0,
+        "a request must be complete within this time after its first byte. Unless you set it, each"
+        " 64 KiB from an authenticated peer start the time anew",
     )
     stalled_write_timeout_s: float = rules.span(
         30.0, "a connection is closed if its peer reads nothing of its replies for this long"
@@ -299,6 +302,12 @@ class ServerSettings(Settings):
         "how long a center may take to answer a report before the server tries the next one."
         " Connecting may take half of it. If you raise it, add as much to the centers' `expiry_s`",
         0.1,
+    )
+    ping_interval_s: float = rules.span(
+        0.0,
+        "longest time for which the server sends nothing on a PRPC or gRPC connection. Set it below"
+        " the idle timeout of your proxy, so that quiet streams survive. 0 means no pings",
+        0.0,
     )
 
     def _check_together(self) -> None:
@@ -417,8 +426,8 @@ class ClientSettings(Settings):
     )
     unsent_bytes_max: int = rules.size(
         64 * MIB,
-        "maximum size of the requests waiting to be sent on one connection. Further calls fail"
-        " with RESOURCE_EXHAUSTED (1011)",
+        "maximum size of the requests waiting to be sent on one connection. Further blocking and"
+        " awaited calls wait. Futures and one-way calls fail with RESOURCE_EXHAUSTED (1011)",
     )
     compress: str = rules.setting(
         "none",
@@ -800,6 +809,12 @@ def requested_keep_bytes(settings: ServerSettings | ClientSettings) -> int | Non
     if "keep_freed_bytes" in settings.given_names():
         return settings.keep_freed_bytes
     return None
+
+
+def is_set_by_user(settings: Settings, name: str) -> bool:
+    """Return True if a setting was given, even its default, or has another value."""
+    default = next(each.default for each in dataclasses.fields(settings) if each.name == name)
+    return name in settings.given_names() or getattr(settings, name) != default
 
 
 def tls_mode(settings: ServerSettings | ClientSettings | CenterSettings) -> str:

@@ -29,9 +29,9 @@ class ServerArguments(TypedDict, total=False):
     calls_per_connection_max: int | None
     """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004)."""
     unsent_bytes_max: int | None
-    """Maximum size of the replies waiting to be sent on one connection. Further replies are dropped, and their calls fail with RESOURCE_EXHAUSTED (4008)."""
+    """Size of the replies waiting to be sent on one connection above which its further calls wait to be started."""
     unsent_pause_bytes: int | None
-    """The server stops reading from a connection while more than this is waiting to be sent on it."""
+    """The server takes no requests from a connection while more than this is waiting for its socket, or is held by the requests that wait because of `unsent_bytes_max`."""
     connections_max: int | None
     """Maximum number of open connections. Further connections are closed at once."""
     idle_timeout_s: float | None
@@ -39,9 +39,9 @@ class ServerArguments(TypedDict, total=False):
     connection_age_max_s: float | None
     """Age, give or take a tenth, at which the server asks a client to replace its connection. 0 means never."""
     handshake_timeout_s: float | None
-    """Time within which a new connection must send its first message. 0 means no limit."""
+    """Time within which a new connection must send its first message. 0 means no limit. Unless you set it, each 64 KiB of a message that needs no token start the time anew."""
     half_request_timeout_s: float | None
-    """A request must be complete within this time after its first byte."""
+    """A request must be complete within this time after its first byte. Unless you set it, each 64 KiB from an authenticated peer start the time anew."""
     stalled_write_timeout_s: float | None
     """A connection is closed if its peer reads nothing of its replies for this long."""
     drain_s: float | None
@@ -85,7 +85,7 @@ class ServerArguments(TypedDict, total=False):
     security: str | None
     """With `loopback`, the server needs a token or client certificates to listen on an address that other machines can reach. `none` turns this check off."""
     stream_buffer_bytes_max: int | None
-    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc)."""
+    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc). The windows of a connection's streams also grow by at most this much together, and those of a server by four times it."""
     share_percent: float | None
     """Fixed percentage of its services' calls that the server receives, whatever the load. Calls with a key follow a weight derived from it. With 0, the weight decides."""
     adapt_weight: bool | None
@@ -100,6 +100,8 @@ class ServerArguments(TypedDict, total=False):
     """With several processes, the time after which a frozen process is killed and replaced. A process that computes without releasing the GIL gets six times as long. Must be at least 3, or 0 for never."""
     report_timeout_s: float | None
     """How long a center may take to answer a report before the server tries the next one. Connecting may take half of it. If you raise it, add as much to the centers' `expiry_s`."""
+    ping_interval_s: float | None
+    """Longest time for which the server sends nothing on a PRPC or gRPC connection. Set it below the idle timeout of your proxy, so that quiet streams survive. 0 means no pings."""
 
 
 class ClientArguments(TypedDict, total=False):
@@ -146,7 +148,7 @@ class ClientArguments(TypedDict, total=False):
     calls_per_connection_max: int | None
     """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004)."""
     unsent_bytes_max: int | None
-    """Maximum size of the requests waiting to be sent on one connection. Further calls fail with RESOURCE_EXHAUSTED (1011)."""
+    """Maximum size of the requests waiting to be sent on one connection. Further blocking and awaited calls wait. Futures and one-way calls fail with RESOURCE_EXHAUSTED (1011)."""
     compress: str | None
     """Compression of requests. PRPC supports all choices, gRPC all but `snappy`, and other protocols only `none`."""
     checksum: bool | None
@@ -174,7 +176,7 @@ class ClientArguments(TypedDict, total=False):
     registry_tls: str | None
     """Whether connections to the centers use TLS, with the same files as calls. `auto` uses TLS if calls require it. `required` also refuses ZooKeeper, etcd, Consul, HTTP registries and Lars, which libevrpc can reach only in plaintext."""
     stream_buffer_bytes_max: int | None
-    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc)."""
+    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc). The windows of a connection's streams also grow by at most this much together, and those of a server by four times it."""
     tls_dns_identity: str | None
     """What the certificates of a `dns://` target must contain. `name` is the name in the target. `address` is the address that DNS returned, which lets DNS choose the identity."""
     even_keys: bool | None

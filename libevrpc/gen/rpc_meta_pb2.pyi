@@ -79,23 +79,25 @@ class ChunkInfo(_message.Message):
     def __init__(self, stream_id: _Optional[int] = ..., chunk_id: _Optional[int] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
-    __slots__ = ("stream_id", "need_feedback", "writable", "extra_stream_ids", "streams_requests", "streams_responses")
+    __slots__ = ("stream_id", "need_feedback", "writable", "extra_stream_ids", "streams_requests", "streams_responses", "sends_early")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     NEED_FEEDBACK_FIELD_NUMBER: _ClassVar[int]
     WRITABLE_FIELD_NUMBER: _ClassVar[int]
     EXTRA_STREAM_IDS_FIELD_NUMBER: _ClassVar[int]
     STREAMS_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     STREAMS_RESPONSES_FIELD_NUMBER: _ClassVar[int]
+    SENDS_EARLY_FIELD_NUMBER: _ClassVar[int]
     stream_id: int
     need_feedback: bool
     writable: bool
     extra_stream_ids: _containers.RepeatedScalarFieldContainer[int]
     streams_requests: bool
     streams_responses: bool
-    def __init__(self, stream_id: _Optional[int] = ..., need_feedback: _Optional[bool] = ..., writable: _Optional[bool] = ..., extra_stream_ids: _Optional[_Iterable[int]] = ..., streams_requests: _Optional[bool] = ..., streams_responses: _Optional[bool] = ...) -> None: ...
+    sends_early: bool
+    def __init__(self, stream_id: _Optional[int] = ..., need_feedback: _Optional[bool] = ..., writable: _Optional[bool] = ..., extra_stream_ids: _Optional[_Iterable[int]] = ..., streams_requests: _Optional[bool] = ..., streams_responses: _Optional[bool] = ..., sends_early: _Optional[bool] = ...) -> None: ...
 
 class StreamFrameMeta(_message.Message):
-    __slots__ = ("stream_id", "source_stream_id", "frame_type", "has_continuation", "feedback", "half_close", "has_reply", "initial_fields")
+    __slots__ = ("stream_id", "source_stream_id", "frame_type", "has_continuation", "feedback", "half_close", "has_reply", "initial_fields", "window_bytes", "probe", "probe_answer")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     SOURCE_STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     FRAME_TYPE_FIELD_NUMBER: _ClassVar[int]
@@ -104,6 +106,9 @@ class StreamFrameMeta(_message.Message):
     HALF_CLOSE_FIELD_NUMBER: _ClassVar[int]
     HAS_REPLY_FIELD_NUMBER: _ClassVar[int]
     INITIAL_FIELDS_FIELD_NUMBER: _ClassVar[int]
+    WINDOW_BYTES_FIELD_NUMBER: _ClassVar[int]
+    PROBE_FIELD_NUMBER: _ClassVar[int]
+    PROBE_ANSWER_FIELD_NUMBER: _ClassVar[int]
     stream_id: int
     source_stream_id: int
     frame_type: int
@@ -112,7 +117,10 @@ class StreamFrameMeta(_message.Message):
     half_close: bool
     has_reply: bool
     initial_fields: _containers.RepeatedCompositeFieldContainer[UserField]
-    def __init__(self, stream_id: _Optional[int] = ..., source_stream_id: _Optional[int] = ..., frame_type: _Optional[int] = ..., has_continuation: _Optional[bool] = ..., feedback: _Optional[_Union[Feedback, _Mapping]] = ..., half_close: _Optional[bool] = ..., has_reply: _Optional[bool] = ..., initial_fields: _Optional[_Iterable[_Union[UserField, _Mapping]]] = ...) -> None: ...
+    window_bytes: int
+    probe: float
+    probe_answer: float
+    def __init__(self, stream_id: _Optional[int] = ..., source_stream_id: _Optional[int] = ..., frame_type: _Optional[int] = ..., has_continuation: _Optional[bool] = ..., feedback: _Optional[_Union[Feedback, _Mapping]] = ..., half_close: _Optional[bool] = ..., has_reply: _Optional[bool] = ..., initial_fields: _Optional[_Iterable[_Union[UserField, _Mapping]]] = ..., window_bytes: _Optional[int] = ..., probe: _Optional[float] = ..., probe_answer: _Optional[float] = ...) -> None: ...
 
 class Feedback(_message.Message):
     __slots__ = ("consumed_size",)

@@ -32,9 +32,8 @@ static PyObject *launch(Pending *self, PyObject *const *arguments, Py_ssize_t co
   self->launched++;
   if (PyDict_Size(self->calls) >= self->calls_max) return CALL(refuse, SELF, call, Py_True);
   if (PyErr_Occurred() || PyDict_SetItem(self->calls, id, call)) return NULL;
-  bool sent;
-  if (self->transport != Py_None && PyBytes_CheckExact(frame)) sent = DO(send, self->transport, frame, call);
-  else sent = DO(send, SELF, call, frame);
+  bool sent = self->transport != Py_None && PyBytes_CheckExact(frame) && DO(send, self->transport, frame, call);
+  sent = sent || DO(send, SELF, call, frame);
   return sent ? result_of(Py_True) : CALL(refuse, SELF, call, Py_False);
 }
 
@@ -124,11 +123,11 @@ static int init_reader(Reader *self, PyObject *arguments, PyObject *Py_UNUSED(ke
 }
 
 static void take(Reader *self, PyObject *data) {
-  if (!is_bytes(data)) return;
+  Py_ssize_t size = PyErr_Occurred() ? -1 : PyObject_Size(data);
+  if (size < 0) return;
   self->last_read_s = monotonic_s();
   PyObject *replies = PyList_New(0);
   PyObject *end = self->frames == Py_None ? Py_NewRef(zero) : CALL(cut, self->frames, data, zero, replies);
-  Py_ssize_t size = PyBytes_GET_SIZE(data);
   Py_ssize_t cut_bytes = end ? integer(end) : 0;
   for (Py_ssize_t index = 0; replies && index < PyList_GET_SIZE(replies); index++)
     DO(answer, self->pending, PyList_GET_ITEM(replies, index));

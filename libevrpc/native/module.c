@@ -191,6 +191,7 @@ static PyObject *accelerate(PyObject *Py_UNUSED(module), PyObject *arguments) {
   PyObject *reference;
   if (!PyArg_ParseTuple(arguments, "sO", &name, &reference)) return NULL;
   Shortcut *shortcut = NULL;
+  if (!strcmp(name, "allocate")) shortcut = allocate;
   if (!strcmp(name, "run_blocking")) shortcut = run_blocking;
   if (!strcmp(name, "new_client_call")) shortcut = new_client_call;
   if (!strcmp(name, "StubMethod.__call__")) shortcut = call_stub_method;

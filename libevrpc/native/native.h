@@ -177,6 +177,7 @@ void unlock(Lock *lock);
 /* Takes the place of a Python function, which is the `reference`. */
 typedef PyObject *Shortcut(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords);
 Shortcut run_blocking, new_client_call, call_stub_method, copy_defaults, check_metadata, send_by_tls, receive_by_tls;
+Shortcut allocate;
 
 extern PyTypeObject LockType, PollerType, TransportCoreType, FrameCutterType, EncoderCoreType, SessionCoreType,
     TableCoreType, CallCoreType, PendingCoreType, ReaderCoreType, RouterCoreType;

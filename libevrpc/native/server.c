@@ -11,7 +11,7 @@ typedef struct {
 
 typedef struct {
   PyObject_HEAD
-  PyObject *owner, *host, *poller, *context, *in_flight;
+  PyObject *owner, *host, *poller, *context, *in_flight, *postponed;
   END_OF_OBJECTS;
   long long last_number, calls_max, fitting_reply_bytes, finishing;
   double next_deadline_s, timeout_max_s, slow_call_s;
@@ -30,11 +30,11 @@ typedef struct {
 
 static PyObject *on_bytes(Session *self, PyObject *data) {
   Poller *poller = checked(self->poller, &PollerType);
-  if (!poller || !is_bytes(data)) return NULL;
+  Py_ssize_t size = poller ? PyObject_Size(data) : -1;
+  if (size < 0) return NULL;
   PUT(self->timers, last_read_s, PyFloat_FromDouble(poller->now_s));
   PyObject *events = PyList_New(0);
   PyObject *end = self->frames == Py_None ? Py_NewRef(zero) : CALL(cut, self->frames, data, zero, events);
-  Py_ssize_t size = PyBytes_GET_SIZE(data);
   Py_ssize_t cut_bytes = end ? integer(end) : 0;
   if (!PyErr_Occurred() && cut_bytes == size && PyList_GET_SIZE(events) == 1) {
     DO(admit, self->calls, PyList_GET_ITEM(events, 0));
@@ -189,7 +189,7 @@ static bool finish(Table *self, Call *call, PyObject *outcome) {
     answer = CALL(record, SELF, (PyObject *)call, outcome);
   }
   if (answer && answer != Py_None && !DO(respond, self->owner, call->request, answer))
-    DO(replace_answer, SELF, (PyObject *)call, answer);
+    DO(respond_when_full, SELF, (PyObject *)call, answer);
   self->finishing--;
   if (PyErr_Occurred()) {
     PyObject *error = take_exception();
@@ -217,6 +217,7 @@ static PyMemberDef Table_members[] = {
     FIXED(Table, poller),
     FIXED(Table, context),
     FIXED(Table, in_flight),
+    OBJECT(Table, postponed),
     VALUE(Table, T_LONGLONG, last_number),
     VALUE(Table, T_DOUBLE, next_deadline_s),
     VALUE(Table, T_BOOL, needs_admission_checks),
@@ -311,7 +312,8 @@ static bool run_in_context(Call *self, Table *table) {
 
 static PyObject *run(Call *self, PyObject *Py_UNUSED(none)) {
   Table *table = checked(self->owner, &TableCoreType);
-  PyObject *context = table ? PyContext_Copy(table->context) : NULL;
+  if (table && table->postponed != Py_None && DO(postpone, self->owner, SELF)) return result_of(Py_None);
+  PyObject *context = table && !PyErr_Occurred() ? PyContext_Copy(table->context) : NULL;
   if (context && !PyContext_Enter(context)) {
     bool finished = run_in_context(self, table);
     if (!PyContext_Exit(context) && !finished) DO(after_run, SELF, context);

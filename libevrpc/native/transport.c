@@ -1,4 +1,4 @@
-/* TransportCore of net/transport.py.
+/* TransportCore of net/transport.py, and `allocate` of encoding/buffers.py.
  *
  * Short reads and writes keep the GIL: the socket does not block, and giving the GIL up costs more
  * than they do. Long ones, and those through a filter, use the methods of the socket.
@@ -123,15 +123,14 @@ static PyObject *read_from(Transport *self, long long size) {
 }
 
 static PyObject *receive(Transport *self, PyObject *Py_UNUSED(none)) {
-  PyObject *data = read_from(self, self->missing_bytes ? self->missing_bytes : self->chunk_bytes);
+  if (self->missing_bytes) return CALL(receive_missing, SELF);
+  PyObject *data = read_from(self, self->chunk_bytes);
   if (!data && PyErr_ExceptionMatches(PyExc_OSError)) {
     PyObject *error = take_exception();
     data = CALL(on_read_error, SELF, error);
     Py_DECREF(error);
-  } else if (data && data != Py_None && (self->missing_bytes || PyBytes_GET_SIZE(data) >= self->chunk_bytes)) {
-    PyObject *size = PyLong_FromSsize_t(PyBytes_GET_SIZE(data));
-    DO(size_next_read, SELF, size);
-    Py_XDECREF(size);
+  } else if (data && data != Py_None && PyBytes_GET_SIZE(data) >= self->chunk_bytes) {
+    DO(grow_chunks, SELF);
     if (PyErr_Occurred()) Py_CLEAR(data);
   }
   return data;
@@ -177,3 +176,10 @@ static PyMethodDef Transport_methods[] = {
     {0},
 };
 DEFINE_TYPE(TransportCore, Transport, init);
+
+PyObject *allocate(PyObject *reference, PyObject *const *arguments, size_t count, PyObject *keywords) {
+  if (count != 2 || keywords) return PyObject_Vectorcall(reference, arguments, count, keywords);
+  long long size = integer(arguments[0]);
+  if (PyErr_Occurred()) return NULL;
+  return arguments[1] == Py_True ? PyByteArray_FromStringAndSize(NULL, size) : PyBytes_FromStringAndSize(NULL, size);
+}

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 LONG_BYTES = 64 * 1024
 """From this length on, copying a message costs more than handling its parts one by one."""
 UNSENT = 1 << 63
 """The `offset` of a message that no peer has got; see `HasOffset`."""
+_PARTS_MAX = 1000
+"""More parts are joined: one system call takes 1,024 (IOV_MAX), and many parts are short ones."""
+
+Part = bytes | memoryview
 
 
 class Pieces:
-    """The parts of one message, in order. Its length is that of all parts together. Immutable."""
+    """The parts of one message, in order. Its length is that of all parts together. Immutable.
+
+    A part of a request may be *borrowed*: a view of an array whose caller waits for the call.
+    """
 
     __slots__ = ("_length", "parts")
 
-    def __init__(self, *parts: bytes) -> None:
+    def __init__(self, *parts: Part) -> None:
         self.parts = parts
         self._length = sum(map(len, parts))
 
@@ -26,3 +35,27 @@ class Pieces:
 
 Frame = bytes | Pieces
 """What a transport sends."""
+
+
+def owned(part: Part) -> Part:
+    """Return a part, or a copy if it is borrowed."""
+    return part if isinstance(part, bytes) or isinstance(part.obj, bytes) else bytes(part)
+
+
+def frame_of(parts: list[Part], size: int) -> Frame:
+    """Return parts of about `size` bytes as one frame; join them only where that is cheaper."""
+    if size >= LONG_BYTES and len(parts) <= _PARTS_MAX:
+        return Pieces(*parts)
+    return b"".join(parts)
+
+
+def move_parts(source: deque[Part], size: int, target: list[Part]) -> None:
+    """Move the first `size` bytes of `source` to the end of `target`, without a copy."""
+    while size:
+        part = source.popleft()
+        if len(part) > size:
+            view = memoryview(part)
+            part = view[:size]
+            source.appendleft(view[size:])
+        target.append(part)
+        size -= len(part)

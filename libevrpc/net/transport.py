@@ -16,13 +16,13 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, cast
 
 from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.allocator import keep_freed_memory
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.net.pieces import LONG_BYTES, Frame
+from libevrpc.net.pieces import LONG_BYTES, Frame, Part, owned
 from libevrpc.net.poller import READ, WRITE
 from libevrpc.net.timers import Timer
 
@@ -39,8 +39,8 @@ READ_CHUNK_BYTES_MAX = 32 * 1024
 """A connection that fills its chunks is read in larger ones, up to this. Chunks are small because
 the requests in one may cost any amount of time."""
 READ_MISSING_BYTES = 1024 * 1024
-"""What a long message still lacks is read at once, up to this or as much as has arrived of it: a
-header alone must not make us allocate what it announces."""
+"""What a long message still lacks is read at once, up to this: a header alone must not make us
+allocate what it announces. A read into the message's own memory has no such limit."""
 READS_PER_TURN_MAX = 32
 """Full chunks read from one connection before the others have their turn."""
 PACED_BYTES = 4096
@@ -74,7 +74,7 @@ class TransportOwner(Protocol):
     """Decodes what a transport reads. Called on the loop thread."""
 
     def on_bytes(self, data: bytes) -> None:
-        """Take what arrived (never empty)."""
+        """Take what arrived (never empty). It is a view if `expect` has got a place for it."""
 
     def on_eof(self) -> None:
         """Close the transport: the peer sends no more, or the connection is broken."""
@@ -142,7 +142,8 @@ class TransportCore:
     send_behind: Callable[[Frame, HasOffset | None, int], bool]
     send_later: Callable[[bytes, int, OSError | None], bool]
     on_read_error: Callable[[OSError], bytes | None]
-    size_next_read: Callable[[int], None]
+    receive_missing: Callable[[], bytes | None]
+    grow_chunks: Callable[[], None]
     read_on: Callable[[bytes, int], None]
     close: Callable[[str], None]
 
@@ -218,12 +219,14 @@ class TransportCore:
 
         For the one thread that reads: the loop, or another one after `pause_reading`.
         """
+        if self.missing_bytes:
+            return self.receive_missing()
         try:
-            data = self.sock.recv(self.missing_bytes or self.chunk_bytes)
+            data = self.sock.recv(self.chunk_bytes)
         except OSError as exc:
             return self.on_read_error(exc)
-        if self.missing_bytes or len(data) >= self.chunk_bytes:
-            self.size_next_read(len(data))
+        if len(data) >= self.chunk_bytes:
+            self.grow_chunks()
         return data
 
     def on_readable(self) -> None:
@@ -260,6 +263,7 @@ class Transport(TransportCore):
         "_finishing",
         "_keep_freed_bytes",
         "_paused",
+        "_place",
         "_progress_s",
         "_reading",
         "_resets",
@@ -296,6 +300,7 @@ class Transport(TransportCore):
         self._reading = False
         self._resets = False
         self._paused = False
+        self._place: memoryview | None = None
         self._progress_s = 0.0
         self._send_waiters: tuple[_SendWaiter, ...] = ()
         self._wanted = 0  # what the loop watches the socket for
@@ -319,6 +324,12 @@ class Transport(TransportCore):
         with self.send_lock:
             self._send_waiters += (_SendWaiter(left_bytes, job),)
             self._post_send_waiters()
+
+    def copy_borrowed(self) -> None:
+        """Copy the unsent parts whose memory the program may change from now on. Any thread."""
+        with self.send_lock:
+            if self._unsent:
+                self._unsent = deque(map(owned, self._unsent))
 
     def took_from(self, offset: int) -> bool:
         """Return True if the kernel has taken any byte from `offset` on. Any thread.
@@ -357,6 +368,7 @@ class Transport(TransportCore):
     def release(self) -> None:
         """Close the descriptor. After `on_shut`, once no thread reads it any more."""
         self.fd = -1
+        self._place = None
         self.sock.close()
 
     def abandon(self) -> None:
@@ -389,8 +401,8 @@ class Transport(TransportCore):
 
     @property
     def paused(self) -> bool:
-        """True while nothing is read because too much is unsent. Loop thread only."""
-        return self._paused
+        """True while the loop does not read, as when too much is unsent. Loop thread only."""
+        return self._paused or not self._reading
 
     def resume_reading(self) -> None:
         """Let the loop read. Loop thread only."""
@@ -432,13 +444,48 @@ class Transport(TransportCore):
                 self._end_sending()
             self._rewatch()
 
-    def expect(self, missing_bytes: int, buffered_bytes: int) -> None:
+    def expect(
+        self, missing_bytes: int, buffered_bytes: int, place: memoryview | None = None
+    ) -> None:
         """Size the next read for a message of which `buffered_bytes` have arrived.
 
         For the one thread that reads.
+
+        Args:
+            place: the message's own memory for the next bytes. Without it, the read also brings the
+                header of the next message.
         """
-        if missing_bytes and missing_bytes + buffered_bytes >= LONG_BYTES:
-            self.missing_bytes = min(missing_bytes, max(READ_MISSING_BYTES, buffered_bytes))
+        if place is not None and self.fd >= 0:
+            self._place = place
+            self.missing_bytes = len(place)
+        elif missing_bytes and missing_bytes + buffered_bytes >= LONG_BYTES:
+            self.missing_bytes = min(missing_bytes + PACED_BYTES, READ_MISSING_BYTES)
+
+    def receive_missing(self) -> bytes | None:
+        """Do `receive` after `expect`."""
+        place = self._place
+        try:
+            if place is None:
+                data = self.sock.recv(self.missing_bytes)
+            else:
+                data = self._receive_into(place)
+        except OSError as exc:
+            return self.on_read_error(exc)
+        self._place = None
+        self.missing_bytes = 0
+        if len(data) > READ_CHUNK_BYTES_MAX:
+            keep_freed_memory(self._keep_freed_bytes)
+        return data
+
+    def _receive_into(self, place: memoryview) -> bytes:
+        """Read while bytes keep arriving: passing each read on costs more than a system call."""
+        size = read_bytes = self.sock.recv_into(place)
+        # The next `receive` reports the end of the stream, also after an error.
+        with contextlib.suppress(OSError):
+            while read_bytes >= READ_CHUNK_BYTES_MAX and size < len(place):
+                read_bytes = self.sock.recv_into(place[size:])
+                size += read_bytes
+        return cast(bytes, place[:size]) if size else b""
 
     def on_read_error(self, error: OSError) -> bytes | None:
         """Return the result of a `receive` that has failed."""
@@ -448,13 +495,9 @@ class Transport(TransportCore):
         self.close(f"read failed: {error.strerror or error}")
         return b""
 
-    def size_next_read(self, read_bytes: int) -> None:
-        """Adapt the size of reads after a long one."""
-        if not self.missing_bytes:
-            self.chunk_bytes = min(self.chunk_bytes * 2, READ_CHUNK_BYTES_MAX)
-        elif read_bytes > READ_CHUNK_BYTES_MAX:
-            keep_freed_memory(self._keep_freed_bytes)
-        self.missing_bytes = 0
+    def grow_chunks(self) -> None:
+        """Read more at a time: a read has filled its chunk."""
+        self.chunk_bytes = min(self.chunk_bytes * 2, READ_CHUNK_BYTES_MAX)
 
     def read_on(self, data: bytes | None, asked_bytes: int) -> None:
         """Pass on the end or a long read; read up to this connection's share of the turn."""
@@ -530,7 +573,7 @@ class Transport(TransportCore):
         self._queue(memoryview(data)[sent:])
         return True
 
-    def _send_parts(self, parts: tuple[bytes, ...]) -> bool:
+    def _send_parts(self, parts: tuple[Part, ...]) -> bool:
         """Send at once and queue the rest; return False if the connection is broken."""
         try:
             sent = 0 if self._unsent else self.sock.sendmsg(parts)

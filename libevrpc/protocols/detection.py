@@ -12,6 +12,7 @@ from libevrpc.errors import ProtocolError
 from libevrpc.protocols.engine import Callee, MissingMethod, ServerEngine
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.http.pages import Pages
+from libevrpc.protocols.windows import ServerBudget
 
 PROBE_BYTES_MIN: Final = 4
 PROBE_BYTES_MAX: Final = 64
@@ -38,6 +39,8 @@ class AdapterContext:
         not_ready: returns why health checks fail, a stop included; empty: they pass.
         grpc_request_bytes_max: a further limit on each message that gRPC receives.
         takes_http2_metadata: calls of plain HTTP may have metadata over HTTP/2 too.
+        window_budget: what the windows of all connections share; None: there is no such limit.
+        clock: returns monotonic seconds.
     """
 
     limits: MessageLimits
@@ -54,6 +57,8 @@ class AdapterContext:
     not_ready: Callable[[], str] = lambda: ""
     grpc_request_bytes_max: int = 2**32
     takes_http2_metadata: bool = True
+    window_budget: ServerBudget | None = None
+    clock: Callable[[], float] = lambda: 0.0
 
 
 class NotAcceptingError(ProtocolError):

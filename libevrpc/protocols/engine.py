@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol
 from libevrpc.encoding.compress import decompress
 from libevrpc.errors import Errno, RpcError
 from libevrpc.net.pieces import Frame
+from libevrpc.protocols.arrival import ArrivalLimit
 from libevrpc.protocols.events import Event, MessageLimits, Request, Streams
 
 if TYPE_CHECKING:
@@ -33,6 +34,12 @@ IDLE = "idle"
 """The reason for a GOAWAY after which the server takes calls on a new connection."""
 STOPPING = "stopping"
 """The reason for a GOAWAY after which the server takes no more calls."""
+ROUND_BYTES_MAX = 4 * 2**20
+"""The most that `data_to_send` takes from waiting messages at a time."""
+TURN_BYTES = 256 * 1024
+"""The most that one waiting message sends before the next one has its turn."""
+STREAM_UNSENT_BYTES = 256 * 1024
+"""A stream takes no further message while this much of it waits in the engine."""
 
 
 class TokenPlace(Enum):
@@ -67,7 +74,7 @@ class Features:
         slow_bodies: they may be JSON or gob, so long ones are not decoded on a loop.
         reply_room_bytes, message_room_bytes: the part of `body_bytes_max` that is kept for the
             frame of a reply, and of a stream's message.
-        call_buffer_bytes: a reply up to this length is never dropped for lack of room.
+        call_buffer_bytes: a reply up to this length needs no room on the connection.
     """
 
     metadata: bool = False
@@ -103,10 +110,21 @@ class Engine(ABC):
     Attributes:
         events, output: a subclass adds to these what `take_events` and `data_to_send` return.
         frames: reads and writes plain frames; None if the protocol has none.
-        unsent_bytes: how much waits in the engine for the peer's window.
+        unsent_bytes: how much waits in the engine for its turn, or for the peer's window.
+        unsent_call_bytes: the part of that in requests and replies, and not in streams.
+        round_bytes: how much of it the transport takes next; 0 while the transport is crowded. The
+            binding sets it.
     """
 
-    __slots__ = ("events", "frames", "limits", "output", "unsent_bytes")
+    __slots__ = (
+        "events",
+        "frames",
+        "limits",
+        "output",
+        "round_bytes",
+        "unsent_bytes",
+        "unsent_call_bytes",
+    )
 
     features: ClassVar[Features]
 
@@ -114,6 +132,8 @@ class Engine(ABC):
         self.limits = limits
         self.frames: PlainFrames | None = None
         self.unsent_bytes = 0
+        self.unsent_call_bytes = 0
+        self.round_bytes = ROUND_BYTES_MAX
         self.events: list[Event] = []
         self.output: list[Frame] = []
 
@@ -127,11 +147,8 @@ class Engine(ABC):
         self.events = []
         return events
 
-    def data_to_send(self, crowded: bool = False) -> list[Frame]:
-        """Return what to send next; while there are `unsent_bytes`, the next call may have more.
-
-        While the transport is `crowded`, an engine may keep the messages of calls.
-        """
+    def data_to_send(self) -> list[Frame]:
+        """Return what to send next; while there are `unsent_bytes`, the next call may have more."""
         output = self.output
         self.output = []
         return output
@@ -144,6 +161,13 @@ class Engine(ABC):
     def expected_bytes(self) -> tuple[int, int]:
         """Return how many bytes the incomplete message lacks, if that is known, and has."""
         return 0, 0
+
+    def expected_place(self) -> memoryview | None:
+        """Return memory into which the next bytes may be read, and then be given to `receive`.
+
+        For the thread that reads, which needs no lock.
+        """
+        return None
 
     def stream_counts(self) -> tuple[int, int]:
         """Return how many streams may have no call: open ones, and unconfirmed closed ones."""
@@ -280,11 +304,13 @@ class ServerEngine(Engine):
 
     Attributes:
         carrier: the engine that reads and writes for this one, if that is another.
+        partial_is_header: the engine is `partial` only within headers, and times bodies itself.
     """
 
     __slots__ = ()
 
     carrier: Any = None
+    partial_is_header: ClassVar[bool] = False
 
     @property
     def held_bytes(self) -> int:
@@ -367,12 +393,26 @@ class ServerEngine(Engine):
     def announce_close(self) -> None:
         """Tell the peer which requests were taken: the server closes the connection next."""
 
-    def expire_streams(self, now_s: float, arrival_s: float, stall_s: float) -> None:
-        """End each call whose request has been arriving, or whose reply has not moved, for so long.
+    def keep_alive(self) -> None:
+        """Send something that the peer ignores or answers, if the protocol has that."""
+
+    def hold_requests(self, held: bool) -> bool:
+        """Stop or resume the flow of requests; return False if the transport has to pause instead.
+
+        A protocol with windows must go on reading, or it could not send its replies.
+        """
+        return False
+
+    def expire_streams(self, now_s: float, arrival: ArrivalLimit | None, stall_s: float) -> None:
+        """End each call whose request arrives too slowly, or whose reply has stood for `stall_s`.
 
         The times count from a call of this step. It is for protocols whose messages travel side by
-        side; in the others, such a message ends its connection.
+        side; in the others, such a message ends its connection. Without `arrival`, reading is
+        paused, and the times of requests begin anew.
         """
+
+    def on_shut(self) -> None:
+        """Give back what the windows hold of the server's budget: the connection has ended."""
 
     def on_closed(self) -> None:
         """Drop the references that make a cycle: the connection has ended."""
@@ -431,6 +471,7 @@ class Sender(Protocol):
     correlation_id: int
     deadline_s: float
     offset: int
+    oneway: bool
 
 
 class ClientEngine(Engine):
@@ -454,6 +495,13 @@ class ClientEngine(Engine):
     @property
     def takes_frames(self) -> bool:
         """True if a request that was prepared as bytes can be sent as it is, without a step."""
+        return False
+
+    def takes_early_messages(self, stream_id: int) -> bool:
+        """Return True if a server that has not accepted a stream yet may get messages on it.
+
+        The stream must keep them, since it can still be refused. Needs no lock.
+        """
         return False
 
     @property
@@ -487,6 +535,11 @@ class ClientEngine(Engine):
 
     def unconfirmed_bytes(self, stream_id: int | None = None) -> int:
         """Count the bytes of one closed raw stream, or of all, that may not have arrived."""
+        return 0
+
+    @property
+    def unsent_raw_bytes(self) -> int:
+        """The part of `unsent_bytes` that belongs to raw streams. Needs no lock."""
         return 0
 
     def settle(self, stream_id: int | None, failure: str | None) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from libevrpc.protocols.arrival import ArrivalLimit
 from libevrpc.protocols.engine import IDLE
 
 TIMEOUT_NOTICE_S = 2.0
@@ -29,6 +30,9 @@ class TimerLimits:
         silence_s: no byte at all from a peer that sends heartbeats, calls or not.
         stalled_write_s: replies wait, and the peer takes none of them.
         age_s: from accept until the connection is replaced.
+        ping_s: nothing is sent; then the peer gets a ping, and stays connected.
+        progress_bytes: so much of an authenticated peer's message restarts `half_request_s`.
+        progress_restarts_handshake: it restarts `handshake_s` too.
     """
 
     handshake_s: float
@@ -37,6 +41,14 @@ class TimerLimits:
     silence_s: float
     stalled_write_s: float
     age_s: float = 0.0
+    ping_s: float = 0.0
+    progress_bytes: float = _NEVER_S
+    progress_restarts_handshake: bool = False
+
+    def arrival(self, is_authenticated: bool) -> ArrivalLimit:
+        """Return the limit for the messages that an engine times itself."""
+        progress_bytes = self.progress_bytes if is_authenticated else _NEVER_S
+        return ArrivalLimit(self.half_request_s or _NEVER_S, progress_bytes)
 
     @property
     def interval_s(self) -> float:
@@ -48,6 +60,7 @@ class TimerLimits:
             self.silence_s,
             self.stalled_write_s,
             self.age_s,
+            self.ping_s,
         )
         shortest_s = min((span_s for span_s in spans if span_s), default=_CHECK_DEFAULT_S)
         return shortest_s / _CHECKS_PER_LIMIT
@@ -58,7 +71,8 @@ class ConnectionTimers:
 
     Attributes:
         last_read_s: when a byte last arrived.
-        partial_since_s: when the message being received began, None between messages.
+        partial_since_s: when the message being received began, or last made progress; None
+            between messages.
         message_received: a whole message has arrived.
         heartbeats: the peer sends heartbeats, so its silence means that it is gone.
         goaway_sent_s: when the peer was asked to close the idle connection; None before.
@@ -67,12 +81,15 @@ class ConnectionTimers:
 
     __slots__ = (
         "_late",
-        "_limits",
         "_next_check_s",
         "_opened_s",
+        "_partial_bytes",
+        "_sent_bytes",
+        "_sent_s",
         "goaway_sent_s",
         "heartbeats",
         "last_read_s",
+        "limits",
         "message_received",
         "old_at_s",
         "partial_since_s",
@@ -80,15 +97,50 @@ class ConnectionTimers:
 
     def __init__(self, limits: TimerLimits, now_s: float, chance: float = 0.5) -> None:
         self.old_at_s = now_s + limits.age_s * (0.9 + 0.2 * chance) if limits.age_s else _NEVER_S
-        self._limits = limits
+        self.limits = limits
         self._next_check_s = _NEVER_S
         self._late = False
         self._opened_s = now_s
         self.last_read_s = now_s
         self.partial_since_s: float | None = None
+        self._partial_bytes = 0
+        self._sent_bytes = 0
+        self._sent_s = now_s
         self.message_received = False
         self.heartbeats = False
         self.goaway_sent_s: float | None = None
+
+    def begin_partial(self, now_s: float) -> None:
+        """Note that a message has begun to arrive."""
+        self.partial_since_s = now_s
+        self._partial_bytes = 0
+
+    def count_progress(self, now_s: float, size: int) -> None:
+        """Count further bytes of an authenticated peer's message."""
+        self._partial_bytes += size
+        if self._partial_bytes >= self.limits.progress_bytes:
+            self.begin_partial(now_s)
+            if self.limits.progress_restarts_handshake:
+                self._opened_s = now_s
+
+    def needs_ping(self, now_s: float, sent_bytes: int, busy: bool) -> bool:
+        """Return True if the peer should get a sign of life. Call once at every check.
+
+        Args:
+            sent_bytes: all that was sent so far.
+            busy: calls are in flight.
+        """
+        limits = self.limits
+        if sent_bytes != self._sent_bytes:
+            self._sent_bytes = sent_bytes
+            self._sent_s = now_s - limits.interval_s  # at the earliest
+        quiet_s = _NEVER_S
+        if limits.ping_s and self.message_received and (busy or not limits.idle_s):
+            quiet_s = limits.ping_s  # an idle peer's answer would keep it from timing out
+        if self.heartbeats and self.partial_since_s is not None:
+            # The peer's heartbeats are behind its message, perhaps in the buffers of a proxy.
+            quiet_s = min(quiet_s, limits.silence_s * 3 / 4)
+        return now_s + limits.interval_s - self._sent_s > quiet_s  # by the next check
 
     def due(self, in_flight: int, unsent_since_s: float | None) -> tuple[float, str]:
         """Return the instant at which the connection is to be closed, and the reason.
@@ -100,7 +152,7 @@ class ConnectionTimers:
         Traffic only moves the instant later, so it is enough to check again then. It is infinite
         when no limit applies.
         """
-        limits = self._limits
+        limits = self.limits
         due_s = _NEVER_S
         reason = ""
         if not self.message_received:
@@ -134,7 +186,7 @@ class ConnectionTimers:
         never shortens the notice: a heartbeat may have been sent before the peer read it.
         """
         asked_s = self.goaway_sent_s
-        idle_until_s = self.last_read_s + self._limits.idle_s
+        idle_until_s = self.last_read_s + self.limits.idle_s
         if asked_s is None:
             return idle_until_s
         if asked_s >= self.last_read_s:
@@ -163,7 +215,7 @@ class ConnectionTimers:
         the whole machine stood still with the peer on it. The peer has until the next check.
         Two late checks in a row do count, or a loop that is always late would keep dead peers.
         """
-        late = now_s - self._next_check_s > self._limits.interval_s
+        late = now_s - self._next_check_s > self.limits.interval_s
         self._late = late and not self._late
         return not self._late
 
@@ -173,7 +225,7 @@ class ConnectionTimers:
         Half a request or an unsent reply sets no timer; four checks per shortest limit find it
         soon enough.
         """
-        soon_s = now_s + self._limits.interval_s
+        soon_s = now_s + self.limits.interval_s
         if now_s < self.old_at_s:
             soon_s = min(soon_s, self.old_at_s)
         self._next_check_s = soon_s if self._late else min(due_s, soon_s)

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
 from libevrpc.call.interception import Interceptor
+from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.settings import ServerSettings, tls_mode
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.events import MessageLimits
+from libevrpc.protocols.windows import CONNECTIONS_PER_BUDGET, ServerBudget
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.connection.adapters import open_adapters
@@ -134,6 +137,10 @@ class ServerParts:
             services=lambda: services.offers,
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             not_ready=self.membership.why_not_ready,
+            window_budget=ServerBudget(
+                CONNECTIONS_PER_BUDGET * settings.stream_buffer_bytes_max, threading.Lock()
+            ),
+            clock=monotonic_s,
         )
 
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import socket
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import TYPE_CHECKING
 
-from libevrpc.config.settings import ServerSettings, requested_keep_bytes
+from libevrpc.config.settings import ServerSettings, is_set_by_user, requested_keep_bytes
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
+from libevrpc.protocols.arrival import PROGRESS_BYTES
 from libevrpc.protocols.detection import ProtocolAdapter
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import CallOwner, ServerCall
@@ -35,6 +37,24 @@ _CHECK_DRAINED_S = 0.005
 event shows that a peer has acknowledged the last reply."""
 _AFTER_ANY_TURN_S = 3600.0
 """The interval while no connection needs polling. The loop still checks after each turn."""
+
+
+def _timer_limits(settings: ServerSettings) -> TimerLimits:
+    # Headers alone never count as progress, so their limit is one on the total time.
+    progress_bytes = max(PROGRESS_BYTES, settings.header_bytes_max)
+    return TimerLimits(
+        handshake_s=settings.handshake_timeout_s,
+        half_request_s=settings.half_request_timeout_s,
+        idle_s=settings.idle_timeout_s,
+        silence_s=settings.client_timeout_s,
+        stalled_write_s=settings.stalled_write_timeout_s,
+        age_s=settings.connection_age_max_s,
+        ping_s=settings.ping_interval_s,
+        progress_bytes=inf
+        if is_set_by_user(settings, "half_request_timeout_s")
+        else progress_bytes,
+        progress_restarts_handshake=not is_set_by_user(settings, "handshake_timeout_s"),
+    )
 
 
 class PoolThread:
@@ -79,14 +99,7 @@ class PoolThread:
         self.calls: CallHost = CallHost(
             settings, methods, policy, self.loop, self._executors, CallHistory()
         )
-        limits = TimerLimits(
-            handshake_s=settings.handshake_timeout_s,
-            half_request_s=settings.half_request_timeout_s,
-            idle_s=settings.idle_timeout_s,
-            silence_s=settings.client_timeout_s,
-            stalled_write_s=settings.stalled_write_timeout_s,
-            age_s=settings.connection_age_max_s,
-        )
+        limits = _timer_limits(settings)
         self._host = SessionHost(
             self.calls, adapters, authenticator, limits, self._count_timed_out, self._remove
         )

@@ -28,6 +28,8 @@ TABLE = re.compile(r"(<!-- settings of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL
 UNITS = {"_s": "seconds", "_bytes": "bytes", "_bytes_max": "bytes", "_percent": "percent"}
 SPANS = {SPAN_MAX_S: "a week", CENTER_SPAN_MAX_S: "an hour"}
 WIDTH = 98
+COMMENTED_OUT = ("keep_freed_bytes", "half_request_timeout_s", "handshake_timeout_s")
+"""Setting one of these has an effect even with its default. Copying a file must not cause that."""
 NAMED = {
     "server": "listen threads workers client_timeout_s registry advertise processes",
     "client": "wire balancer timeout_s",
@@ -103,8 +105,7 @@ def entry_of(setting: dataclasses.Field[object]) -> Iterator[str]:
     if values := values_text(setting.name, rule):
         yield f"# {values}"
     line = f"{setting.name} = {value_text(setting.name, setting.default)}".rstrip()
-    # A copy of the file must not count as a request to change the allocator.
-    yield f"# {line}" if setting.name == "keep_freed_bytes" else line
+    yield f"# {line}" if setting.name in COMMENTED_OUT else line
 
 
 def lines_of(section: str) -> Iterator[str]:

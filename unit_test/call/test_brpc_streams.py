@@ -99,6 +99,7 @@ def test_an_upload_goes_on_without_the_first_feedback():
         sock.sendall(frame(b"STRM", "0801 1000 1804 2a04 0880 8048"))
         for _ in range(16):
             stream.send(BLOCK, WAIT_S)
+            assert read(sock)[1] == BLOCK
         with pytest.raises(TimeoutError):
             stream.send(BLOCK, 0.01)
 

@@ -1,17 +1,24 @@
 """A stream's sender is at most one window ahead of its reader, and uses the rate of its link."""
 
+import asyncio
 import itertools
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from unittest import mock
 
 import pytest
 
-from libevrpc import RpcError
+from libevrpc import RpcClient, RpcError
+from libevrpc.protocols.windows import ServerBudget
+from libevrpc.server import parts
 from unit_test.support.streams import BLOCK, KINDS, AsyncKinds, Kinds, message
 
 pytestmark = pytest.mark.virtual
 
 WINDOW_BLOCKS = {"prpc": 16, "grpc": 4}
+UNSENT_BLOCKS = 4
+MIB = 2**20
 
 
 @pytest.fixture(params=[Kinds, AsyncKinds])
@@ -27,13 +34,13 @@ def read(call, count):
 def test_a_handler_waits_for_its_reader_while_other_calls_go_on(world, site, handler, wire):
     stub = site.client().stub(KINDS)
     with stub.Down(message()) as call:
-        for consumed in (0, 20, 40):
-            world.advance(5)
+        for consumed in range(40):
+            world.advance(0.1)
             ahead = handler.sent // len(BLOCK) - consumed
-            assert WINDOW_BLOCKS[wire] / 2 <= ahead <= 2 * WINDOW_BLOCKS[wire] + 1
+            assert WINDOW_BLOCKS[wire] / 2 <= ahead <= WINDOW_BLOCKS[wire] + UNSENT_BLOCKS + 2
             with world.takes(0):
                 assert stub.One(message(b"beside")).value == b"beside"
-                read(call, 20)
+                read(call, 1)
 
 
 def test_a_client_waits_for_a_handler_that_does_not_read(world, site, wire):
@@ -83,6 +90,10 @@ def test_a_stream_goes_on_after_a_cut_and_fails_at_a_disconnect(world, site, han
 
 
 def test_streams_sleep_on_a_crowded_connection_and_go_on_once_it_has_room(world, site, handler):
+    def send_two(call):
+        call.send(message(BLOCK * 4))
+        call.send(message(BLOCK * 4))
+
     link = world.link(site.served.address)
     stub = site.client().stub(KINDS)
     with ExitStack() as stack:
@@ -90,10 +101,123 @@ def test_streams_sleep_on_a_crowded_connection_and_go_on_once_it_has_room(world,
         world.advance(1)
         link.cut()
         pool = stack.enter_context(ThreadPoolExecutor(len(calls)))
-        sends = [pool.submit(call.send, message(BLOCK * 3)) for call in calls]
+        sends = [pool.submit(send_two, call) for call in calls]
         world.advance(1)
         assert world.wakeups_within(5) == {}
-        assert 5 <= sum(each.done() for each in sends) <= 8  # one MiB, and what the kernel takes
+        assert sum(each.done() for each in sends) <= 2  # what the kernel takes
         link.mend()
         with world.takes(0):
-            assert all(next(call).value == BLOCK * 3 for call in calls)
+            assert all(next(call).value == BLOCK * 4 for call in calls * 2)
+
+
+# -- windows that grow ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("direction", ["down", "up"])
+@pytest.mark.parametrize("blocks", [1, 16], ids=["64KiB", "1MiB"])
+def test_a_window_grows_until_the_link_is_the_limit(world, site, direction, blocks):
+    class Long(Kinds):
+        def down(self, request, controller):
+            yield from messages
+
+    messages = [message(BLOCK * blocks)] * (256 // blocks)
+    site.serve(Long())
+    link = world.link(site.served.address)
+    link.bytes_per_s = 16 * MIB
+    link.delay_s = 0.1
+    stub = site.client().stub(KINDS)
+    stub.One(message())
+    # The link alone needs 1.2 s. The first windows would need 3.2 s over PRPC, and more over gRPC.
+    with world.takes(1.6, within_s=0.4):
+        if direction == "up":
+            assert int(stub.Up(messages).value) == 16 * MIB
+        else:
+            assert len(list(stub.Down(message()))) == len(messages)
+
+
+def test_stopped_readers_stay_within_the_budget_of_their_connection(world, site, wire):
+    site.serve(handler := AsyncKinds())
+    world.link(site.served.address).delay_s = 0.1
+    stub = site.client(stream_buffer_bytes_max=2 * MIB).stub(KINDS)
+    with ExitStack() as stack:
+        for _ in range(4):
+            read(stack.enter_context(stub.Down(message())), 48)
+        world.advance(5)
+        ahead = handler.sent // len(BLOCK) - 4 * 48
+        first = 4 * (WINDOW_BLOCKS[wire] + (UNSENT_BLOCKS + 1 if wire == "grpc" else 1))
+        assert first + 16 < ahead <= first + 32 + 4
+        with world.takes(0.2):
+            stub.One(message())
+
+
+def test_the_connections_of_a_server_share_a_budget_and_give_it_back(world, site):
+    class Stopping(AsyncKinds):
+        async def up(self, requests):
+            for _ in range(48):
+                await anext(requests)
+            await asyncio.Event().wait()
+
+    budget = ServerBudget(2 * MIB)
+    with mock.patch.object(parts, "ServerBudget", return_value=budget):
+        site.serve(Stopping())
+    link = world.link(site.served.address)
+    link.delay_s = 0.1
+    calls = [
+        site.client().stub(KINDS).Up.future(itertools.repeat(message(BLOCK))) for _ in range(3)
+    ]
+    world.advance(10)
+    assert 0 < budget.free_bytes < MIB / 4
+    calls[0].cancel()
+    world.advance(1)
+    assert budget.free_bytes > MIB / 4
+    link.disconnect()
+    world.advance(1)
+    assert budget.free_bytes == 2 * MIB
+
+
+def test_stopped_uploads_leave_room_for_calls(world, site):
+    class Deaf(AsyncKinds):
+        async def up(self, requests):
+            await asyncio.Event().wait()
+
+    site.serve(Deaf())
+    stub = site.client(unsent_bytes_max=MIB, body_bytes_max=MIB).stub(KINDS)
+    uploads = [stub.Up.future(itertools.repeat(message(BLOCK))) for _ in range(8)]
+    world.advance(1)
+    with world.takes(0):
+        assert stub.One.future(message(BLOCK * 8)).result().value == BLOCK * 8
+    assert all(each.cancel() for each in uploads)
+
+
+# -- round trips ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("tls", [False, True])
+def test_calls_on_a_used_connection_take_one_round_trip(world, site, handler, tls):
+    world.link(site.served.address).delay_s = 0.25
+    stub = site.client().stub(KINDS)
+    stub.One(message(BLOCK * 24))
+    with world.takes(0.5):
+        assert stub.One(message(BLOCK * 32)).value == BLOCK * 32
+    with world.takes(0.5):
+        assert stub.Up([message(b"x")] * 3).value == b"3"
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+@pytest.mark.parametrize("refusal", ["limit", "stop"])
+def test_early_messages_reach_the_server_that_accepts_their_stream(world, rpc_serve, wire, refusal):
+    first, second = rpc_serve(Kinds(), drain_s=5), rpc_serve(Kinds())
+    target = f"list://{first.address},{second.address}"
+    with RpcClient(target, balancer="round_robin") as client:
+        stub = client.stub(KINDS)
+        for served in (first, second):
+            stub.One(message())
+            world.link(served.address).delay_s = 0.1
+        if refusal == "limit":
+            first.faults.refuse(times=1)
+        else:
+            threading.Timer(0.05, first.server.stop).start()
+        began_s = world.now_s
+        uploads = [stub.Up.future([message(b"ab"), message(BLOCK * 5)]) for _ in range(2)]
+        assert [int(each.result().value) for each in uploads] == [2 + 5 * len(BLOCK)] * 2
+        assert 0.4 <= world.now_s - began_s < 0.6  # one of them was refused

@@ -1,4 +1,4 @@
-"""A long message without room fails its own call, and leaves the connection to the others."""
+"""Long messages that race for room all arrive; past the last limit, only their own calls fail."""
 
 import threading
 
@@ -43,16 +43,19 @@ def race(monkeypatch):
     monkeypatch.setattr(Binding, "act", racing)
     monkeypatch.setattr(Transport, "on_writable", lambda self: sent.is_set() and on_writable(self))
     monkeypatch.setattr(binding, "SPARE_BYTES", 4096)
-    monkeypatch.setattr(binding, "STREAM_SPARE_BYTES", 4096)
 
 
 @pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
-def test_replies_that_race_for_room_fail_only_their_own_calls(race, rpc_serve, wire):
+@pytest.mark.parametrize(("finished_bytes_max", "dropped"), [(2**31, 0), (len(BLOB), 1)])
+def test_replies_that_race_for_room(
+    race, rpc_serve, monkeypatch, wire, finished_bytes_max, dropped
+):
+    monkeypatch.setattr(binding, "FINISHED_BYTES_MAX", finished_bytes_max)
     served = rpc_serve(Files(), **ROOM_FOR_ONE)
     with RpcClient(served.address, wire=wire, codec="msgpack", timeout_s=WAIT_S) as client:
         futures = [client.future("Files.read", "a") for _ in range(3)]
         errors = [error for each in futures if (error := each.exception())]
-    assert ["reply dropped" in each.text for each in errors] == [True, True]
+    assert ["reply dropped" in each.text for each in errors] == [True] * dropped
 
 
 def test_messages_of_streams_that_race_for_room_all_arrive(race, rpc_serve):

@@ -126,10 +126,12 @@ def test_a_refused_stream_is_retried_and_a_running_one_drained(served):
     served.faults.refuse(times=2)
     with served.stub.Both() as call, ThreadPoolExecutor() as pool:
         call.send(message(b"a"))
+        assert next(call).value == b"a"
         pool.submit(served.server.stop, WAIT_S)
         assert not served.server.wait(WAIT_S - 1)
+        call.send(message(b"b"))
         call.done_sending()
-        assert values(call) == [b"a"]
+        assert values(call) == [b"b"]
 
 
 class Numbers:

@@ -15,6 +15,7 @@ import pytest
 from libevrpc import ClientController, RpcClient, RpcError, StatusCode
 from libevrpc.channel.pending import CallFailure, CallStage, ClientCall, PendingCalls
 from libevrpc.channel.shared_reader import SharedReader
+from libevrpc.clock import monotonic_s
 from libevrpc.gen import internal_pb2
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
@@ -238,9 +239,10 @@ def test_requests_beyond_the_unsent_limit_are_refused(ends: Ends) -> None:
         pass
     assert (refusal.errno, refusal.sent) == (1011, False)
     call = ends.call()
-    ends.connection.run(call, b"x" * 900)
+    call.deadline_s = monotonic_s() + 0.01
+    ends.connection.run(call, b"x" * 900)  # a caller that blocks waits for room instead
     assert call.failure is not None
-    assert call.failure.errno == 1011
+    assert call.failure.errno == 1008
 
 
 def test_calls_over_the_limit_are_refused(ends: Ends) -> None:

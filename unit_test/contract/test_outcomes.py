@@ -263,3 +263,10 @@ def test_the_calls_of_a_removed_service_do_not_reach_its_namesake(site):
         with pytest.raises(RpcError, match="UNIMPLEMENTED"):
             site.client("prpc").call("Orders.Worker", "hi")
     site.server.remove_service("admin.Orders")
+
+
+@over(handlers=("Inline", "Worker", "Async", "Stream"))
+def test_a_long_message_arrives_whole_in_both_directions(way):
+    text = "".join(f"{number:8}" * 2**9 for number in range(300))  # several fragments and frames
+    assert way.call() == "hi"
+    assert way.call(text) == text

@@ -1,4 +1,4 @@
-"""The suite runs with and without the data plane, and no thread can fail unnoticed."""
+"""The suite also runs without the data plane and with delay, and no thread can fail unnoticed."""
 
 import os
 import subprocess
@@ -29,6 +29,17 @@ def test_the_rules_hold_without_the_data_plane_too(tmp_path):
     # Runs that share pytest's temporary folder can fail while they remove its old entries.
     own = f"--basetemp={tmp_path / 'run'}"
     done = run("pytest", "-qx", own, HERE, "--ignore", __file__, LIBEVRPC_PURE="1")
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_rules_hold_over_a_delayed_link_too(tmp_path):
+    own = f"--basetemp={tmp_path / 'run'}"
+    once = "-k", "not interceptor- and not tls-"
+    done = run(
+        "pytest", "-qx", own, HERE, "--ignore", __file__, *once, LIBEVRPC_TEST_DELAY_S="0.005"
+    )
     assert done.returncode == 0, done.stdout
 
 

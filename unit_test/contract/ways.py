@@ -8,6 +8,7 @@ import contextlib
 import contextvars
 import http.client
 import json
+import os
 import ssl
 import threading
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 from libevrpc import RpcClient, RpcError, RpcServer, StatusCode, aio, inline
+from unit_test.support.delayed import DelayedLink
 from unit_test.support.http2 import Peer
 from unit_test.support.rpc import WAIT_S, echo_pb2, request, wait_until
 
@@ -34,6 +36,8 @@ OFF_THE_LOOP = tuple(each for each in HANDLERS if "Inline" not in each)
 SETUPS = ("plain", "interceptor", "tls")
 COUNTERS = ("calls", "failed", "refused", "expired", "cancelled")
 WORKERS = 4
+DELAY_S = float(os.environ.get("LIBEVRPC_TEST_DELAY_S", "0"))
+"""If it is not 0, all clients reach their server over a link with this delay in each direction."""
 
 _FILE = FileDescriptorProto(
     name="contract.proto", package="contract", dependency=[echo_pb2.DESCRIPTOR.name]
@@ -118,6 +122,9 @@ class Site(contextlib.ExitStack):
         self._clients = {}
         self.add_services()
         self.enter_context(self.server)
+        self.address = self.server.address
+        if DELAY_S:
+            self.address = self.enter_context(DelayedLink(self.address, DELAY_S)).address
         self._links = self.enter_context(contextlib.ExitStack())
         self._idle_links = {}
 
@@ -151,10 +158,10 @@ class Site(contextlib.ExitStack):
         return self._clients[protocol]
 
     def new_client(self, protocol):
-        return RpcClient(self.server.address, wire=protocol, codec="json", **self._settings)
+        return RpcClient(self.address, wire=protocol, codec="json", **self._settings)
 
     def async_client(self, protocol):
-        return aio.RpcClient(self.server.address, wire=protocol, codec="json", **self._settings)
+        return aio.RpcClient(self.address, wire=protocol, codec="json", **self._settings)
 
     def exchange(self, protocol, path, body, headers=None):
         """Post a body of JSON and return the response's body. A test keeps its connections."""
@@ -171,9 +178,9 @@ class Site(contextlib.ExitStack):
 
     def _connect(self, protocol):
         if self.trust:
-            link = http.client.HTTPSConnection(self.server.address, timeout=30, context=self.trust)
+            link = http.client.HTTPSConnection(self.address, timeout=30, context=self.trust)
         else:
-            link = http.client.HTTPConnection(self.server.address, timeout=30)
+            link = http.client.HTTPConnection(self.address, timeout=30)
         self._links.callback(link.close)
         link.connect()
         return link if protocol == "http" else Peer(link.sock)
@@ -251,7 +258,7 @@ class Way:
         """Give the handlers a behaviour, after enough quick calls for a worker to run the loop."""
         if self.handler.endswith("Worker"):
             self.site.behaviour = echo
-            for _ in range(150 if self.protocol == "prpc" else 5):
+            for _ in range(150 if self.protocol == "prpc" and not DELAY_S else 5):
                 self.call()
         self.site.behaviour = behaviour
         return behaviour

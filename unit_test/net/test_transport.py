@@ -428,12 +428,11 @@ def test_the_parts_of_a_long_message_keep_their_place(make) -> None:
     ("missing", "buffered", "asked"),
     [
         (100, 12, 8192),
-        (500_000, 12, 500_000),
+        (500_000, 12, 504_096),
         (60 << 20, 12, 1 << 20),
-        (50 << 20, 4 << 20, 4 << 20),
     ],
 )
-def test_a_read_grows_with_what_has_arrived_of_a_long_message(missing, buffered, asked) -> None:
+def test_a_long_message_is_read_in_long_parts(missing, buffered, asked) -> None:
     class Full:
         recv = bytes
 

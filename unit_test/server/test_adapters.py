@@ -457,7 +457,7 @@ def test_a_late_answer_of_a_stopped_server_is_dropped(
     assert peer.ended()
 
 
-def test_replies_beyond_the_limit_of_unread_ones_become_errors(
+def test_calls_wait_while_too_many_replies_are_unread(
     serve: Callable[..., Serving], talk: MessageHandler
 ) -> None:
     serving = serve(body_bytes_max=1 << 20, unsent_bytes_max=1 << 20, unsent_pause_bytes=1 << 20)
@@ -466,10 +466,9 @@ def test_replies_beyond_the_limit_of_unread_ones_become_errors(
     # In one piece: once replies wait, the server reads no further requests.
     peer.send("MANY Later.long : [1000000]\n" * 32)
     statistics = serving.server.statistics
-    wait_until(lambda: statistics().calls == 32 and not statistics().in_flight)
-    answers = [peer.line()[:8] for _ in range(32)]
-    assert set(answers) == {'OK "xxxx', "ERR 4008"}
-    assert answers.count("ERR 4008") > 16
+    wait_until(lambda: statistics().calls == 32)
+    assert statistics().in_flight
+    assert {peer.line()[:8] for _ in range(32)} == {'OK "xxxx'}
 
 
 def test_protocols_are_chosen_by_name(

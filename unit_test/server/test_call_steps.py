@@ -218,6 +218,7 @@ def test_a_reply_may_fill_the_limit_except_for_the_room_of_its_frame(world, capl
 
 def test_a_reply_without_room_is_replaced_and_is_no_fault(lone):
     lone.respond = lambda request, outcome: bool(lone.answers.append(outcome))
+    lone.respond_by_engine = lambda request, outcome: False
     lone.run()
     assert lone.answers[1].errno == STATUS_ERRNO_BASE + StatusCode.RESOURCE_EXHAUSTED
     assert (lone.history.endings, lone.history.faults) == ({"failed": 1}, 0)

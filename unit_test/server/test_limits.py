@@ -22,6 +22,7 @@ from unit_test.support.rpc import (
     Raw,
     Serving,
     body,
+    is_postponing,
     wait_until,
 )
 
@@ -192,31 +193,6 @@ def test_peer_that_does_not_read_is_closed(serve: Callable[..., Serving]) -> Non
     wait_until(lambda: serving.server.statistics().timed_out == 1)
 
 
-@pytest.mark.live
-@pytest.mark.parametrize("inline", [False, True])
-def test_a_reply_without_room_is_an_error_that_no_client_repeats(
-    serve: Callable[..., Serving], inline: bool
-) -> None:
-    serving = serve(
-        inline=inline,
-        unsent_bytes_max=2 << 20,
-        body_bytes_max=2 << 20,
-        unsent_pause_bytes=2 << 20,
-        workers=1,
-    )
-    raw = serving.raw()
-    raw.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 18)
-    big = 1_500_000
-    for call_id in range(12):
-        raw.call(NAME, body("x" * big), call_id)
-    # nothing is read before all of them are answered
-    wait_until(lambda: serving.server.statistics().calls == 12)
-    wait_until(lambda: serving.server.statistics().in_flight == 0)
-    replies = [raw.reply() for _ in range(12)]
-    assert {reply.error_code for reply in replies} == {0, 4008}  # 1011 would be repeated by brpc
-    assert len(serving.handler.calls) == 12
-
-
 class Long:
     """Answers a few bytes with many."""
 
@@ -241,10 +217,10 @@ def test_a_peer_that_reads_late_finds_an_answer_to_every_call(inline: bool) -> N
                 for call_id in range(1, calls + 1)
             )
         )
-        wait_until(lambda: server.statistics().failed)
+        wait_until(lambda: is_postponing(server))
         replies = {reply.correlation_id: reply for reply in (raw.reply() for _ in range(calls))}
         assert len(replies) == calls
-        assert {reply.error_code for reply in replies.values()} == {0, 4008}
+        assert {reply.error_code for reply in replies.values()} == {0}
 
 
 @pytest.mark.live

@@ -11,7 +11,16 @@ import pytest
 
 from libevrpc import Deferred, RpcClient, RpcError, RpcServer, ServerController, StatusCode
 from libevrpc.protocols.prpc.codec import encode_reply, encode_request
-from unit_test.support.rpc import ECHO, WAIT_S, Raw, Serving, echo_pb2, pool_of, wait_until
+from unit_test.support.rpc import (
+    ECHO,
+    WAIT_S,
+    Raw,
+    Serving,
+    echo_pb2,
+    is_postponing,
+    pool_of,
+    wait_until,
+)
 
 pytestmark = pytest.mark.live
 NOTHING = b"\x90"
@@ -197,8 +206,8 @@ def test_amplified_inline_replies_are_bounded() -> None:
         # them in one read: of requests that trickle in, it leaves unread what it cannot answer.
         raw.send(frames)
         go.set()
-        wait_until(lambda: server.statistics().failed)
+        wait_until(lambda: is_postponing(server))
         [session] = pool_of(server)[0].sessions
         assert session.transport.unsent_bytes < 5 << 20
-        assert {raw.reply().error_code for _ in range(499)} == {0, 4008}
+        assert {raw.reply().error_code for _ in range(499)} == {0}
         raw.close()

@@ -157,6 +157,11 @@ def body(text: str) -> bytes:
     return encoded
 
 
+def is_postponing(server: RpcServer) -> bool:
+    """Return True if a connection of the server is so full of replies that its calls wait."""
+    return any(each.calls.postponed for thread in pool_of(server) for each in list(thread.sessions))
+
+
 def pool_of(server: RpcServer) -> tuple[PoolThread, ...]:
     """Return the pool threads of a server, for tests that look inside."""
     return server._threads.pool  # noqa: SLF001

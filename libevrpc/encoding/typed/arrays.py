@@ -84,8 +84,8 @@ def read(hint: Any, value: Any) -> Any:
     array = numpy.frombuffer(data, dtype)
     if dtype.kind == "U" and array.view(f"{name[0]}u4").max(initial=0) > _CODE_POINT_MAX:
         raise ValueError("The data is no Unicode text")
-    is_writable = not isinstance(data, bytes)
-    return (array if is_writable else array.copy()).reshape(shape)
+    is_usable = array.flags.writeable and array.flags.aligned
+    return (array if is_usable else array.copy()).reshape(shape)
 
 
 def _check_hint(hint: Any, dtype: Any, dimensions: int) -> None:

@@ -37,9 +37,11 @@ from libevrpc.encoding.typed.writing import (
     Writing,
     Written,
     to_bytes,
+    to_pieces,
     to_plain,
 )
 from libevrpc.errors import Errno, RpcError, UsageError
+from libevrpc.net.pieces import Frame
 
 MSGPACK: Final = int(ContentType.MSGPACK)
 JSON: Final = int(ContentType.JSON)
@@ -115,6 +117,9 @@ class Codec:
         name: begins the path in the text of an error.
         errno: of its errors; 2002 makes it the codec of a result.
         boxed: the hint is a tuple of one value, whose index the path leaves out.
+
+    Attributes:
+        has_arrays: the hint names a NumPy array.
     """
 
     def __init__(
@@ -146,14 +151,15 @@ class Codec:
         self._may_be_deep = any(isinstance(each, AnyForm | PydanticForm) for each in forms) or any(
             each.contains_itself for each in records
         )
+        self.has_arrays = any(other_types.is_array(kind) for each in forms for kind in each.classes)
         self._harmless_bytes = self._memory.harmless_bytes
         if self._may_be_deep:
             self._harmless_bytes = min(self._harmless_bytes, values.DEPTH_MAX)
 
     # -- reading ------------------------------------------------------------------------
 
-    def decode(self, payload: bytes, content_type: int = MSGPACK) -> Any:
-        """Read and validate a value.
+    def decode(self, payload: Any, content_type: int = MSGPACK) -> Any:
+        """Read and validate a value. An array may keep a payload that is a `bytearray`.
 
         Raises:
             RpcError: it does not fit, and the text has its path; or it exceeds a limit.
@@ -163,6 +169,9 @@ class Codec:
         try:
             if len(payload) > self._harmless_bytes:
                 self._check_size(payload, content_type)
+            if type(payload) is bytearray and (self._may_be_deep or not self._decodes_alone):
+                # No array may share a message that is read twice, or that has untyped values.
+                payload = memoryview(payload).toreadonly()
             return decode(payload) if self._decodes_alone else self._read(payload, content_type)
         except MemoryError:
             raise
@@ -241,6 +250,17 @@ class Codec:
             raise self._error(exc) from None
         if self._has_post_init:
             self.check_arrival(value, payload, content_type)
+        return payload
+
+    def lend(self, value: Any) -> Frame:
+        """Do `encode` for msgpack without copying long arrays, whose caller waits for its call."""
+        if self._has_post_init:
+            return self.encode(value)
+        how = _writing(Purpose.ARGUMENT, MSGPACK, self._errno)
+        try:
+            payload: Frame = _write(self._form, value, how, lambda written, _: to_pieces(written))
+        except _INVALID as exc:
+            raise self._error(exc) from None
         return payload
 
     def check_arrival(self, value: Any, payload: bytes = b"", content_type: int = MSGPACK) -> None:

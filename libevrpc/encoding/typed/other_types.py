@@ -28,6 +28,7 @@ from uuid import UUID
 
 from msgspec.msgpack import Ext
 
+from libevrpc.encoding.buffers import may_share
 from libevrpc.encoding.typed.problems import unsendable
 from libevrpc.errors import with_article
 
@@ -184,4 +185,9 @@ def is_table(value: Any) -> bool:
 
 def read_extension(code: int, data: memoryview) -> Any:
     """Return the value of one of msgpack's extensions; an `ext_hook`."""
-    return bytearray(data) if code == ARRAY_DATA else Ext(code, bytes(data))
+    if code != ARRAY_DATA:
+        return Ext(code, bytes(data))
+    # A message that may be written belongs to its array; see `new_buffer`.
+    message = data.obj
+    is_own = type(message) is bytearray and not data.readonly and may_share(len(data), len(message))
+    return data if is_own else bytearray(data)

@@ -10,9 +10,11 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.msgpack import Ext
 
+from libevrpc.encoding.buffers import SHARED_BYTES_MIN, array_head
 from libevrpc.encoding.typed.other_types import ARRAY_DATA, BYTES, is_array_value, simplified
 from libevrpc.encoding.typed.problems import UnfitError, unsendable
 from libevrpc.encoding.typed.records import record_of
+from libevrpc.net.pieces import Frame, Part, Pieces
 
 WRITE_ERRORS: Final = (TypeError, ValueError, OverflowError, AttributeError, msgspec.EncodeError)
 """What msgspec and json raise for a value; msgspec's ValidationError is a ValueError."""
@@ -102,6 +104,35 @@ def to_bytes(value: Any, is_json: bool) -> bytes:
         UnfitError: the format lacks one of its parts, as JSON lacks NaN.
     """
     return _located(_json_of if is_json else _msgpack_of, value)  # type: ignore[no-any-return]
+
+
+def to_pieces(value: Any) -> Frame:
+    """Return the msgpack of `to_bytes` in parts, which borrow the memory of its long arrays."""
+    borrowed: list[memoryview] = []
+
+    def lend(part: Any) -> Any:
+        written = _other_type(part, packed=True)
+        if is_array_value(part) and part.nbytes >= SHARED_BYTES_MIN:
+            borrowed.append(written["data"].data)
+            written["data"] = Written(msgspec.Raw(array_head(part.nbytes)))
+        return written
+
+    try:
+        packed = _pack(_for_msgpack(value, enc_hook=lend))
+    except WRITE_ERRORS:
+        return to_bytes(value, False)  # which names the part
+    if not borrowed:
+        return packed
+    heads = [b"\xa4data" + array_head(len(each)) for each in borrowed]
+    if sum(map(packed.count, set(heads))) != len(heads):  # other bytes look like one of them
+        return to_bytes(value, False)
+    parts: list[Part] = []
+    start = 0
+    for head, data in zip(heads, borrowed, strict=True):
+        end = packed.index(head, start) + len(head)
+        parts += packed[start:end], data
+        start = end
+    return Pieces(*parts, packed[start:])
 
 
 def to_plain(value: Any, *, keeps_written: bool = False) -> Any:

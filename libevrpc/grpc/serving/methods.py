@@ -167,7 +167,7 @@ class Methods:
             if content_type and described is not None:  # JSON, or protobuf's text format
                 kind = message_class(described.input_type)
                 payload = parse_text(kind, payload, content_type, self._json).SerializeToString()
-            return deserialize(deserializer, payload)
+            return deserialize(deserializer, bytes(payload))  # see `new_buffer`
 
         return decode
 

@@ -22,9 +22,9 @@ from libevrpc.gen import health_pb2
 from libevrpc.gen.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from libevrpc.gen.reflection_pb2 import Answer, Query
 from libevrpc.protocols.detection import AdapterContext
+from libevrpc.protocols.engine import STREAM_UNSENT_BYTES
 from libevrpc.protocols.events import Event, Later
 from libevrpc.protocols.grpc.messages import Compressed, exhausted
-from libevrpc.protocols.http2.sending import WINDOW_BYTES
 
 HEALTH = "grpc.health.v1.Health"
 CHECK, WATCH = f"/{HEALTH}/Check", f"/{HEALTH}/Watch"
@@ -107,7 +107,7 @@ class Builtins:
         if isinstance(message, Compressed):
             message = decompress(message.encoding, message, REQUEST_BYTES_MAX)
         response = respond(self._context, path, message)
-        if not self._carrier.has_room_for(stream_id, len(response), WINDOW_BYTES):
+        if not self._carrier.has_room_for(stream_id, len(response), STREAM_UNSENT_BYTES):
             raise exhausted("too many responses wait (unsent_bytes_max)")
         return response
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from urllib.parse import quote
 
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import STATUS_ERRNO_BASE, Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.net.pieces import UNSENT, Frame
 from libevrpc.observe.oneline import one_line
@@ -51,10 +52,11 @@ from libevrpc.protocols.grpc.messages import (
 )
 from libevrpc.protocols.http.call_mapping import compression_of
 from libevrpc.protocols.http2.fields import Section, malformation
-from libevrpc.protocols.http2.frames import NUMBER_MAX, SETTINGS, ErrorCode, frame
+from libevrpc.protocols.http2.frames import NUMBER_MAX, ErrorCode
 from libevrpc.protocols.http2.hpack import Field, encode_fields
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
 from libevrpc.protocols.prpc.extensions import OWN_PREFIX
+from libevrpc.protocols.windows import Windows
 
 _STATUS_OF_RESET: Mapping[int, tuple[StatusCode, int | None]] = {
     ErrorCode.REFUSED_STREAM: (StatusCode.UNAVAILABLE, Errno.LIMIT),  # not executed: RFC 9113, 8.7
@@ -106,6 +108,7 @@ class GrpcEncoder:
         media_type = MEDIA_TYPES[content_type]
         head = [(":path", path), ("te", "trailers"), ("content-type", media_type), ACCEPT_ENCODING]
         self._head = encode_fields(head)
+        self._is_msgpack = content_type == ContentType.MSGPACK
 
     def encode(
         self,
@@ -120,6 +123,8 @@ class GrpcEncoder:
         request = _Request()
         request.head = self._head
         request.body = payload
+        if self._is_msgpack:
+            request.is_msgpack = True
         if fields:
             request.metadata = encode_fields(_checked(fields))
         if extras is None:
@@ -165,6 +170,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         origin: scheme and authority of the server.
         read_token: returns the token for a call, which the server checks each time; or nothing.
         clock: returns monotonic seconds.
+        window_bytes_max: by how much the windows of its streams may grow together.
     """
 
     silence_hint = "; it has sent nothing: check that the port has gRPC, and whether it needs TLS"
@@ -175,8 +181,9 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         origin: tuple[str, str],
         read_token: Callable[[], bytes],
         clock: Callable[[], float],
+        window_bytes_max: int = 2**26,
     ) -> None:
-        super().__init__(limits, 0, clock)
+        super().__init__(limits, 0, Windows(window_bytes_max, clock))
         authority = quote(origin[1], ":[]%")
         head = [(":method", "POST"), (":scheme", origin[0]), (":authority", authority)]
         self._head = encode_fields(head)
@@ -205,14 +212,18 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         is_full = len(self.open_streams) >= self.peer_streams_max
         if self._waiting or needs_settings or is_full or self.is_broken:
             self._waiting[prepared] = None
-            self.unsent_bytes += len(prepared)
+            self._count_waiting(len(prepared))
         else:
             self._open(prepared)
         return b""
 
-    def data_to_send(self, crowded: bool = False) -> list[Frame]:
+    def _count_waiting(self, change_bytes: int) -> None:
+        self.unsent_bytes += change_bytes
+        self.unsent_call_bytes += change_bytes
+
+    def data_to_send(self) -> list[Frame]:
         """See `Engine`."""
-        output = super().data_to_send(crowded)
+        output = super().data_to_send()
         if output:
             self._bytes_out += len(output[0])
         return output
@@ -221,7 +232,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         streams_max = self.peer_streams_max if self.has_settings and not self.is_broken else 0
         while self._waiting and len(self.open_streams) < streams_max:
             request, _ = self._waiting.popitem(last=False)
-            self.unsent_bytes -= len(request)
+            self._count_waiting(-len(request))
             self._open(request)
 
     def _open(self, request: _Request) -> None:
@@ -239,6 +250,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         if error := self.unsendable_error(block):
             self._end(request, error)
             return
+        if request.receives_many:
+            self.lower_window()
         # The messages of a stream cannot be sent again, so it counts as sent.
         request.sender.offset = -1 if request.streams else self._bytes_out
         request.id = (self.last_stream_id + 1) | 1  # The streams of a client have odd ids.
@@ -255,11 +268,11 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
             self.events.append(Writable(request.key))
 
     def ping(self, call: Sender | None) -> Frame:
-        """See `ClientEngine`. By empty SETTINGS: gRPC's servers close after a few PINGs."""
+        """See `ClientEngine` and `send_settings`."""
         if call is not None:
             self._probes.append(call.correlation_id)
         if not self.is_broken:
-            self.output_parts.append(frame(SETTINGS, 0, 0))
+            self.send_settings({})
         return b""
 
     def cancel(self, correlation_id: int, expired: bool) -> None:
@@ -335,6 +348,14 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         else:
             super().on_data(call, data, start, end)
 
+    def excuses(self, stream: _Request, size: int) -> bool:
+        """See `Http2Engine`. The limit on its length bounds the only message of a response.
+
+        brpc's servers send it whole, and heed only the connection's window (H2UnsentResponse in
+        http2_rpc_protocol.cpp).
+        """
+        return not stream.receives_many or super().excuses(stream, size)
+
     def on_message(self, call: _Request, message: bytes) -> None:
         """See `GrpcEngine`."""
         call.begun |= call.receives_many
@@ -370,8 +391,9 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         self.reset_stream(call, code)
         self._end(call, RpcError.from_errno(Errno.BAD_RESPONSE, f"HTTP/2: {text}"))
 
-    def on_settings_acknowledged(self) -> None:
+    def on_settings_acknowledged(self, round_trip_s: float | None) -> None:
         """See `Http2Engine`."""
+        super().on_settings_acknowledged(round_trip_s)
         self.events += [Reply(call_id, 0, "", b"") for call_id in self._probes]
         self._probes.clear()
 
@@ -422,7 +444,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
     def _drop(self, call: _Request) -> None:
         """Forget a call, and reset its stream if that is open."""
         if self._waiting and self._waiting.pop(call, self) is None:
-            self.unsent_bytes -= len(call)
+            self._count_waiting(-len(call))
         self.calls_by_key.pop(call.key, None)
         self.discard_messages(call)
         self.reset_stream(call, ErrorCode.CANCEL)

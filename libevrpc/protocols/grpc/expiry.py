@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from libevrpc.protocols.arrival import Arrival, ArrivalLimit
 from libevrpc.protocols.grpc.incoming import IncomingCall
 from libevrpc.protocols.grpc.messages import GrpcEngine
 
@@ -12,10 +13,11 @@ def late_requests(
     engine: GrpcEngine[IncomingCall],
     arriving: Iterable[IncomingCall],
     now_s: float,
-    arrival_s: float,
+    limit: ArrivalLimit | None,
 ) -> list[IncomingCall]:
-    """Return the calls whose request has been incomplete for `arrival_s`.
+    """Return the calls whose request is incomplete after the time that `limit` gives it.
 
+    Messages share the link and may take long turns, so the progress of one counts for all.
     The time in which a request waits for the server's window does not count. The messages of a
     stream may take their time, unless other calls wait for their room.
     """
@@ -24,9 +26,9 @@ def late_requests(
         timed |= engine.long_calls
     late = []
     for call in timed:
-        if call.arriving_s is None or call in engine.waiting_for_room:
-            call.arriving_s = now_s
-        elif now_s - call.arriving_s >= arrival_s:
+        if call.arrival is None or limit is None or call in engine.waiting_for_room:
+            call.arrival = Arrival(now_s, engine.collected_bytes)
+        elif call.arrival.is_late(limit, now_s, engine.collected_bytes):
             late.append(call)
     return late
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from libevrpc.protocols.arrival import Arrival
 from libevrpc.protocols.grpc.headers import ACCEPT_ENCODING, MEDIA_TYPES
 from libevrpc.protocols.grpc.messages import ENCODINGS, Compressed, GrpcCall, GrpcEngine
 from libevrpc.protocols.http2.frames import ErrorCode
@@ -33,6 +34,7 @@ class IncomingCall(GrpcCall):
         exchange: set if it is no call of gRPC, but a page or a call of plain HTTP.
         reset_code: for a stream whose request is still open when the response ends (RFC 9113, 8.1);
             None: the rest of the request is read and discarded.
+        arrival: since a check has found its request, or its long message, incomplete.
         progress: its unsent bytes and the connection's turns at the last check.
         progressed_s: when a check last found that `progress` had changed.
     """
@@ -44,6 +46,7 @@ class IncomingCall(GrpcCall):
     builtin = ""
     exchange: Exchange | None = None
     reset_code: ErrorCode | None = ErrorCode.NO_ERROR
+    arrival: Arrival | None = None
     progress = (0, 0)
     progressed_s = 0.0
 

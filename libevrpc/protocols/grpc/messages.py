@@ -1,28 +1,26 @@
-"""What both ends of gRPC do with messages: cut them out of a stream, and give room for more."""
+"""What both ends of gRPC do with messages: cut them out of a stream, and write them."""
 
 from __future__ import annotations
 
 import struct
 from abc import abstractmethod
-from collections import OrderedDict
-from collections.abc import Callable, Mapping
-from io import BytesIO
+from collections.abc import Mapping
 from typing import TypeVar
 
+from libevrpc.encoding.buffers import MessageBuffer, new_buffer, place_in
 from libevrpc.encoding.compress import CompressType, compress, decompress
 from libevrpc.errors import STATUS_ERRNO_BASE, RpcError, StatusCode
-from libevrpc.protocols.engine import Features, Oneway
+from libevrpc.net.pieces import Frame
+from libevrpc.protocols.engine import STREAM_UNSENT_BYTES, Features, Oneway
 from libevrpc.protocols.events import Message, MessageLimits, Writable
+from libevrpc.protocols.grpc.flow import GRANT_BYTES, FlowCall, GrpcFlow
 from libevrpc.protocols.grpc.headers import write_metadata
-from libevrpc.protocols.http2.connection import Http2Engine
+from libevrpc.protocols.http2.connection import WINDOW_BYTES
 from libevrpc.protocols.http2.hpack import Field, decoded_size, encode_fields
-from libevrpc.protocols.http2.sending import WINDOW_BYTES, Http2Stream
+from libevrpc.protocols.windows import Windows
 
 PREFIX = struct.Struct(">BI")
 """Before each message: whether it is compressed, and its length."""
-LONG_MESSAGES_MAX = 4
-"""The long messages that arrive on a connection at a time may have `body_bytes_max` so many times
-together, beside one more; further ones wait for their window."""
 USUAL_BLOCK_BYTES = 1024
 """No limit on header blocks is lower, so shorter ones are not checked."""
 ENCODINGS = {0: "identity", CompressType.GZIP: "gzip", CompressType.ZLIB: "deflate"}
@@ -32,11 +30,8 @@ FEATURES = Features(
     streams=True,
     pings=True,
     oneway=Oneway.AWAITED_REPLY,
-    call_buffer_bytes=WINDOW_BYTES,  # each call has its own buffer, apart from slow streams
+    call_buffer_bytes=STREAM_UNSENT_BYTES,  # each call has its own buffer, apart from slow streams
 )
-_FIRST_ROOM_BYTES = 2**20
-_GRANT_BYTES = WINDOW_BYTES // 4
-"""A stream's window is opened again once so much of it is used."""
 
 
 def exhausted(text: str) -> RpcError:
@@ -59,69 +54,60 @@ def marked(message: bytes, encoding: int) -> bytes:
     return message
 
 
-class GrpcCall(Http2Stream):
+class GrpcCall(FlowCall):
     """One HTTP/2 stream.
 
     Attributes:
         key: its id in events and steps.
-        streams: the program has a stream for its messages.
-        receives_many: each message is an event; otherwise there is one, `message`.
+        message: the only one that it receives, unless it `receives_many`.
+        is_msgpack: that message goes to a reader of msgpack.
         encoding, sent_encoding: how messages may be compressed that are received, and sent.
-        unread: messages that the program has not taken.
         discards: further messages are of no use.
         prefix: the first bytes of a prefix that is not whole.
-        buffer, size, missing_bytes, is_compressed: of a message that is not whole.
-        reserved_bytes: of the connection's room for long messages.
-        arriving_s: when a server's check first found its request or its long message incomplete.
+        missing_bytes, is_compressed: of a message that is not whole.
     """
 
     key = 0
     encoding = 0
     sent_encoding = 0
-    unread = 0
     message_bytes_max = 0
-    size = 0
     missing_bytes = 0
-    reserved_bytes = 0
-    streams = False
-    receives_many = False
+    is_msgpack = False
     discards = False
     is_compressed = False
     prefix = b""
-    arriving_s: float | None = None
-    buffer: BytesIO | None = None
     message: bytes | None = None
 
 
 CallT = TypeVar("CallT", bound=GrpcCall)
 
 
-class GrpcEngine(Http2Engine[CallT]):
-    """Reads and writes the messages of one gRPC connection; see `Http2Engine`.
+class GrpcEngine(GrpcFlow[CallT]):
+    """Reads and writes the messages of one gRPC connection; see `GrpcFlow`.
 
     Attributes:
         calls_by_key: the calls by their ids in events and steps.
-        long_calls: the calls that are receiving a long message.
-        waiting_for_room: those of them whose window stays closed until there is room, oldest first.
+        collected_bytes: counts the bytes of all messages that have arrived in several parts.
     """
 
     features = FEATURES
 
-    def __init__(self, limits: MessageLimits, streams_max: int, clock: Callable[[], float]) -> None:
-        super().__init__(limits, streams_max, clock)
+    def __init__(self, limits: MessageLimits, streams_max: int, windows: Windows) -> None:
+        super().__init__(limits, streams_max, windows)
         self.calls_by_key: dict[int, CallT] = {} if self.is_client else self.open_streams
-        self._room_bytes = LONG_MESSAGES_MAX * limits.body_bytes_max
-        self.long_calls: dict[CallT, None] = {}
-        self._overdrawing: CallT | None = None
-        self.waiting_for_room: OrderedDict[CallT, None] = OrderedDict()
+        self.collected_bytes = 0
 
     # -- receiving ----------------------------------------------------------------------
 
     def consumed(self, stream_id: int, size: int) -> None:
         """See `Engine`."""
         if (call := self.calls_by_key.get(stream_id)) is not None:
-            call.unread -= 1
-            self._grant(call)
+            self.note_taken(call, PREFIX.size + size)
+
+    def expected_place(self) -> memoryview | None:
+        """See `Engine`."""
+        call, size = self.expected_data()
+        return None if call is None else place_in(call.buffer, size)
 
     def inflated(self, message: bytes) -> bytes:
         """See `Engine`."""
@@ -165,8 +151,8 @@ class GrpcEngine(Http2Engine[CallT]):
                     start = self._continue_message(call, call.buffer, data, start, end)
         except RpcError as error:
             self.fail_call(call, error.with_traceback(None))
-        if call.owed_bytes >= _GRANT_BYTES:
-            self._grant(call)
+        if call.owed_bytes >= GRANT_BYTES or (call.buffer and call.size > WINDOW_BYTES // 2):
+            self.grant(call)
 
     def _begin_message(self, call: CallT, data: bytes, start: int, end: int) -> int:
         if call.prefix or end - start < 5:
@@ -185,7 +171,7 @@ class GrpcEngine(Http2Engine[CallT]):
         if size > call.message_bytes_max:
             raise exhausted(f"message of {size} bytes, limit {call.message_bytes_max}")
         if start + size > end:
-            call.buffer = BytesIO()
+            call.buffer = new_buffer(size, call.is_msgpack and not (flag or call.receives_many))
             call.size = size
             call.missing_bytes = size
             call.is_compressed = bool(flag)
@@ -198,79 +184,29 @@ class GrpcEngine(Http2Engine[CallT]):
         return start + len(message)
 
     def _continue_message(
-        self, call: CallT, buffer: BytesIO, data: bytes, start: int, end: int
+        self, call: CallT, buffer: MessageBuffer, data: bytes, start: int, end: int
     ) -> int:
         taken = buffer.write(memoryview(data)[start : min(end, start + call.missing_bytes)])
         call.missing_bytes -= taken
+        self.collected_bytes += taken
         if not call.missing_bytes:
             call.buffer = None
             self.waiting_for_room.pop(call, None)
             # The only message of a call keeps its room until the stream ends.
             if call.receives_many and call in self.long_calls:
                 self.release_room(call)
-            # CPython hands the buffer's own memory over, so the message is copied once in all.
             self.on_message(call, marked(buffer.getvalue(), call.is_compressed * call.encoding))
         return start + taken
 
     def on_message(self, call: CallT, message: bytes) -> None:
         """Take a whole message of a call."""
         if call.receives_many and call.streams:
-            call.unread += 1
+            call.unread_bytes += PREFIX.size + len(message)
             self.events.append(Message(call.key, message))
         elif call.message is None:
             call.message = message
         else:  # "statuscodes": "cardinality violation"
             raise RpcError(StatusCode.UNIMPLEMENTED, "a second message where the method has one")
-
-    def _grant(self, call: CallT) -> None:
-        """Open the window of a call if the program has taken its messages."""
-        if call.owed_bytes < _GRANT_BYTES or call.unread or call.received_all or not call.id:
-            return
-        granted = call.owed_bytes
-        if call.buffer is not None and call.size > WINDOW_BYTES // 2:
-            # A window for twice what has arrived: an upload that stalls keeps little from others.
-            arrived = call.buffer.tell()
-            wanted = min(call.size, arrived + max(arrived, _FIRST_ROOM_BYTES))
-            if not self._reserve(call, wanted - call.reserved_bytes):
-                return
-            granted += wanted - arrived
-        self.open_window(call.id, granted)
-        call.owed_bytes -= granted
-
-    def _reserve(self, call: CallT, size: int) -> bool:
-        """Take more room for the long message of a call, or queue the call for it.
-
-        The first message that finds no room may overdraw it until its end. Otherwise all of them
-        could wait for each other.
-        """
-        waiting = self.waiting_for_room
-        self.long_calls[call] = None
-        is_first = next(iter(waiting), call) is call
-        if is_first and size > self._room_bytes and self._overdrawing is None:
-            self._overdrawing = call
-        fits = is_first and size <= self._room_bytes
-        if not fits and call is not self._overdrawing:
-            waiting[call] = None
-            return False
-        waiting.pop(call, None)
-        call.reserved_bytes += size
-        self._room_bytes -= size
-        return True
-
-    def release_room(self, call: CallT) -> None:
-        """Give the room of a call's long message to those that wait."""
-        waiting = self.waiting_for_room
-        waiting.pop(call, None)
-        del self.long_calls[call]
-        self._room_bytes += call.reserved_bytes
-        call.reserved_bytes = 0
-        call.arriving_s = None
-        if call is self._overdrawing:
-            self._overdrawing = None
-        while waiting:
-            self._grant(first := next(iter(waiting)))
-            if first in waiting:
-                break
 
     def discard_messages(self, call: CallT) -> None:
         """Take no more messages of a call."""
@@ -289,12 +225,12 @@ class GrpcEngine(Http2Engine[CallT]):
     def has_room(self, stream_id: int) -> bool:
         """See `Engine`."""
         call = self.calls_by_key.get(stream_id)
-        return call is not None and bool(call.id) and call.unsent_bytes < WINDOW_BYTES
+        return call is not None and bool(call.id) and call.unsent_bytes < STREAM_UNSENT_BYTES
 
     def response_fits(
         self, stream_id: int, size: int, own_bytes: int, unsent_bytes_max: int
     ) -> bool:
-        """Return whether a response of this size may wait; see `Binding.has_room_for`."""
+        """Return whether a response of this size may wait, if no handler has made it."""
         if stream_id in self.open_streams:
             own_bytes -= self.open_streams[stream_id].unsent_bytes
         room_bytes = unsent_bytes_max - self.unsent_bytes
@@ -310,7 +246,7 @@ class GrpcEngine(Http2Engine[CallT]):
         """Return how to compress a message for which the program has asked for `compress_type`."""
         return call.sent_encoding
 
-    def send_prefixed(self, call: CallT, message: bytes, ending: bytes | None = None) -> None:
+    def send_prefixed(self, call: CallT, message: Frame, ending: bytes | None = None) -> None:
         """Send a message with its prefix, and then `ending`; see `send_data`."""
         prefix = PREFIX.pack(type(message) is Compressed, len(message))
         self.send_data(call, prefix, message, ending)

@@ -9,11 +9,11 @@ from libevrpc import compat
 from libevrpc.errors import RpcError
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import MissingMethod
-from libevrpc.protocols.events import Dropped
+from libevrpc.protocols.events import Dropped, Handshake
 from libevrpc.protocols.grpc.incoming import IncomingCall
 from libevrpc.protocols.grpc.messages import GrpcEngine
 from libevrpc.protocols.grpc.routing import path_instead
-from libevrpc.protocols.http.call_mapping import META_PREFIX
+from libevrpc.protocols.http.call_mapping import META_PREFIX, bearer_of
 from libevrpc.protocols.http.http2_pages import Exchange, Http2Pages
 from libevrpc.protocols.http.routes import HttpRoutes
 from libevrpc.protocols.http2.frames import ErrorCode
@@ -58,6 +58,8 @@ class PlainHttp:
             return False
         if exchange.head.waits and not call.received_all:
             engine.send_header_block(call, encode_fields([(":status", "100")]))
+        if not call.received_all and (token := bearer_of(call.headers)):
+            engine.events.append(Handshake(token))  # the body may take long to arrive
         call.exchange = exchange
         # The engine reads the body as a message that is whole only if the body is too long.
         call.buffer = BytesIO()

@@ -107,6 +107,8 @@ def route(
     if not is_protobuf and "+" not in _media_type(call.headers):
         # grpcio cannot name its format. The response keeps the request's content type.
         request.head = Head(*request.head.name, ContentType.JSON)
+    elif not is_protobuf:
+        call.is_msgpack = request.head.content_type == ContentType.MSGPACK
     if not USUAL.issuperset(call.headers):
         request.user_fields = _metadata_for_handler(context, fields)
     if entry.streams != UNARY:

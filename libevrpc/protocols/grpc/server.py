@@ -10,6 +10,7 @@ from libevrpc.encoding.compress import CompressType, compress
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.pieces import LONG_BYTES
 from libevrpc.observe.lost_metadata import warn_of_lost_metadata
+from libevrpc.protocols.arrival import ArrivalLimit
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import (
     STOPPING,
@@ -52,6 +53,7 @@ from libevrpc.protocols.http2.fields import Section, malformation
 from libevrpc.protocols.http2.frames import NUMBER_MAX, PING, ErrorCode, frame
 from libevrpc.protocols.http2.hpack import Field, encode_fields
 from libevrpc.protocols.metadata import joined
+from libevrpc.protocols.windows import Windows
 
 if TYPE_CHECKING:
     from libevrpc.protocols.grpc.plain_http import PlainHttp
@@ -81,13 +83,17 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
         routes: the routes of HTTP, if the server has that protocol.
     """
 
+    partial_is_header = True
+
     def __init__(
         self,
         context: AdapterContext,
         routes: HttpRoutes | None = None,
         clock: Callable[[], float] = monotonic_s,
     ) -> None:
-        super().__init__(context.limits, context.calls_max, clock)
+        windows = Windows(context.stream_buffer_bytes_max, clock, context.window_budget)
+        super().__init__(context.limits, context.calls_max, windows)
+        self._has_shown_token = False
         self._context = context
         self._routes = routes
         # These calls wait for their one message, or for their body.
@@ -183,9 +189,13 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
                 self._arriving[call] = None
             self.events.append(Handshake(request.token))
         elif call.receives_many:
+            self.lower_window()
             self._pass_on(call, request)
         else:
             self._arriving[call] = request
+            if request.token is not None and not self._has_shown_token:
+                self._has_shown_token = True  # the first message may take long to arrive
+                self.events.append(Handshake(request.token))
 
     def _on_plain_http(
         self, call: IncomingCall, fields: list[Field], overlong: RpcError | None, routes: HttpRoutes
@@ -256,9 +266,14 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
         """See `Engine`. These are the requests that are still arriving."""
         return len(self._arriving), 0
 
-    def expire_streams(self, now_s: float, arrival_s: float, stall_s: float) -> None:
+    def release_room(self, call: IncomingCall) -> None:
+        """See `GrpcFlow`."""
+        call.arrival = None
+        super().release_room(call)
+
+    def expire_streams(self, now_s: float, arrival: ArrivalLimit | None, stall_s: float) -> None:
         """See `ServerEngine`."""
-        late = late_requests(self, self._arriving, now_s, arrival_s)
+        late = late_requests(self, self._arriving, now_s, None if self.holds_window else arrival)
         text = "the request took too long to arrive (half_request_timeout_s)"
         # The calls are ended only now, because the end of one may open the window of another.
         for call in late:
@@ -438,6 +453,11 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
             self._send_notice(NUMBER_MAX)
             self.output_parts.append(frame(PING, 0, 0, _GOAWAY_PING))
         return True
+
+    def keep_alive(self) -> None:
+        """See `ServerEngine`. gRPC's clients accept any number of PING frames."""
+        if not self.is_broken:
+            self.output_parts.append(frame(PING, 0, 0, bytes(8)))
 
     def on_pong(self, payload: bytes) -> None:
         """Send the second GOAWAY once the peer has read the first."""

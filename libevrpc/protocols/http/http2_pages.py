@@ -11,6 +11,7 @@ from libevrpc.errors import Errno, RpcError
 from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext
 from libevrpc.protocols.engine import (
+    STREAM_UNSENT_BYTES,
     Callee,
     Engine,
     Features,
@@ -40,7 +41,7 @@ from libevrpc.protocols.http.routes import (
 )
 from libevrpc.protocols.http2.fields import CONNECTION_HEADERS
 from libevrpc.protocols.http2.hpack import Field
-from libevrpc.protocols.http2.sending import SHORT_BYTES, WINDOW_BYTES
+from libevrpc.protocols.http2.sending import SHORT_BYTES
 
 _CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _TARGET = re.compile(r"\*|/[!-~]*")
@@ -81,7 +82,7 @@ class Http2Pages(ServerEngine):
     __slots__ = ("_replies", "_routes", "carrier")
 
     features = Features(
-        metadata=True, compression=True, ordered=True, call_buffer_bytes=WINDOW_BYTES
+        metadata=True, compression=True, ordered=True, call_buffer_bytes=STREAM_UNSENT_BYTES
     )
 
     def __init__(

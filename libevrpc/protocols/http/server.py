@@ -126,7 +126,9 @@ class HttpServer(ServerEngine):
             self._refuse(refused, head.path if head.method == "POST" else None)
         elif head.waits:
             self.output.append(CONTINUE)
-            self.events.append(Handshake())
+            self.events.append(Handshake(bearer_of(head.headers)))
+        elif is_long or "transfer-encoding" in head.headers:  # the body may take long to arrive
+            self.events.append(Handshake(bearer_of(head.headers)))
 
     def _on_request(self, request: HttpRequest) -> None:
         target, head = self._target, request.head

@@ -34,17 +34,23 @@ from libevrpc.protocols.http2.frames import (
     frame,
 )
 from libevrpc.protocols.http2.hpack import EMPTY_TABLE, TABLE_BYTES, Field, HeaderDecoder
-from libevrpc.protocols.http2.sending import WINDOW_BYTES, Http2Sender, StreamT
+from libevrpc.protocols.http2.sending import Http2Sender, StreamT
 
-FRAME_BYTES_MAX: Final = 2**20
+FRAME_BYTES_MAX: Final = 4 * 2**20
+WINDOW_BYTES: Final = 256 * 1024
+"""The first window of a stream: what it holds for a slow reader, beside one message."""
 CONNECTION_WINDOW_BYTES: Final = 64 * 2**20
 """This window is refilled as bytes arrive, so that a slow stream does not stop the others."""
+_REFILL_BYTES: Final = CONNECTION_WINDOW_BYTES // 16
+_FULL_WINDOW_BYTES: Final = frames.FIRST_WINDOW_BYTES + CONNECTION_WINDOW_BYTES
 HEADER_OVERRUN: Final = 4
 """Headers over `header_bytes_max` fail their call; over so many times that, their connection."""
 CONTINUATIONS_MAX: Final = 128
 """Of one header block, beside one for each 16 KiB that it may have."""
 SETTINGS_MAX: Final = 32
 """In one frame."""
+_TIMED_SETTINGS_MAX: Final = 16
+"""A peer that leaves so many SETTINGS unanswered has its round trip measured no more exactly."""
 _SIZES: Final = {frames.RST_STREAM: 4, frames.PING: 8, WINDOW_UPDATE: 4}
 
 
@@ -62,6 +68,8 @@ class Http2Engine(Http2Sender[StreamT]):
             one stream is opened.
         is_broken: an error has ended the connection.
         reset_limit: ends a connection whose peer causes too many resets.
+        own_window: the initial window of the streams in this end's latest settings.
+        holds_window: the connection's window is not refilled.
     """
 
     def __init__(self, limits: MessageLimits, streams_max: int, clock: Callable[[], float]) -> None:
@@ -79,6 +87,7 @@ class Http2Engine(Http2Sender[StreamT]):
         self._rest = bytearray()  # the beginning of a frame that is not whole
         self._needed_bytes = 0  # the length of that frame
         self._data_left = 0  # the missing bytes of a DATA frame, which is passed on in parts
+        self._data_bytes = 0  # the length of that frame
         self._data_frame = (0, 0)  # the flags and the stream of that frame
         self._block = bytearray()  # a header block that CONTINUATION goes on with
         self._block_id = 0
@@ -87,6 +96,10 @@ class Http2Engine(Http2Sender[StreamT]):
         self._block_bytes_max = HEADER_OVERRUN * limits.header_bytes_max
         self.header_decoder = HeaderDecoder(self._block_bytes_max)
         self._owed_bytes = 0
+        self.own_window = WINDOW_BYTES
+        self.holds_window = False
+        self._excused_bytes = 0  # see `set_own_window`
+        self._settings_sent_s: list[float] = []  # of those that are not answered yet
         # A client may give up all its calls at once. A server resets only those that we open.
         burst = 2048 + 2 * streams_max
         reset_price = 0.5 if self.is_client else 4
@@ -104,9 +117,34 @@ class Http2Engine(Http2Sender[StreamT]):
             frames.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
             frames.MAX_HEADER_LIST_SIZE: self.limits.header_bytes_max,
         }
-        body = b"".join(SETTING.pack(key, min(value, NUMBER_MAX)) for key, value in values.items())
-        self.output_parts += PREFACE if self.is_client else b"", frame(frames.SETTINGS, 0, 0, body)
+        self.output_parts.append(PREFACE if self.is_client else b"")
+        self.send_settings(values)
         self.open_window(0, CONNECTION_WINDOW_BYTES)
+
+    def send_settings(self, values: dict[int, int]) -> None:
+        """Send SETTINGS. Their answer measures the round trip, so they may be empty.
+
+        A PING would not do for that: gRPC's servers close the connection after a few of them.
+        """
+        body = b"".join(SETTING.pack(key, min(value, NUMBER_MAX)) for key, value in values.items())
+        self.output_parts.append(frame(frames.SETTINGS, 0, 0, body))
+        if len(self._settings_sent_s) < _TIMED_SETTINGS_MAX:
+            self._settings_sent_s.append(self.clock())
+
+    def set_own_window(self, size: int) -> None:
+        """Change the initial window, and with it those of the open streams (6.9.2)."""
+        if size < self.own_window:
+            # The peer may go on with the larger one until it reads these settings (6.9.3). It can
+            # do so only within the connection's window, whose refills it reads afterwards.
+            self._excused_bytes = _FULL_WINDOW_BYTES
+        self.own_window = size
+        self.send_settings({frames.INITIAL_WINDOW_SIZE: size})
+
+    def refill_window(self) -> None:
+        """Give back what has arrived to the connection's window, unless that is held."""
+        if self._owed_bytes >= _REFILL_BYTES and not self.holds_window:
+            self.open_window(0, self._owed_bytes)
+            self._owed_bytes = 0
 
     def open_window(self, stream_id: int, size: int) -> None:
         """Let the peer send `size` more bytes; stream 0 stands for the connection."""
@@ -131,7 +169,11 @@ class Http2Engine(Http2Sender[StreamT]):
 
     def expected_bytes(self) -> tuple[int, int]:
         """See `Engine`."""
-        return self._data_left, 0
+        return self._data_left, self._data_bytes - self._data_left if self._data_left else 0
+
+    def expected_data(self) -> tuple[StreamT | None, int]:
+        """Return the stream of an incomplete DATA frame, and how many bytes that frame lacks."""
+        return self.open_streams.get(self._data_frame[1]), self._data_left
 
     def receive(self, data: bytes) -> None:
         """See `Engine`."""
@@ -180,6 +222,7 @@ class Http2Engine(Http2Sender[StreamT]):
             if self._block_id and (kind != CONTINUATION or stream_id != self._block_id):
                 raise Http2Error("another frame interrupts a header block")
             if kind == DATA and not flags & PADDED:
+                self._data_bytes = length
                 position = self._take_data(flags, stream_id, length, data, start)
             elif start + length > size:
                 needed += length
@@ -225,16 +268,17 @@ class Http2Engine(Http2Sender[StreamT]):
         if not left and not (ends and stream is not None):
             self._empty.count(self.frames_sent)
         self._owed_bytes += size + padding
-        if self._owed_bytes >= CONNECTION_WINDOW_BYTES // 4:
-            self.open_window(0, self._owed_bytes)
-            self._owed_bytes = 0
+        if self._owed_bytes >= _REFILL_BYTES:
+            self.refill_window()
+            if self._owed_bytes > _FULL_WINDOW_BYTES:
+                raise Http2Error("DATA exceeds the window", ErrorCode.FLOW_CONTROL_ERROR)
         if stream is None:
             self._check_closed(stream_id)
             return start + size
         stream.owed_bytes += size + padding
         if stream.received_all:
             self.fail_stream(stream, ErrorCode.STREAM_CLOSED, "DATA follows the end of the stream")
-        elif stream.owed_bytes > WINDOW_BYTES:
+        elif stream.owed_bytes > self.own_window and not self.excuses(stream, size + padding):
             self.fail_stream(stream, ErrorCode.FLOW_CONTROL_ERROR, "DATA exceeds the window")
         elif stream.body_bytes_left is None or self._fits_length(stream, size, ends):
             stream.received_all = ends
@@ -242,6 +286,11 @@ class Http2Engine(Http2Sender[StreamT]):
             if ends and stream.id:
                 self.on_end(stream)
         return start + size
+
+    def excuses(self, stream: StreamT, size: int) -> bool:
+        """Return True if so many bytes beyond the window of a stream are accepted all the same."""
+        self._excused_bytes -= size
+        return self._excused_bytes >= 0 or not size
 
     def _fits_length(self, stream: StreamT, size: int, ends: bool) -> bool:
         """Count a part of the body; end the stream if that contradicts its length (8.1.1)."""
@@ -378,7 +427,8 @@ class Http2Engine(Http2Sender[StreamT]):
         if len(payload) > SETTINGS_MAX * SETTING.size:
             raise Http2Error(f"over {SETTINGS_MAX} settings at once", ErrorCode.ENHANCE_YOUR_CALM)
         if flags & ACK:
-            self.on_settings_acknowledged()
+            sent_s = self._settings_sent_s.pop(0) if self._settings_sent_s else None
+            self.on_settings_acknowledged(None if sent_s is None else self.clock() - sent_s)
             return
         before = self.initial_window
         if not self.has_settings:
@@ -444,8 +494,8 @@ class Http2Engine(Http2Sender[StreamT]):
     def on_pong(self, payload: bytes) -> None:
         """Note that the peer has answered a PING."""
 
-    def on_settings_acknowledged(self) -> None:
-        """Note that the peer has answered SETTINGS."""
+    def on_settings_acknowledged(self, round_trip_s: float | None) -> None:
+        """Note that the peer has answered SETTINGS after this time; None: it is not known."""
 
 
 def _code_of(increment: int) -> ErrorCode:

@@ -9,8 +9,8 @@ from abc import abstractmethod
 from collections import OrderedDict, deque
 from typing import Any, Final, Generic, TypeVar
 
-from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
-from libevrpc.protocols.engine import Engine
+from libevrpc.net.pieces import Frame, Part, Pieces, frame_of, move_parts
+from libevrpc.protocols.engine import STREAM_UNSENT_BYTES, TURN_BYTES, Engine
 from libevrpc.protocols.events import MessageLimits
 from libevrpc.protocols.http2.frames import (
     CONTINUATION,
@@ -26,14 +26,8 @@ from libevrpc.protocols.http2.frames import (
     frame,
 )
 
-WINDOW_BYTES: Final = 256 * 1024
-"""What a stream holds for a slow reader, in each direction, beside one message."""
 SHORT_BYTES: Final = 4096
 """A message up to this length is written at once if the windows allow it; others take turns."""
-ROUND_BYTES: Final = 2**20 + SHORT_BYTES
-"""What `data_to_send` takes from the streams at a time."""
-_PARTS_MAX: Final = 256
-"""More parts are joined: one system call takes 1,024 (IOV_MAX), and many parts are short ones."""
 
 
 class Http2Stream:
@@ -44,6 +38,7 @@ class Http2Stream:
         credit: its window for sending, minus the initial one of the peer's settings.
         owed_bytes: received, and not yet given back to the peer's window; negative if given ahead.
         outbox, unsent_bytes: what waits for its turn or for a window.
+        is_whole: the outbox has the whole body, which counts as `unsent_call_bytes`.
         ending: what follows that: a header block, or only the end if empty; None: not yet known.
         sent_all, received_all: the stream has ended in that direction.
         body_bytes_left: by the peer's content-length; None without one.
@@ -53,9 +48,10 @@ class Http2Stream:
     credit = 0
     owed_bytes = 0
     unsent_bytes = 0
+    is_whole = False
     sent_all = False
     received_all = False
-    outbox: deque[bytes | memoryview] | None = None
+    outbox: deque[Part] | None = None
     ending: bytes | None = None
     body_bytes_left: int | None = None
 
@@ -91,15 +87,13 @@ class Http2Sender(Engine, Generic[StreamT]):
         self.sendable_streams: OrderedDict[StreamT, None] = OrderedDict()
         self.blocked_streams: dict[StreamT, None] = {}
 
-    def data_to_send(self, crowded: bool = False) -> list[Frame]:
-        """See `Engine`. The streams send in turn, about `ROUND_BYTES` together."""
-        taken_bytes = self._take_turns() if self.sendable_streams and not crowded else 0
+    def data_to_send(self) -> list[Frame]:
+        """See `Engine`. The streams send in turn, about `round_bytes` together."""
+        taken_bytes = self._take_turns() if self.sendable_streams else 0
         if not (parts := self.output_parts):
             return []
         self.output_parts = []
-        if taken_bytes >= LONG_BYTES and len(parts) <= _PARTS_MAX:
-            return [Pieces(*parts)]
-        return [b"".join(parts)]
+        return [frame_of(parts, taken_bytes) if taken_bytes else b"".join(parts)]
 
     def send_header_block(self, stream: StreamT, block: bytes, flags: int = 0) -> None:
         """Send a header block, in several frames if it is long."""
@@ -120,7 +114,7 @@ class Http2Sender(Engine, Generic[StreamT]):
         )
 
     def send_data(
-        self, stream: StreamT, prefix: bytes, body: bytes, ending: bytes | None = None
+        self, stream: StreamT, prefix: bytes, body: Frame, ending: bytes | None = None
     ) -> None:
         """Send `prefix` and `body` on an open stream when the windows allow it, then `ending`."""
         size = len(prefix) + len(body)
@@ -129,6 +123,7 @@ class Http2Sender(Engine, Generic[StreamT]):
             and size <= self.connection_window
             and size <= self.initial_window + stream.credit
             and not stream.unsent_bytes
+            and (ending is not None or self.round_bytes)  # streams must not fill the transport
         ):
             self.connection_window -= size
             stream.credit -= size
@@ -140,9 +135,12 @@ class Http2Sender(Engine, Generic[StreamT]):
             return
         if stream.outbox is None:
             stream.outbox = deque()
-        stream.outbox += (prefix + body,) if size <= SHORT_BYTES else (prefix, body)
-        stream.unsent_bytes += size
-        self.unsent_bytes += size
+        if isinstance(body, Pieces):
+            stream.outbox += (prefix, *body.parts)
+        else:
+            stream.outbox += (prefix + body,) if size <= SHORT_BYTES else (prefix, body)
+        stream.is_whole = ending is not None and not stream.unsent_bytes
+        self._count(stream, size)
         stream.ending = ending
         if stream not in self.blocked_streams:
             self.sendable_streams[stream] = None
@@ -177,20 +175,21 @@ class Http2Sender(Engine, Generic[StreamT]):
 
     def _take_turns(self) -> int:
         sendable = self.sendable_streams
+        round_bytes = self.round_bytes
         taken_bytes = 0
-        while sendable and self.connection_window > 0 and taken_bytes < ROUND_BYTES:
+        while sendable and self.connection_window > 0 and taken_bytes < round_bytes:
             stream, _ = sendable.popitem(last=False)
-            turn_bytes = min(WINDOW_BYTES, ROUND_BYTES - taken_bytes) if sendable else ROUND_BYTES
+            turn_bytes = min(TURN_BYTES, round_bytes - taken_bytes) if sendable else round_bytes
             own_window = self.initial_window + stream.credit
             if own_window <= 0:
                 self.blocked_streams[stream] = None
                 continue
             size = min(stream.unsent_bytes, own_window, self.connection_window, turn_bytes)
-            was_full = stream.unsent_bytes >= WINDOW_BYTES
+            was_full = stream.unsent_bytes >= STREAM_UNSENT_BYTES
             self._write_data(stream, size)
             taken_bytes += size
             self.turns_taken += 1
-            if was_full and stream.unsent_bytes < WINDOW_BYTES:
+            if was_full and stream.unsent_bytes < STREAM_UNSENT_BYTES:
                 self.on_room(stream)
             if stream.unsent_bytes:
                 sendable[stream] = None
@@ -205,21 +204,19 @@ class Http2Sender(Engine, Generic[StreamT]):
         assert outbox is not None
         self.connection_window -= size
         stream.credit -= size
-        self.unsent_bytes -= size
-        stream.unsent_bytes -= size
+        self._count(stream, -size)
         self.frames_sent += 1 + size // FIRST_FRAME_BYTES_MAX
         ends = stream.ending == b"" and not stream.unsent_bytes
         while size:
             size -= (left := min(size, self.frame_bytes_max))
             parts.append(HEADER.pack(left << 8, ends and not size, stream.id))
-            while left:
-                piece = outbox.popleft()
-                if len(piece) > left:
-                    view = memoryview(piece)
-                    piece = view[:left]
-                    outbox.appendleft(view[left:])
-                parts.append(piece)
-                left -= len(piece)
+            move_parts(outbox, left, parts)
+
+    def _count(self, stream: StreamT, change_bytes: int) -> None:
+        stream.unsent_bytes += change_bytes
+        self.unsent_bytes += change_bytes
+        if stream.is_whole:
+            self.unsent_call_bytes += change_bytes
 
     def reset_stream(self, stream: StreamT, code: ErrorCode) -> None:
         """Close a stream, and send RST_STREAM unless it is closed already (5.1)."""
@@ -234,13 +231,12 @@ class Http2Sender(Engine, Generic[StreamT]):
         self.blocked_streams.pop(stream, None)
         if stream.unsent_bytes:
             self.sendable_streams.pop(stream, None)
-            self.unsent_bytes -= stream.unsent_bytes
-            stream.unsent_bytes = 0
+            self._count(stream, -stream.unsent_bytes)
             stream.outbox = None
 
     @abstractmethod
     def on_room(self, stream: StreamT) -> None:
-        """Note that less than `WINDOW_BYTES` of a stream wait now."""
+        """Note that less than `STREAM_UNSENT_BYTES` of a stream wait now."""
 
     @abstractmethod
     def on_sent_all(self, stream: StreamT) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -40,10 +40,12 @@ from libevrpc.protocols.prpc.extensions import (
     LATE_FIELD,
     PING_ID,
     hello_field,
+    read_fragments_id,
     read_hello,
     read_late,
 )
-from libevrpc.protocols.prpc.streams import DATA, RST, PrpcEngine, StreamState
+from libevrpc.protocols.prpc.streams import DATA, RAW_KEY, RST, PrpcEngine, StreamState
+from libevrpc.protocols.windows import Windows
 
 CANCELS_MAX = 64
 """Cancelled calls remembered until the server's hello, which shows that it supports cancels. The
@@ -51,7 +53,6 @@ server runs further ones to their end."""
 FIRST_FEEDBACK_S = 0.25
 """See `PrpcClient.send_data`."""
 _INTERNAL_TIMEOUT_MS = 1000
-_HELLO = RpcMeta(user_fields=write_fields({HELLO_FIELD: hello_field()}))
 
 
 @dataclass(slots=True, eq=False)
@@ -60,11 +61,13 @@ class _Stream(StreamState):
 
     Attributes:
         sent_all: the program sends no more messages.
+        sends_early: its messages need not wait for the acceptance.
         widen_s: see `PrpcClient.send_data`; negative while that wait lasts.
         end_was_reset: see `PrpcClient.on_frame`.
     """
 
     sent_all: bool = False
+    sends_early: bool = False
     widen_s: float = FIRST_FEEDBACK_S
     end_was_reset: bool = False
 
@@ -75,12 +78,19 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
     Args:
         token: sent with a heartbeat before all else. Servers that ask for none, brpc's too, answer
             it like any other.
+        clock: returns monotonic seconds.
     """
 
     __slots__ = ("_cancelled", "_extended", "_hello_sent")
 
-    def __init__(self, limits: MessageLimits, buffer_bytes_max: int, token: bytes = b"") -> None:
-        super().__init__("client", limits, buffer_bytes_max)
+    def __init__(
+        self,
+        limits: MessageLimits,
+        buffer_bytes_max: int,
+        token: bytes = b"",
+        clock: Callable[[], float] = lambda: 0.0,
+    ) -> None:
+        super().__init__("client", limits, buffer_bytes_max, Windows(buffer_bytes_max, clock))
         self._hello_sent = False
         self._extended = False  # the server has sent its hello; otherwise it may be brpc's
         self._cancelled: list[int] = []
@@ -98,25 +108,43 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
     def request(self, call: Sender, prepared: Frame | Offer) -> Frame:
         """See `ClientEngine`. The first request that has room for the hello carries it."""
         if isinstance(prepared, Offer):
-            self.open_streams[call.correlation_id] = _Stream(call.correlation_id, prepared.streams)
-            prepared = prepared.frame
+            prepared = self._offer(call.correlation_id, prepared)
         if self._hello_sent:
-            return prepared
-        with_hello = with_fields(prepared, _HELLO)
+            # A one-way request keeps its place: its caller cannot wait for it before the next call.
+            is_queued = not call.oneway and self.send_call(call.correlation_id, prepared, call)
+            return b"" if is_queued else prepared
+        hello = {HELLO_FIELD: hello_field(fragments_id=call.correlation_id)}
+        with_hello = with_fields(prepared, RpcMeta(user_fields=write_fields(hello)))
         meta_has_room = len(with_hello) > len(prepared)
         if meta_has_room and len(with_hello) <= self.limits.body_bytes_max + HEADER_BYTES:
             self._hello_sent = True
             return with_hello
         return prepared
 
+    def _offer(self, stream_id: int, offer: Offer) -> Frame:
+        stream = _Stream(stream_id, offer.streams)
+        self.open_streams[stream_id] = stream
+        if not (self.peer_reads_fragments and offer.streams.requests):
+            return offer.frame
+        stream.sends_early = True
+        stream.peer = StreamSettings(stream_id=-stream_id)
+        settings = StreamSettings(stream_id=stream_id, sends_early=True)
+        return with_fields(offer.frame, RpcMeta(stream_settings=settings))
+
     def ping(self, call: Sender | None) -> Frame:
         """See `ClientEngine`. A probe carries the hello too, so it learns of a stop."""
         if call is None:
             return _internal("Ping", PING_ID, b"")
-        return self.request(call, _internal("Ping", call.correlation_id, b""))
+        frame = self.request(call, _internal("Ping", call.correlation_id, b""))
+        if not self.queued_bytes(RAW_KEY):
+            return frame
+        self.send_in_order(RAW_KEY, frame, False)
+        return b""
 
     def cancel(self, correlation_id: int, expired: bool) -> None:
         """See `ClientEngine`."""
+        if self.drop_queue(correlation_id):  # the server has not got the whole request
+            return
         if not expired and len(self._cancelled) < CANCELS_MAX:
             self._cancelled.append(correlation_id)
         if self._extended:
@@ -147,6 +175,7 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         elif fields := event.user_fields:
             if not self._extended and (timeout_s := read_hello(fields)) is not None:
                 self._extended = True
+                self.peer_reads_fragments = read_fragments_id(fields) > 0
                 self.events.append(Hello(timeout_s))
                 self._send_cancels()
             if GOAWAY_FIELD in fields:
@@ -157,15 +186,21 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
     # -- streams ------------------------------------------------------------------------
 
     def has_room(self, stream_id: int) -> bool:
-        """See `Engine`. Senders wait until a server has accepted the stream."""
+        """See `Engine`. Unless they may send early, senders wait for the acceptance."""
         stream = self.open_streams.get(stream_id)
-        return stream is not None and stream.connected and super().has_room(stream_id)
+        is_open = stream is not None and (stream.connected or stream.sends_early)
+        return is_open and super().has_room(stream_id)
+
+    def takes_early_messages(self, stream_id: int) -> bool:
+        """See `ClientEngine`."""
+        stream = self.open_streams.get(stream_id)
+        return stream is not None and stream.sends_early
 
     def end_stream(self, stream_id: int) -> None:
         """See `ClientEngine`."""
         if (stream := self.open_streams.get(stream_id)) is not None:
             stream.sent_all = True
-            if stream.connected:
+            if stream.connected or stream.sends_early:
                 self.emit(stream, DATA, half_close=True)
 
     def unconfirmed_bytes(self, stream_id: int | None = None) -> int:
@@ -173,8 +208,21 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         closed: list[StreamState] = list(self.closing_streams.values())
         return sum(each.unconfirmed_bytes for each in closed if stream_id in (None, each.id))
 
+    @property
+    def unsent_raw_bytes(self) -> int:
+        """See `ClientEngine`."""
+        return self.queued_bytes(RAW_KEY)
+
+    def release(self, stream: _Stream) -> None:
+        """See `PrpcEngine`. A streaming call that has ended needs no more messages."""
+        self.drop_queue(stream)
+        super().release(stream)
+
     def send_data(self, stream: _Stream, data: bytes) -> None:
         """See `PrpcEngine`."""
+        if not (stream.connected or stream.sends_early):  # it is from an earlier try
+            stream.early.append(data)
+            return
         self.emit(stream, DATA, data)
         # A brpc server sends no feedback for what it consumes between its reply and
         # Stream::SetConnected, until more bytes arrive (Stream::Consume). So one more message may
@@ -214,7 +262,7 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         """Take a reply in a stream; return False if it only accepts a streaming method's stream."""
         if stream.connected:
             stream.peer_ended = True
-            self.open_streams.pop(stream.id, None)  # a reset may follow, for late messages
+            self.release(stream)  # a reset may follow, for late messages
             return True
         if accepted is None or reply.error_code:
             return True
@@ -222,7 +270,8 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
             return True
         stream.peer = accepted
         stream.connected = True
-        if stream.sent_all:
+        self.send_held(stream)
+        if stream.sent_all and not stream.sends_early:
             self.emit(stream, DATA, half_close=True)
         self.events.append(StreamOpened(stream.id, accepted.writable))
         return stream.streams == UNARY

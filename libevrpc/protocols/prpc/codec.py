@@ -13,6 +13,9 @@ offset size                             meaning
 
 Frames of streams have the same shape, with ``STRM`` and a StreamFrameMeta.
 
+A *fragment* has ``FRAG``, its length and a slot in place of the header's three fields, and then the
+next bytes of a long frame. The fragments of a slot make one frame, and an empty one drops it.
+
 `PrpcDecoder` takes bytes in pieces of any size and returns events. An error ends the stream with
 one `Broken`, after the events of all complete frames before it. Memory is allocated for what has
 arrived of a frame, never for what its header announces.
@@ -32,7 +35,9 @@ from typing import Any, Final, Literal
 
 from google.protobuf.message import DecodeError
 
+from libevrpc.encoding.buffers import SHARED_BYTES_MIN, MessageBuffer, new_buffer, place_in
 from libevrpc.encoding.checksum import CRC32C, checksum_fault, masked_crc32c
+from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ERROR_TEXT_BYTES_MAX, Errno, ProtocolError, RpcError
 from libevrpc.gen.rpc_meta_pb2 import (
     RpcMeta,
@@ -43,6 +48,7 @@ from libevrpc.gen.rpc_meta_pb2 import (
 )
 from libevrpc.native import replaceable
 from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
+from libevrpc.protocols.arrival import Arrival
 from libevrpc.protocols.engine import NO_SERVICE_MARK, RequestExtras
 from libevrpc.protocols.events import (
     Broken,
@@ -60,6 +66,9 @@ from libevrpc.protocols.events import (
 MAGIC: Final = b"PRPC"
 STREAM_MAGIC: Final = b"STRM"
 MAGICS: Final = (MAGIC, STREAM_MAGIC)
+FRAGMENT_MAGIC: Final = b"FRAG"
+FRAGMENT_SLOTS: Final = 4
+"""So many frames travel in fragments at a time, which bounds the memory of their receiver."""
 MAGIC_BYTES: Final = len(MAGIC)
 HEADER: Final = Struct(">4sII")
 HEADER_BYTES: Final = HEADER.size
@@ -90,6 +99,23 @@ class StreamFrame:
 
     meta: StreamFrameMeta
     data: bytes
+
+
+@dataclass(slots=True)
+class LongFrame:
+    """A long frame whose meta has arrived, and whose body is being collected.
+
+    Attributes:
+        slot: of its fragments; None: it arrives whole.
+        arrival: for a server's time limit.
+    """
+
+    magic: bytes
+    meta: bytes
+    body: MessageBuffer
+    missing_bytes: int
+    slot: int | None = None
+    arrival: Arrival | None = None
 
 
 @dataclass(slots=True)
@@ -236,10 +262,13 @@ class PrpcDecoder(FrameCutter):
 
     Attributes:
         mid_message: False if the next bytes certainly begin a frame; see `_resume`.
+        fragmented: the frames that arrive in fragments, by their slots; None: the peer sends none.
+        long_bytes: counts the bytes of all long frames.
     """
 
     __slots__ = (
-        "_broken", "_buffered", "_limits", "_needed", "_packed", "_parts", "_skip", "mid_message",
+        "_broken", "_buffered", "_filled", "_left", "_limits", "_needed", "_packed", "_parts",
+        "fragmented", "long_bytes", "mid_message",
     )  # fmt: skip
 
     def __init__(
@@ -249,7 +278,10 @@ class PrpcDecoder(FrameCutter):
         self._limits = limits
         self.mid_message = False
         self._broken = False
-        self._skip = 0  # bytes left of a dropped frame
+        self.fragmented: dict[int, LongFrame] | None = None if self.serves else {}
+        self.long_bytes = 0
+        self._left = 0  # the missing bytes of a long frame, a fragment or a dropped frame
+        self._filled: LongFrame | None = None  # takes those bytes; None: they are dropped
         self._parts = _NO_PARTS  # the pieces of the incomplete frame
         self._packed = 0  # parts at the front that were joined from many
         self._buffered = 0  # bytes in `_parts`
@@ -258,52 +290,63 @@ class PrpcDecoder(FrameCutter):
     @property
     def buffered_bytes(self) -> int:
         """Bytes kept of the frame that is not complete yet."""
-        return self._buffered
+        return self._buffered if self._filled is None else self._filled.body.tell()
 
     @property
     def missing_bytes(self) -> int:
         """Bytes that the incomplete frame still lacks, as far as that is known."""
-        return self._needed - self._buffered if self._buffered else 0
+        return self._needed - self._buffered if self._buffered else self._left
+
+    def expected_place(self) -> memoryview | None:
+        """See `Engine`."""
+        return None if self._filled is None else place_in(self._filled.body, self._left)
 
     def receive_data(self, data: bytes) -> list[Event | StreamFrame]:
         """Take what arrived and return the events that are complete now; none after `Broken`."""
         events: list[Event | StreamFrame] = []
         try:
-            if self.mid_message:
-                data = self._resume(data, events)
-            self._read_frames(data, events)
+            if not self.mid_message:
+                self._read_frames(data, 0, events)
+            elif not self._left:
+                self._read_frames(self._resume(data), 0, events)
+            elif (position := self._fill(self._filled, self._left, data, 0, events)) < len(data):
+                self._read_frames(data, position, events)
         except ProtocolError as exc:
             self._broken = True
+            self._left = 0
             self.mid_message = True
             events.append(Broken(exc))
         return events
 
-    def _read_frames(self, data: bytes, events: list[Event | StreamFrame]) -> None:
-        position = 0
+    def _read_frames(self, data: bytes, position: int, events: list[Event | StreamFrame]) -> None:
         end = len(data)
         limits = self._limits
         while end - (position := self.cut(data, position, events)) >= HEADER_BYTES:
             magic, body_bytes, meta_bytes = _unpack_header(data, position)
-            if magic not in MAGICS:
-                break
             start = position + HEADER_BYTES
             payload_at = start + meta_bytes
             stop = start + body_bytes
-            if (
+            if magic not in MAGICS:
+                if magic != FRAGMENT_MAGIC or self.fragmented is None:
+                    break
+                stop = self._read_fragment(self.fragmented, data, position, events)
+            elif (
                 meta_bytes > body_bytes
                 or body_bytes > limits.body_bytes_max
                 or meta_bytes > limits.header_bytes_max
             ):
                 events.append(self._drop(body_bytes, meta_bytes))
-                if stop > end:
-                    self._skip = stop - end
-                    self.mid_message = True
-                    return
-            elif stop > end:
-                self._keep(data[position:], HEADER_BYTES + body_bytes)
-                return
-            else:
+                stop = self._fill(None, body_bytes, data, start, events)
+            elif stop <= end:
                 events.append(self._decode(magic, data[start:payload_at], data[payload_at:stop]))
+            elif body_bytes < LONG_BYTES or payload_at > end:
+                needed_bytes = HEADER_BYTES + (
+                    body_bytes if body_bytes < LONG_BYTES else meta_bytes
+                )
+                stop = self._keep(data, position, needed_bytes)
+            else:
+                frame = _long_frame(data, position)
+                stop = self._fill(frame, frame.missing_bytes, data, payload_at, events)
             position = stop
         if position < end:
             self._begin(data[position:], events)
@@ -317,15 +360,61 @@ class PrpcDecoder(FrameCutter):
 
     # -- incomplete frames --------------------------------------------------------------
 
-    def _resume(self, data: bytes, events: list[Event | StreamFrame]) -> bytes:
-        """Add `data` to the incomplete frame; once that is complete, return what is to be cut."""
+    def _read_fragment(
+        self, frames: dict[int, LongFrame], data: bytes, position: int, events: list[Any]
+    ) -> int:
+        """Take the fragment whose header is at `position`; return where its part of `data` ends."""
+        _, size, slot = _unpack_header(data, position)
+        start = position + HEADER_BYTES
+        if slot >= FRAGMENT_SLOTS:
+            raise ProtocolError(f"fragment for the slot {slot}, limit {FRAGMENT_SLOTS - 1}")
+        if not size:
+            frames.pop(slot, None)
+            return start
+        if (frame := frames.get(slot)) is None:
+            if len(data) - start < HEADER_BYTES:
+                return self._keep(data, position, 2 * HEADER_BYTES)
+            magic, body_bytes, meta_bytes = _unpack_header(data, start)
+            head_bytes = HEADER_BYTES + meta_bytes
+            if magic not in MAGICS or meta_bytes > body_bytes or head_bytes > size:
+                raise ProtocolError("a first fragment lacks the header and the meta of a frame")
+            if (
+                body_bytes > self._limits.body_bytes_max
+                or meta_bytes > self._limits.header_bytes_max
+            ):
+                self._drop(body_bytes, meta_bytes)
+            if len(data) - start < head_bytes:
+                return self._keep(data, position, HEADER_BYTES + head_bytes)
+            frame = frames[slot] = _long_frame(data, start)
+            frame.slot = slot
+            start += head_bytes
+            size -= head_bytes
+        if size > frame.missing_bytes:
+            raise ProtocolError("a fragment is longer than the rest of its frame")
+        return self._fill(frame, size, data, start, events)
+
+    def _fill(
+        self, frame: LongFrame | None, size: int, data: bytes, start: int, events: list[Any]
+    ) -> int:
+        """Give a frame what `data` has of the next `size` bytes; return where that ends."""
+        stop = min(len(data), start + size)
+        self._left = size - (stop - start)
+        self.mid_message = self._left > 0
+        self._filled = frame if self._left else None
+        if frame is not None:
+            frame.body.write(memoryview(data)[start:stop])
+            frame.missing_bytes -= stop - start
+            self.long_bytes += stop - start
+            if not frame.missing_bytes:
+                if self.fragmented and frame.slot is not None:
+                    del self.fragmented[frame.slot]
+                events.append(self._decode(frame.magic, frame.meta, frame.body.getvalue()))
+        return stop
+
+    def _resume(self, data: bytes) -> bytes:
+        """Add `data` to the bytes that were kept; once they suffice, return all of them."""
         if self._broken:
             return b""
-        if self._skip:
-            skip = min(self._skip, len(data))
-            self._skip -= skip
-            self.mid_message = self._skip > 0
-            return data[skip:]
         parts = self._parts
         parts.append(data)
         self._buffered += len(data)
@@ -334,34 +423,27 @@ class PrpcDecoder(FrameCutter):
                 parts[self._packed :] = [b"".join(parts[self._packed :])]
                 self._packed += 1
             return b""
-        is_one_long_frame = self._buffered == self._needed >= LONG_BYTES
         self._parts = _NO_PARTS
         self._packed = 0
         self._buffered = 0
         self.mid_message = False
-        if is_one_long_frame:  # its body is copied once, instead of joined and then sliced
-            first = parts[0]
-            magic, _, meta_bytes = _unpack_header(first)
-            payload_at = HEADER_BYTES + meta_bytes
-            if payload_at <= len(first):
-                parts[0] = first[payload_at:]
-                meta = first[HEADER_BYTES:payload_at]
-                events.append(self._decode(magic, meta, b"".join(parts)))
-                return b""
         return b"".join(parts)
 
-    def _keep(self, rest: bytes, needed_bytes: int) -> None:
-        self._parts = [rest]
-        self._buffered = len(rest)
+    def _keep(self, data: bytes, position: int, needed_bytes: int) -> int:
+        """Keep the rest of `data` until it has `needed_bytes`; return the end of `data`."""
+        self._parts = [data[position:]]
+        self._buffered = len(data) - position
         self._needed = needed_bytes
         self.mid_message = True
+        return len(data)
 
     def _begin(self, rest: bytes, events: list[Event | StreamFrame]) -> None:
         """Take an incomplete header, or a message that is not PRPC."""
+        is_fragment = self.fragmented is not None and rest.startswith(FRAGMENT_MAGIC)
         if len(rest) < MAGIC_BYTES:
-            self._keep(rest, MAGIC_BYTES)
-        elif rest.startswith(MAGICS):
-            self._keep(rest, HEADER_BYTES)
+            self._keep(rest, 0, MAGIC_BYTES)
+        elif is_fragment or rest.startswith(MAGICS):
+            self._keep(rest, 0, HEADER_BYTES)
         elif self.engine is not None:
             events.append(Switch(rest))
         else:
@@ -375,6 +457,20 @@ class PrpcDecoder(FrameCutter):
         if meta_bytes > body_bytes:
             return Dropped(f"meta of {meta_bytes} bytes in a body of {body_bytes}")
         raise ProtocolError(f"meta of {meta_bytes} bytes, limit {self._limits.header_bytes_max}")
+
+
+def _long_frame(data: bytes, position: int) -> LongFrame:
+    """Begin the frame whose valid header, and whole meta, are at `position`."""
+    magic, body_bytes, meta_bytes = _unpack_header(data, position)
+    payload_at = position + HEADER_BYTES + meta_bytes
+    encoded = data[position + HEADER_BYTES : payload_at]
+    size = body_bytes - meta_bytes
+    is_msgpack = False
+    if magic == MAGIC and size > SHARED_BYTES_MIN:
+        meta = _parse(encoded)
+        is_bare = not (meta.attachment_size or meta.compress_type or meta.checksum_type)
+        is_msgpack = is_bare and meta.content_type == ContentType.MSGPACK
+    return LongFrame(magic, encoded, new_buffer(size, is_msgpack), size)
 
 
 def _request(engine: object, encoded: bytes, body: bytes) -> Request | Rejected:
@@ -393,9 +489,7 @@ def _request(engine: object, encoded: bytes, body: bytes) -> Request | Rejected:
     request.head = Head(service, method, meta.content_type)
     if (fault := _body_fault(meta, body)) is not None:
         return Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, fault))
-    split = len(body) - meta.attachment_size
-    request.payload = body[:split]
-    request.attachment = body[split:]
+    request.payload, request.attachment = _split(body, meta.attachment_size)
     request.log_id = call.log_id
     request.compress_type = meta.compress_type
     request.user_fields = read_fields(meta.user_fields)
@@ -422,11 +516,18 @@ def _reply(encoded: bytes, body: bytes) -> Event:
     fault = _body_fault(meta, body)
     if fault is not None:
         return Reply(meta.correlation_id, Errno.BAD_RESPONSE, fault, b"")
-    split = len(body) - meta.attachment_size
-    reply = Reply(meta.correlation_id, 0, "", body[:split], body[split:], user_fields=fields)
+    payload, attachment = _split(body, meta.attachment_size)
+    reply = Reply(meta.correlation_id, 0, "", payload, attachment, user_fields=fields)
     reply.compress_type = meta.compress_type
     reply.content_type = meta.content_type
     return reply
+
+
+def _split(body: bytes, attachment_bytes: int) -> tuple[bytes, bytes]:
+    """Return the message and the attachment of a body."""
+    if not attachment_bytes:
+        return body, b""
+    return body[:-attachment_bytes], body[-attachment_bytes:]
 
 
 def _stream_frame(encoded: bytes, body: bytes) -> StreamFrame:
@@ -705,16 +806,17 @@ def encode_stream_frame(meta: StreamFrameMeta, data: bytes) -> Frame:
     return start + data if len(data) < LONG_BYTES else Pieces(start, data)
 
 
-def with_fields(frame: Frame, more: RpcMeta) -> bytes:
-    """Return a frame whose meta has further fields; the same bytes if that would be too long."""
-    data = bytes(frame)
+def with_fields(frame: Frame, more: RpcMeta) -> Frame:
+    """Return a frame whose meta has further fields; the same one if that would be too long."""
+    first, *rest = frame.parts if isinstance(frame, Pieces) else (frame,)
     field = more.SerializeToString()
-    _, body_bytes, meta_bytes = _unpack_header(data)
+    _, body_bytes, meta_bytes = _unpack_header(first)
     if more.user_fields and meta_bytes + len(field) > META_BYTES_MAX:
-        return data
+        return frame
     header = _pack_header(MAGIC, body_bytes + len(field), meta_bytes + len(field))
     meta_end = HEADER_BYTES + meta_bytes
-    return b"".join((header, data[HEADER_BYTES:meta_end], field, data[meta_end:]))
+    start = b"".join((header, first[HEADER_BYTES:meta_end], field, first[meta_end:]))
+    return Pieces(start, *rest) if rest else start
 
 
 def _request_meta(service: str, method: str, timeout_ms: int, log_id: int) -> RpcMeta:
@@ -739,7 +841,7 @@ def _cut_text(text: bytes, bytes_max: int) -> bytes:
 def _frame(
     meta: RpcMeta,
     correlation_id: int,
-    payload: bytes = b"",
+    payload: Frame = b"",
     content_type: int = 0,
     user_fields: Mapping[str, str] | None = None,
     extras: RequestExtras = _NO_EXTRAS,
@@ -759,7 +861,7 @@ def _frame(
             )
     if extras.checksum:
         meta.checksum_type = CRC32C
-        meta.checksum_value = masked_crc32c(payload)
+        meta.checksum_value = masked_crc32c(bytes(payload))
     encoded = meta.SerializeToString()
     if len(encoded) > META_BYTES_MAX:
         errno = Errno.BAD_REQUEST if meta.HasField("request") else Errno.BAD_RESPONSE
@@ -767,10 +869,11 @@ def _frame(
         raise RpcError.from_errno(errno, text)
     body_bytes = len(encoded) + len(payload) + len(attachment)
     header = HEADER.pack(MAGIC, body_bytes, len(encoded))
+    parts = payload.parts if isinstance(payload, Pieces) else (payload,)
     if body_bytes < LONG_BYTES:
-        return b"".join((header, encoded, payload, attachment))
+        return b"".join((header, encoded, *parts, attachment))
     # The join copies an attachment only if it is not `bytes`: its owner could change it.
-    return Pieces(header + encoded, payload, b"".join((attachment,)))
+    return Pieces(header + encoded, *parts, b"".join((attachment,)))
 
 
 def _content_type_field(content_type: int) -> bytes:

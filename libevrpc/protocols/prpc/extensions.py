@@ -6,6 +6,9 @@ peers ignore both. Only after that answer does the client use the other extensio
 and cancels. The server announces with a GOAWAY notice that it takes no more calls. While it
 stops, further notices offer the calls that it may not finish, which the client can recall.
 
+If both hellos have the key `fragments`, both ends also use the extensions of transfers: fragments,
+windows that grow, and messages before a stream is accepted.
+
 A brpc server that copies the metadata of its requests to calls of its own sends our fields, too.
 So a field alone does not prove that its sender supports the extensions.
 """
@@ -54,9 +57,15 @@ _CLIENT_TIMEOUT_MS_MAX = 86_400_000
 _OWN_IDS_END = 1 << 32
 
 
-def hello_field(client_timeout_s: float = 30.0) -> str:
-    """Return the value of a hello. A client's time-out has no meaning: each server has its own."""
-    return f"version={HELLO_VERSION};client_timeout_ms={int(client_timeout_s * 1000.0)}"
+def hello_field(client_timeout_s: float = 30.0, fragments_id: int = 0) -> str:
+    """Return the value of a hello. A client's time-out has no meaning: each server has its own.
+
+    Args:
+        fragments_id: announces fragments, unless it is 0. It is the correlation id of the request
+            with the client's hello, so that a copy of the field in another request announces none.
+    """
+    text = f"version={HELLO_VERSION};client_timeout_ms={int(client_timeout_s * 1000.0)}"
+    return f"{text};fragments={fragments_id}" if fragments_id else text
 
 
 def read_hello(user_fields: Mapping[str, str] | None) -> float | None:
@@ -64,18 +73,25 @@ def read_hello(user_fields: Mapping[str, str] | None) -> float | None:
 
     Unknown keys are ignored, so that later versions can add some.
     """
-    text = user_fields.get(HELLO_FIELD) if user_fields else None
-    if text is None:
-        return None
-    numbers: dict[str, int] = {}
-    for part in text.split(";"):
-        key, _, value = part.partition("=")
-        if value.isascii() and value.isdecimal() and len(value) <= 9:
-            numbers[key] = int(value)
+    numbers = _hello_numbers(user_fields)
     timeout_ms = numbers.get("client_timeout_ms", 0)
     if numbers.get("version") != HELLO_VERSION or not 0 < timeout_ms <= _CLIENT_TIMEOUT_MS_MAX:
         return None
     return timeout_ms / 1000.0
+
+
+def read_fragments_id(user_fields: Mapping[str, str]) -> int:
+    """Return the `fragments_id` of a valid hello."""
+    return _hello_numbers(user_fields).get("fragments", 0)
+
+
+def _hello_numbers(user_fields: Mapping[str, str] | None) -> dict[str, int]:
+    numbers: dict[str, int] = {}
+    for part in (user_fields or {}).get(HELLO_FIELD, "").split(";"):
+        key, _, value = part.partition("=")
+        if value.isascii() and value.isdecimal() and len(value) <= 9:
+            numbers[key] = int(value)
+    return numbers
 
 
 def late_field(correlation_ids: Sequence[int], drain_s: float) -> str:
@@ -96,15 +112,17 @@ def read_late(text: str) -> LateCalls | None:
 def is_oneway(request: Request) -> bool:
     """Return True if the client ignores the reply to a PRPC request.
 
-    Only our clients do, and all their versions send the time-out of the call and number the calls
-    of a connection from 1. brpc's C++ clients wait for the reply even where they copied our field.
-    They send no time-out unless a flag says so (baidu_std_protocol_deliver_timeout_ms), and their
-    ids have a slot number in the upper 32 bits (bthread/id.cpp, make_id).
+    Only our clients do. brpc's C++ clients wait for the reply even where they copied our field.
     """
     fields = request.user_fields
-    return (
-        fields is not None
-        and ONEWAY_FIELD in fields
-        and request.timeout_ms > 0
-        and 0 < request.correlation_id < _OWN_IDS_END
-    )
+    return fields is not None and ONEWAY_FIELD in fields and is_from_our_client(request)
+
+
+def is_from_our_client(request: Request) -> bool:
+    """Return False for a request of a brpc client.
+
+    All versions of our client send the time-out of the call, and number the calls of a connection
+    from 1. brpc sends no time-out unless a flag says so (baidu_std_protocol_deliver_timeout_ms),
+    and its ids have a slot number in the upper 32 bits (bthread/id.cpp, make_id).
+    """
+    return request.timeout_ms > 0 and 0 < request.correlation_id < _OWN_IDS_END

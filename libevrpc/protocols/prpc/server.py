@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 
 from libevrpc.encoding.compress import compress
-from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta
 from libevrpc.net.pieces import Frame
+from libevrpc.protocols.arrival import Arrival, ArrivalLimit
 from libevrpc.protocols.detection import AdapterContext, Probe, ProtocolAdapter
 from libevrpc.protocols.engine import (
     NO_SERVICE_MARK,
@@ -21,7 +22,7 @@ from libevrpc.protocols.engine import (
     Response,
     ServerEngine,
 )
-from libevrpc.protocols.events import UNARY, Event, Hello, Later, Rejected, Request, Streams
+from libevrpc.protocols.events import UNARY, Broken, Event, Hello, Later, Rejected, Request, Streams
 from libevrpc.protocols.prpc.codec import (
     MAGICS,
     META_BYTES_MAX,
@@ -41,11 +42,14 @@ from libevrpc.protocols.prpc.extensions import (
     OWN_PREFIX,
     PING_ID,
     hello_field,
+    is_from_our_client,
     is_oneway,
     late_field,
+    read_fragments_id,
     read_hello,
 )
-from libevrpc.protocols.prpc.streams import CLOSE, DATA, FEEDBACK, PrpcEngine, StreamState
+from libevrpc.protocols.prpc.streams import CLOSE, DATA, FEEDBACK, RST, PrpcEngine, StreamState
+from libevrpc.protocols.windows import Windows
 
 HELD_END_S = 0.1
 """See `PrpcServer.emit_end`."""
@@ -78,12 +82,10 @@ class _Stream(StreamState):
 
     Attributes:
         accepted: the handler has accepted it. A raw stream is connected only with the call's reply.
-        early: messages that the handler has sent before that reply.
         may_end, end_held: see `PrpcServer.emit_end`.
     """
 
     accepted: bool = False
-    early: list[bytes] = field(default_factory=list)
     may_end: bool = False
     end_held: bool = False
 
@@ -91,10 +93,14 @@ class _Stream(StreamState):
 class PrpcServer(PrpcEngine[_Stream], ServerEngine):
     """See `ServerEngine`."""
 
-    __slots__ = ("_greeted", "_last_stream_id")
+    __slots__ = ("_fragments_id", "_greeted", "_last_stream_id", "_offered")
 
     def __init__(self, context: AdapterContext) -> None:
-        super().__init__("server", context.limits, context.stream_buffer_bytes_max)
+        bytes_max = context.stream_buffer_bytes_max
+        windows = Windows(bytes_max, context.clock, context.window_budget)
+        super().__init__("server", context.limits, bytes_max, windows)
+        self._fragments_id = 0  # of the client's hello; see `hello_field`
+        self._offered: dict[int, None] = {}  # the open streams that no handler has accepted yet
         self._greeted = False
         self._last_stream_id = -1
 
@@ -113,21 +119,50 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         if fields := request.user_fields:
             if not self._greeted and (timeout_s := read_hello(fields)) is not None:
                 self.events.append(Hello(timeout_s, request.token))
+                is_own = read_fragments_id(fields) == request.correlation_id
+                if is_own and is_from_our_client(request):
+                    self._fragments_id = request.correlation_id
             request.oneway = is_oneway(request)
             for key in [key for key in fields if key.startswith(OWN_PREFIX)]:
                 del fields[key]
         if (offer := request.state) is None:
             self.decide_shortcuts(request)
             return request
-        self._last_stream_id += 1
-        request.stream_id = self._last_stream_id
+        is_early = offer.sends_early and self.peer_reads_fragments and offer.stream_id > 0
+        if is_early and -offer.stream_id not in self.open_streams:
+            request.stream_id = -offer.stream_id
+        else:
+            self._last_stream_id += 1
+            request.stream_id = self._last_stream_id
         request.streams = Streams(offer.streams_requests, offer.streams_responses)
         request.state = _Stream(request.stream_id, request.streams, offer)
         if offer.extra_stream_ids:
             # brpc reads an id for each from the reply, unchecked (HandleStreamConnection).
             text = "several streams are offered; offer one"
             return Rejected(request, RpcError.from_errno(Errno.BAD_REQUEST, text))
+        if request.stream_id < 0:
+            self.open_streams[request.stream_id] = request.state
+            self._offered[request.stream_id] = None
         return request
+
+    def stream_counts(self) -> tuple[int, int]:
+        """See `Engine`. A request that is arriving in fragments counts as an open stream."""
+        arriving = len(self.decoder.fragmented or ())
+        return len(self.open_streams) - len(self._offered) + arriving, len(self.closing_streams)
+
+    def expire_streams(self, now_s: float, arrival: ArrivalLimit | None, stall_s: float) -> None:
+        """See `ServerEngine`. Like a whole frame, a late one in fragments ends the connection."""
+        long_bytes = self.decoder.long_bytes  # frames share the link, so any of them is progress
+        for frame in (self.decoder.fragmented or {}).values():
+            if frame.arrival is None or arrival is None:
+                frame.arrival = Arrival(now_s, long_bytes)
+            elif frame.arrival.is_late(arrival, now_s, long_bytes):
+                self.events.append(Broken(ProtocolError("half a request")))
+                return
+
+    def on_shut(self) -> None:
+        """See `ServerEngine`."""
+        self.windows.close()
 
     @property
     def greeted(self) -> bool:
@@ -138,7 +173,10 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         """See `ServerEngine`."""
         if not self._greeted:
             self._greeted = True
-            fields = {HELLO_FIELD: hello_field(client_timeout_s)}
+            fields = {HELLO_FIELD: hello_field(client_timeout_s, self._fragments_id)}
+            if self._fragments_id:
+                self.peer_reads_fragments = True
+                self.decoder.fragmented = {}
             if stopping:
                 fields[GOAWAY_FIELD] = STOPPING
             self._notify(fields)
@@ -154,6 +192,10 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         for first in range(0, len(correlation_ids), LATE_IDS_MAX):
             some = correlation_ids[first : first + LATE_IDS_MAX]
             self._notify({LATE_FIELD: late_field(some, drain_s)})
+
+    def keep_alive(self) -> None:
+        """See `ServerEngine`. brpc ignores a reply to no call too (ProcessRpcResponse)."""
+        self._notify({})
 
     def _notify(self, fields: dict[str, str]) -> None:
         self.output.append(encode_reply(NOTICE_ID, b"", user_fields=fields))
@@ -201,7 +243,8 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         else:
             frame = encode_reply(call_id, outcome, content_type=request.head.content_type)
         if (stream := request.state) is None:
-            self.output.append(frame)
+            if not self.send_call(object(), frame):
+                self.output.append(frame)
             return
         if stream.connected:
             self.emit(stream, CLOSE, bytes(frame), has_reply=True)
@@ -222,6 +265,7 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
             stream.accepted = True
             stream.may_end = self._greeted
             self.open_streams[stream.id] = stream
+            self._offered.pop(stream.id, None)
             if stream.streams != UNARY:
                 self._connect(stream, encode_reply(request.correlation_id, b""))
 
@@ -241,11 +285,9 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
 
     def _connect(self, stream: _Stream, reply: Frame) -> None:
         settings = RpcMeta(stream_settings=stream_settings(stream.id, stream.streams))
-        self.emit(stream, DATA, with_fields(reply, settings))
+        self.emit(stream, DATA, bytes(with_fields(reply, settings)))
         stream.connected = True
-        for data in stream.early:
-            self.emit(stream, DATA, data)
-        stream.early.clear()
+        self.send_held(stream)
         if stream.ended:
             self.release(stream)
 
@@ -263,6 +305,8 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         # A client answers CLOSE with CLOSE, as brpc does (Stream::OnFailed). A server does not: the
         # client may have closed its socket, and a failed write would drop what is unread.
         stream.peer_ended |= meta.frame_type == CLOSE
+        if meta.frame_type == RST:
+            self.drop_queue(stream)
         super().on_frame(stream, meta, data)
 
     def emit_end(self, stream: _Stream) -> None:
@@ -291,5 +335,6 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         overflowed = stream.error is not None and stream.error.code is StatusCode.RESOURCE_EXHAUSTED
         stream.peer_ended |= stream.streams != UNARY and not overflowed
         super().release(stream)
+        self._offered.pop(stream.id, None)
         for stream_id in list(self.closing_streams)[:-CLOSING_MAX]:
             self.settle(stream_id, None)

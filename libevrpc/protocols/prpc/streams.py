@@ -11,12 +11,13 @@ with unconfirmed bytes stays in `closing_streams` until the peer confirms them.
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Any, Generic, Literal, TypeVar
 
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.gen.rpc_meta_pb2 import StreamFrameMeta, StreamSettings
-from libevrpc.protocols.engine import Engine
+from libevrpc.protocols.engine import STREAM_UNSENT_BYTES
 from libevrpc.protocols.events import (
     UNARY,
     Event,
@@ -35,20 +36,25 @@ from libevrpc.protocols.prpc.codec import (
     encode_stream_frame,
 )
 from libevrpc.protocols.prpc.extensions import FEATURES
+from libevrpc.protocols.prpc.sending import PrpcSender
+from libevrpc.protocols.windows import STEP_BYTES, Window, Windows, update_bytes
 
 RST = 1
 CLOSE = 2
 DATA = 3
 FEEDBACK = 4
 WINDOW_BYTES = 2**20
-"""A sender waits while the peer has not consumed this much."""
+"""The first window: a sender waits while the peer has not consumed this much."""
 UNCONSUMED_BYTES_MAX = 8 * 2**20
-"""A stream that gets a message while it holds more is reset, because its connection never pauses.
-Raw streams have `stream_buffer_bytes_max` instead, since each brpc sender chooses its window."""
+"""A stream that gets a message while it holds more, and more than its window, is reset: its
+connection never pauses. Raw streams have `stream_buffer_bytes_max` instead, since each brpc sender
+chooses its window."""
 MESSAGES_MAX = 2**21
 """Most unread messages of a stream. The limits in bytes do not bound empty messages of raw ones."""
 MESSAGE_COST_BYTES = 64
 """Added to each message of a streaming method, for the memory that it takes beside its bytes."""
+RAW_KEY = "raw streams"
+"""All raw streams share one queue, with the pings whose replies confirm their last messages."""
 
 
 @dataclass(slots=True, eq=False)
@@ -62,7 +68,10 @@ class StreamState:
         peer_ended: the peer needs no frame about that.
         must_arrive: its messages are waited for after its end.
         part: the start of a message that goes on in the next frame.
-        sent, confirmed, received, taken, reported: bytes, for flow control.
+        early: messages that wait until it is connected.
+        window_bytes, sent, confirmed: the flow control of what this end sends, in bytes.
+        window, received, taken, adapted, reported: that of what it receives; the last two are the
+            values of `taken` at the window's latest change, and in the latest feedback.
         unread: messages that the program has not taken.
     """
 
@@ -76,11 +85,14 @@ class StreamState:
     must_arrive: bool = False
     received_all: bool = False
     part: bytearray = field(default_factory=bytearray)
+    early: list[bytes] = field(default_factory=list)
+    window: Window | None = None
     window_bytes: int = WINDOW_BYTES
     sent: int = 0
     confirmed: int = 0
     received: int = 0
     taken: int = 0
+    adapted: int = 0
     reported: int = 0
     unread: int = 0
 
@@ -88,6 +100,16 @@ class StreamState:
     def cost_bytes(self) -> int:
         """What each message counts beside its length."""
         return 0 if self.streams == UNARY else MESSAGE_COST_BYTES
+
+    @property
+    def own_window_bytes(self) -> int:
+        """The window that this end gives to the peer."""
+        return WINDOW_BYTES if self.window is None else WINDOW_BYTES + self.window.grown_bytes
+
+    @property
+    def queue_key(self) -> Hashable:
+        """The key of its frames in `PrpcSender`."""
+        return RAW_KEY if self.streams == UNARY else self
 
     @property
     def unconfirmed_bytes(self) -> int:
@@ -98,38 +120,44 @@ class StreamState:
 StateT = TypeVar("StateT", bound=StreamState)
 
 
-class PrpcEngine(Engine, Generic[StateT]):
+class PrpcEngine(PrpcSender, Generic[StateT]):
     """What both ends of PRPC have in common: the decoder, and the streams.
 
     Args:
         buffer_bytes_max: how much each raw stream may hold unconsumed.
+        windows: sizes the windows of the streams, if the peer reads fragments.
 
     Attributes:
         open_streams, closing_streams: the states of the streams, by their ids.
     """
 
-    __slots__ = ("_buffer_bytes_max", "_decoder", "closing_streams", "open_streams")
+    __slots__ = ("_buffer_bytes_max", "closing_streams", "decoder", "open_streams", "windows")
 
     features = FEATURES
 
     def __init__(
-        self, side: Literal["server", "client"], limits: MessageLimits, buffer_bytes_max: int
+        self,
+        side: Literal["server", "client"],
+        limits: MessageLimits,
+        buffer_bytes_max: int,
+        windows: Windows,
     ) -> None:
         super().__init__(limits)
-        self._decoder = PrpcDecoder(side, limits, self if side == "server" else None)
-        self.frames = self._decoder
+        self.decoder = PrpcDecoder(side, limits, self if side == "server" else None)
+        self.frames = self.decoder
         self._buffer_bytes_max = buffer_bytes_max
+        self.windows = windows
         self.open_streams: dict[int, StateT] = {}
         self.closing_streams: dict[int, StateT] = {}
 
     def on_closed(self) -> None:
         """See `ServerEngine`: a server's decoder refers to its engine."""
-        self._decoder = PrpcDecoder("server", self.limits)
-        self.frames = self._decoder
+        self.decoder = PrpcDecoder("server", self.limits)
+        self.frames = self.decoder
 
     def receive(self, data: bytes) -> None:
         """See `Engine`."""
-        for event in self._decoder.receive_data(data):
+        for event in self.decoder.receive_data(data):
             if not isinstance(event, StreamFrame):
                 self.on_event(event)
                 continue
@@ -139,18 +167,27 @@ class PrpcEngine(Engine, Generic[StateT]):
             )
             if stream:
                 self.on_frame(stream, meta, event.data)
-            elif meta.frame_type == DATA and meta.HasField("source_stream_id"):
+            # The early messages of a refused stream get no reset, which would hide the refusal.
+            elif (
+                meta.frame_type == DATA
+                and meta.HasField("source_stream_id")
+                and meta.stream_id >= 0
+            ):
                 reset = StreamFrameMeta(stream_id=meta.source_stream_id, frame_type=RST)
                 self.output.append(encode_stream_frame(reset, b""))
 
     @property
     def partial(self) -> bool:
         """See `Engine`."""
-        return self._decoder.mid_message
+        return self.decoder.mid_message
 
     def expected_bytes(self) -> tuple[int, int]:
         """See `Engine`."""
-        return self._decoder.missing_bytes, self._decoder.buffered_bytes
+        return self.decoder.missing_bytes, self.decoder.buffered_bytes
+
+    def expected_place(self) -> memoryview | None:
+        """See `Engine`."""
+        return self.decoder.expected_place()
 
     def stream_counts(self) -> tuple[int, int]:
         """See `Engine`."""
@@ -159,7 +196,17 @@ class PrpcEngine(Engine, Generic[StateT]):
     def has_room(self, stream_id: int) -> bool:
         """See `Engine`."""
         stream = self.open_streams.get(stream_id)
-        return stream is not None and stream.sent - stream.confirmed < stream.window_bytes
+        if stream is None or stream.sent - stream.confirmed >= stream.window_bytes:
+            return False
+        return not self.unsent_bytes or self.queued_bytes(stream.queue_key) < STREAM_UNSENT_BYTES
+
+    def on_room(self, key: Hashable) -> None:
+        """See `PrpcSender`."""
+        if isinstance(key, StreamState):
+            self.events.append(Writable(key.id))
+        else:
+            raw = (each for each in self.open_streams.values() if each.streams == UNARY)
+            self.events += [Writable(each.id) for each in raw]
 
     def send_message(self, stream_id: int, data: bytes) -> None:
         """See `Engine`."""
@@ -174,11 +221,31 @@ class PrpcEngine(Engine, Generic[StateT]):
         cost_bytes = stream.cost_bytes
         stream.taken += size + cost_bytes
         stream.unread -= 1
-        # The peer of a raw stream may have any window, so it gets feedback before this end waits.
-        due = WINDOW_BYTES // 4 if cost_bytes or stream.unread else 1
-        if stream.taken - stream.reported >= due and stream.peer.need_feedback:
+        if not stream.peer.need_feedback:
+            return
+        grown_bytes = 0
+        if self.peer_reads_fragments and stream.taken - stream.adapted >= STEP_BYTES:
+            grown_bytes = self._adapt_window(stream)
+        due_bytes = (
+            1  # the peer of a raw stream may have any window, and must not wait for this end
+        )
+        if cost_bytes or stream.unread:
+            due_bytes = update_bytes(stream.own_window_bytes)
+        if stream.taken - stream.reported >= due_bytes or grown_bytes > 0:
             stream.reported = stream.taken
-            self.emit(stream, FEEDBACK, feedback={"consumed_size": stream.taken})
+            window_bytes = None if stream.window is None else stream.own_window_bytes
+            feedback = {"consumed_size": stream.taken}
+            self.emit(stream, FEEDBACK, feedback=feedback, window_bytes=window_bytes)
+
+    def _adapt_window(self, stream: StateT) -> int:
+        """Adapt a stream's window to what its reader has consumed; return by how much it grew."""
+        windows = self.windows
+        before_bytes = stream.own_window_bytes
+        stream.window = windows.adapt(stream.window, WINDOW_BYTES, stream.taken - stream.adapted)
+        stream.adapted = stream.taken
+        if windows.begin_probe():
+            self.emit(stream, FEEDBACK, probe=windows.clock())
+        return stream.own_window_bytes - before_bytes
 
     def close_stream(self, stream_id: int, error: RpcError | None, must_arrive: bool) -> bool:
         """See `Engine`."""
@@ -218,17 +285,28 @@ class PrpcEngine(Engine, Generic[StateT]):
             self.end_and_report(stream, RpcError(StatusCode.ABORTED, text))
             self.settle(stream.id, text)
         elif meta.frame_type == FEEDBACK:
+            self._take_feedback(stream, meta)
+        elif meta.frame_type == DATA and (text := self._add(stream, meta, data)):
+            self.end_and_report(stream, RpcError(StatusCode.RESOURCE_EXHAUSTED, text))
+
+    def _take_feedback(self, stream: StateT, meta: StreamFrameMeta) -> None:
+        if meta.HasField("probe"):
+            self.emit(stream, FEEDBACK, probe_answer=meta.probe)
+        elif meta.HasField("probe_answer"):
+            round_trip_s = self.windows.clock() - meta.probe_answer
+            self.windows.round_trip_s = round_trip_s if round_trip_s > 0.0 else 0.0  # or NaN
+        else:
             stream.confirmed = max(stream.confirmed, meta.feedback.consumed_size)
-            stream.window_bytes = WINDOW_BYTES
+            stream.window_bytes = meta.window_bytes or WINDOW_BYTES
             self.events.append(Writable(stream.id))
             if stream.ended and not stream.unconfirmed_bytes:
                 self.settle(stream.id, None)
-        elif meta.frame_type == DATA and (text := self._add(stream, meta, data)):
-            self.end_and_report(stream, RpcError(StatusCode.RESOURCE_EXHAUSTED, text))
 
     def _add(self, stream: StreamState, meta: StreamFrameMeta, data: bytes) -> str:
         """Pass on what a DATA frame brings; if that is too much, return the reason."""
         unread_bytes = stream.received - stream.taken
+        if stream.window is not None and unread_bytes <= stream.own_window_bytes:
+            unread_bytes = 0
         cost_bytes = stream.cost_bytes
         message_bytes_max = self.limits.body_bytes_max - META_ROOM_BYTES
         if meta.half_close or stream.received_all or stream.ended:
@@ -272,7 +350,19 @@ class PrpcEngine(Engine, Generic[StateT]):
             self.closing_streams[stream.id] = stream
         if stream.connected and not stream.peer_ended:
             self.emit_end(stream)
+        self.forget_stream(stream)
+
+    def forget_stream(self, stream: StateT) -> None:
+        """Remove a stream from the open ones, and free its window."""
         self.open_streams.pop(stream.id, None)
+        if stream.window is not None:
+            self.windows.release(stream.window)
+
+    def send_held(self, stream: StateT) -> None:
+        """Send the messages that have waited until the stream was connected."""
+        for data in stream.early:
+            self.emit(stream, DATA, data)
+        stream.early.clear()
 
     def emit_end(self, stream: StateT) -> None:
         """Send the frame that ends a stream."""
@@ -283,4 +373,9 @@ class PrpcEngine(Engine, Generic[StateT]):
         meta = StreamFrameMeta(
             stream_id=stream.peer.stream_id, source_stream_id=stream.id, frame_type=kind, **fields
         )
-        self.output.append(encode_stream_frame(meta, data))
+        frame = encode_stream_frame(meta, data)
+        is_message = kind == DATA and not fields and stream.sent > 0
+        if kind == FEEDBACK and "initial_fields" not in fields:  # it concerns the other direction
+            self.output.append(frame)
+        else:
+            self.send_in_order(stream.queue_key, frame, is_message)

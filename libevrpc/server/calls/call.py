@@ -13,7 +13,7 @@ Its *outcome* belongs to the first thread that calls `owner.finish`:
 These are the combinations:
 
     run       in flight                      ended
-    waiting   it is queued                   it was interrupted; the run will skip the handler
+    waiting   it is queued or postponed      it was interrupted; the run will skip the handler
     running   the handler works              the handler goes on, and its result is dropped
     returned  the reply is being encoded,    it is *released*: it gives back its place in a
               or is deferred                 limiter, and drops its controller
@@ -113,6 +113,7 @@ class CallOwner(Protocol):
         context: the context variables at the server's start; each call runs in a copy.
         abandoned: this is a forked child, and the call is its parent's.
         lock: see rule 4 above.
+        postponed: None unless the connection is full of replies; see `postpone`.
     """
 
     in_flight: dict[int, ServerCall]
@@ -121,6 +122,7 @@ class CallOwner(Protocol):
     peer: str
     abandoned: bool
     lock: threading.Lock
+    postponed: Any
 
     @property
     def end_hooks(self) -> EndHooks:
@@ -128,6 +130,9 @@ class CallOwner(Protocol):
 
     def finish(self, call: Any, outcome: Outcome, /) -> bool:
         """End a call with its outcome; return False if it has ended before."""
+
+    def postpone(self, call: Any, /) -> bool:
+        """Keep a call until the peer has read more replies; return False if it is to run now."""
 
     def fail_connection(self, error: BaseException) -> None:
         """See `TableCore`."""
@@ -202,8 +207,10 @@ class CallCore:
     after_run: Callable[[Context | None], None]
 
     def run(self) -> None:
-        """Run the call in a context of its own, and finish it. Never raises."""
+        """Run the call in a context of its own, and finish it; or postpone it. Never raises."""
         try:
+            if self.owner.postponed is not None and self.owner.postpone(self):
+                return
             context = self.owner.context.copy()
             if not context.run(self._run):
                 self.after_run(context)
@@ -327,8 +334,10 @@ class ServerCall(CallCore):
 
     # -- running ------------------------------------------------------------------------
 
-    async def run_async(self) -> None:
-        """Run the call as a task in a context of its own, and finish it. Never raises."""
+    async def run_async(self) -> bool:
+        """Do `run` as a task; return False if the call is postponed."""
+        if self.owner.postponed is not None and self.owner.postpone(self):
+            return False
         self.started_s = monotonic_s()  # before `in_flight` is read: rule 1
         finished = False
         if self.number in self.owner.in_flight:
@@ -342,6 +351,7 @@ class ServerCall(CallCore):
                 finished = self.finish_run(result, None)
         if not finished:
             self.after_run(None)
+        return True
 
     def decode(self) -> object:
         """Return the handler's arguments, for any request."""

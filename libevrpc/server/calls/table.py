@@ -27,7 +27,7 @@ from libevrpc.net.poller import Poller
 from libevrpc.net.timers import Timer
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
-from libevrpc.protocols.engine import EXPIRED, NO_DEADLINE_S, MissingMethod, Outcome
+from libevrpc.protocols.engine import EXPIRED, NO_DEADLINE_S, MissingMethod, Oneway, Outcome
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
@@ -36,6 +36,7 @@ from libevrpc.server.calls.controller import EndHooks
 from libevrpc.server.calls.history import CallHistory, Ending, Stages
 from libevrpc.server.calls.internal import check_internal
 from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.calls.postponed import Postponed
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.executors import Executors, runs_inline
 from libevrpc.server.services.methods import MethodEntry, MethodTable
@@ -53,7 +54,10 @@ class TableOwner(Protocol):
     """The connection of a table."""
 
     def respond(self, request: Request, outcome: Outcome, /) -> bool:
-        """Send an answer; return False if there is no room for it. Thread-safe."""
+        """Send an answer; return False if it needs `respond_by_engine`. Thread-safe."""
+
+    def respond_by_engine(self, request: Request, outcome: Outcome, /) -> bool:
+        """Send an answer even on a full connection; return False past all limits. Thread-safe."""
 
     def open_stream(self, request: Request) -> ServerStream:
         """Return the stream that a request offers."""
@@ -149,6 +153,7 @@ class TableCore:
         last_number: the number of the newest call.
         next_deadline_s: no call expires before this instant.
         needs_admission_checks: no request of this connection skips `screen`; see `shortcuts`.
+        postponed: takes the calls that would start while the connection is full of replies.
     """
 
     __slots__ = (
@@ -162,13 +167,14 @@ class TableCore:
         "next_deadline_s",
         "owner",
         "poller",
+        "postponed",
     )
 
     # What the subclass does for the other cases:
     screen: Callable[[Request], None]
     set_timer: Callable[[float], None]
     record: Callable[[ServerCall, Outcome], Outcome | None]
-    replace_answer: Callable[[ServerCall, Outcome], None]
+    respond_when_full: Callable[[ServerCall, Outcome], None]
     fail_connection: Callable[[BaseException], None]
 
     def __init__(
@@ -187,6 +193,7 @@ class TableCore:
         self.last_number = 0
         self.next_deadline_s = inf
         self.needs_admission_checks = True
+        self.postponed: Postponed | None = None
         self._limits = limits
         self._finishing: list[None] = []  # a counter that needs no lock
 
@@ -272,7 +279,7 @@ class TableCore:
             else:
                 answer = self.record(call, outcome)
             if answer is not None and not self.owner.respond(call.request, answer):
-                self.replace_answer(call, answer)
+                self.respond_when_full(call, answer)
         except BaseException as exc:  # noqa: BLE001 - it is logged
             self.fail_connection(exc)
         finally:
@@ -470,12 +477,14 @@ class CallTable(TableCore):
             StatusCode.RESOURCE_EXHAUSTED
         )
 
-    def replace_answer(self, call: ServerCall, answer: Outcome) -> None:
-        """Send an error in place of an answer for which the connection has no room.
+    def respond_when_full(self, call: ServerCall, answer: Outcome) -> None:
+        """Send an answer that the shortcut has refused; past all limits, an error in its place.
 
         The number is not 1011: brpc's servers send that before they call a method, so its clients
         repeat the call.
         """
+        if self.owner.respond_by_engine(call.request, answer):
+            return
         code = StatusCode.RESOURCE_EXHAUSTED
         text = "the method was executed, its reply dropped: too many replies wait for the peer to"
         error = RpcError(code, f"{text} read (unsent_bytes_max)", errno=STATUS_ERRNO_BASE + code)
@@ -533,6 +542,29 @@ class CallTable(TableCore):
                 return call.started_s
         return 0.0
 
+    # -- back-pressure ------------------------------------------------------------------
+
+    def begin_postponing(self) -> None:
+        """Start no handler until `resume`: too many replies wait for the peer. Thread-safe."""
+        with self.lock:
+            self.postponed = self.postponed or Postponed()
+
+    def postpone(self, call: ServerCall, /) -> bool:
+        """See `CallOwner`."""
+        request = call.request
+        if request.oneway and request.engine.features.oneway is Oneway.NO_REPLY:
+            return False
+        postponed = self.postponed
+        return postponed is not None and postponed.add(call)
+
+    def resume(self) -> None:
+        """Start the postponed calls. They are postponed again if their replies fill the room."""
+        with self.lock:
+            postponed = self.postponed
+            self.postponed = None
+        for call in postponed.take_all() if postponed else ():
+            self.host.executors.start(call)
+
     # -- interruptions ------------------------------------------------------------------
 
     def expect_heartbeats(self) -> None:
@@ -577,6 +609,7 @@ class CallTable(TableCore):
             return None if goes_on else ended
 
         self.interrupt(reason_for)
+        self.resume()
         remaining = list(self.in_flight.values())
         needs_timer = any(call.entry.around or call.entry.limiter for call in remaining)
         if self._timer is not None and not needs_timer:

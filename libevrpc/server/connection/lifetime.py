@@ -42,7 +42,9 @@ class Lifetime:
     """
 
     __slots__ = (
+        "_acknowledged_bytes",
         "_calls",
+        "_delivered_s",
         "_engines",
         "_goaway_sent_s",
         "_on_timed_out",
@@ -68,6 +70,13 @@ class Lifetime:
         self.handshake_s = _NEVER_S
         self._goaway_sent_s: float | None = None
         self._timer: Timer | None = None
+        self._acknowledged_bytes = 0  # at the last check
+        self._delivered_s = _NEVER_S  # see `_notes_delivery`
+
+    @property
+    def is_authenticated(self) -> bool:
+        """True if the peer has shown a valid token, or needs none."""
+        return self.timers.message_received or self._calls.credentials.accepts(None)
 
     # -- timers -------------------------------------------------------------------------
 
@@ -78,12 +87,10 @@ class Lifetime:
         now_s = self._transport.loop.now_s
         settings = self._calls.settings
         self._calls.free_memory()
+        delivers = self._notes_delivery(now_s)
         if transport.paused:
             timers.skip_pause(now_s)
-        elif (binding := self._engines.current) is not None:
-            arrival_s = settings.half_request_timeout_s or inf
-            stall_s = settings.stalled_write_timeout_s or inf
-            binding.act(binding.engine.expire_streams, now_s, arrival_s, stall_s)
+        self._expire_streams(now_s, delivers)
         # A peer is only asked to replace an old connection. Closing it could cut off a request, and
         # brpc's clients then fail all calls until their health check (Socket::OnFailed).
         if now_s >= timers.old_at_s:
@@ -97,7 +104,13 @@ class Lifetime:
         )
         if now_s - timers.last_read_s < (settings.call_timeout_max_s or inf):
             busy = busy or self._engines.unsent_bytes  # the peer may take its time to open a window
-        due_s, reason = timers.due(busy, transport.stalled_since_s)
+        needs_ping = timers.needs_ping(now_s, transport.bytes_out, busy > 0)
+        if needs_ping and not transport.unsent_bytes and (binding := self._engines.current):
+            binding.act(binding.engine.keep_alive)
+        stalled_s = transport.stalled_since_s
+        if stalled_s is not None:
+            stalled_s = max(stalled_s, self._delivered_s)
+        due_s, reason = timers.due(busy or delivers, stalled_s)
         if timers.may_close(now_s) and due_s <= now_s:
             if not self._send_timeout_notice(reason):
                 self._announce_close()
@@ -105,6 +118,32 @@ class Lifetime:
                 return
             due_s = now_s + TIMEOUT_NOTICE_S
         self._timer = transport.loop.call_at(timers.check_at_s(due_s, now_s), self.check_timers)
+
+    def _expire_streams(self, now_s: float, delivers: bool) -> None:
+        if (binding := self._engines.current) is None:
+            return
+        limits = self.timers.limits
+        is_paused = self._transport.paused
+        arrival = None if is_paused else limits.arrival(self.is_authenticated)
+        # A peer that is still getting earlier bytes has no reason to open a window yet.
+        stall_s = inf if delivers or is_paused else limits.stalled_write_s or inf
+        binding.act(binding.engine.expire_streams, now_s, arrival, stall_s)
+
+    def _notes_delivery(self, now_s: float) -> bool:
+        """Return True if replies are on their way, and some have arrived since the last check.
+
+        On a slow link, the kernel can take minutes until it has room for more of them.
+        """
+        transport = self._transport
+        before_bytes = self._acknowledged_bytes
+        if transport.bytes_out == before_bytes:
+            return False
+        self._acknowledged_bytes = transport.acknowledged_bytes()
+        travelling_bytes = transport.bytes_out - self._acknowledged_bytes
+        if self._acknowledged_bytes <= before_bytes or travelling_bytes <= _NOTICE_BYTES_MAX:
+            return False
+        self._delivered_s = now_s
+        return True
 
     def stop_timers(self) -> None:
         """Check no more: the connection has ended."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from typing import Any
 
@@ -152,7 +153,7 @@ class Session(SessionCore):
             len(calls.in_flight),
             silent_s,
             transport.bytes_out,
-            transport.unsent_bytes,
+            self.unsent_bytes,
         )
 
     # -- requests -----------------------------------------------------------------------
@@ -168,6 +169,7 @@ class Session(SessionCore):
         transport = self.transport
         binding = binding or engines.current
         count = 0
+        read_bytes = len(data)
         self._receiving = True
         transport.cork()
         try:
@@ -194,7 +196,7 @@ class Session(SessionCore):
                 self.uncork()
             else:  # a single reply has no other to share a send with
                 transport.uncork()
-        self._after_read(count > 0)
+        self._after_read(count > 0, read_bytes)
 
     def uncork(self) -> None:
         """Send the held replies, once the calls have run that this thread runs next."""
@@ -243,37 +245,63 @@ class Session(SessionCore):
                 case _:
                     assert isinstance(event, Handshake | Hello | MessagesLost), event
 
-    def _after_read(self, progress: bool) -> None:
+    def _after_read(self, has_events: bool, read_bytes: int) -> None:
         """Update the timers, and decide how the next bytes are read."""
         timers = self.timers
         transport = self.transport
         binding = self._engines.current
         credentials = self.calls.credentials
-        partial = self._engines.partial
+        is_partial = self._engines.partial
         timers.message_received |= credentials.has_passed
         if credentials.ends_connection:
             transport.finish("its token is wrong")
-        if not partial:
+        if not is_partial:
             timers.partial_since_s = None
-        elif progress or timers.partial_since_s is None:  # else the same message goes on
-            timers.partial_since_s = self.poller.now_s
+        elif has_events or timers.partial_since_s is None:  # else the same message goes on
+            timers.begin_partial(self.poller.now_s)
+        elif binding and self.lifetime.is_authenticated and not binding.engine.partial_is_header:
+            timers.count_progress(self.poller.now_s, read_bytes)
         self.frames = None
-        full = False
-        if binding is not None:
-            engine = binding.engine
-            if partial or engine.frames is None:
-                missing_bytes, buffered_bytes = engine.expected_bytes()
-                if missing_bytes:
-                    transport.expect(missing_bytes, buffered_bytes)
-            elif timers.message_received and credentials.settled:
-                self.frames = engine.frames
-            full = engine.features.ordered and engine.held_bytes > HELD_BYTES_MAX
-        if full != self._paused:
-            self._paused = full
-            if full:
-                transport.pause_reading()
-            else:
-                transport.resume_reading()
+        if binding is None:
+            self._pause(False)
+            return
+        engine = binding.engine
+        if is_partial or engine.frames is None:
+            missing_bytes, buffered_bytes = engine.expected_bytes()
+            if missing_bytes:
+                transport.expect(missing_bytes, buffered_bytes, engine.expected_place())
+        elif timers.message_received and credentials.settled:
+            self.frames = engine.frames
+        if engine.features.ordered:
+            self._pause(engine.held_bytes > HELD_BYTES_MAX)
+        elif self.calls.postponed is not None or self._paused:
+            self._limit_postponed()
+
+    def _limit_postponed(self) -> None:
+        """Take no more requests while those of the postponed calls are too much."""
+        postponed = self.calls.postponed
+        bytes_max = self.calls.settings.unsent_pause_bytes
+        self._pause(postponed is not None and postponed.request_bytes > bytes_max)
+
+    def _pause(self, paused: bool) -> None:
+        if paused == self._paused:
+            return
+        self._paused = paused
+        binding = self._engines.current
+        if binding is not None and binding.act(binding.engine.hold_requests, paused):
+            return
+        if paused:
+            self.transport.pause_reading()
+        else:
+            self.transport.resume_reading()
+
+    def _resume_calls(self, binding: Binding[ServerEngine]) -> None:
+        if not binding.has_room_again():
+            binding.post_when_room(partial(self._resume_calls, binding))
+            return
+        self.calls.resume()
+        if self._paused and not binding.engine.features.ordered:
+            self._limit_postponed()
 
     def _start_page(self, binding: Binding[ServerEngine], page: PageRequest) -> None:
         def answer(made: object) -> None:
@@ -298,15 +326,19 @@ class Session(SessionCore):
 
     # -- for the table of calls ---------------------------------------------------------
 
-    def respond_by_engine(self, request: Request, outcome: Outcome) -> bool:
-        """Do `respond` for any request and outcome."""
+    def respond_by_engine(self, request: Request, outcome: Outcome, /) -> bool:
+        """See `TableOwner`."""
         engine: ServerEngine = request.engine
         binding = self._engines.binding_of(engine)
         if self.transport.closed:
             return True
         if not engine.features.heartbeats:
             self.timers.last_read_s = monotonic_s()  # the connection is idle from the reply on
-        return binding.respond(request, outcome)
+        sent = binding.respond(request, outcome)
+        if binding.is_full:
+            self.calls.begin_postponing()  # first: the job must find it, and undo it
+            binding.post_when_room(partial(self._resume_calls, binding))
+        return sent
 
     def open_stream(self, request: Request) -> ServerStream:
         """See `TableOwner`."""
@@ -349,6 +381,7 @@ class Session(SessionCore):
         for binding in self._engines.bindings:
             for stream in list(binding.streams.values()):
                 stream.end(RpcError.from_errno(Errno.FAILED_SOCKET, reason))
+            binding.act(binding.engine.on_shut)
         if self._drops is not None:
             self._log_drops(self._drops.count, "since the last warning")
         self._host.on_closed(self, reason)

@@ -25,7 +25,7 @@ class CoroutineRunner:
 
     def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
         self._loop = loop or _new_loop()
-        self._tasks: dict[ServerCall, asyncio.Task[None]] = {}
+        self._tasks: dict[ServerCall, asyncio.Task[bool]] = {}
         self._stopped = False
         self._thread: threading.Thread | None = None
         if loop is None:
@@ -128,12 +128,13 @@ class CoroutineRunner:
             self._tasks[call] = task
             task.add_done_callback(partial(self._forget, call))
 
-    def _forget(self, call: ServerCall, _: object) -> None:
-        del self._tasks[call]
+    def _forget(self, call: ServerCall, task: asyncio.Task[bool]) -> None:
+        if self._tasks.get(call) is task:  # a postponed call may have its next task already
+            del self._tasks[call]
         # A handler may cancel the task of another call before its first step.
-        if not call.started_s and not call.finish_run(
-            None, call.in_place_of(asyncio.CancelledError())
-        ):
+        if call.started_s or not (task.cancelled() or task.exception()):
+            return
+        if not call.finish_run(None, call.in_place_of(asyncio.CancelledError())):
             call.after_run(None)
 
     def _cancel(self, call: ServerCall) -> None:

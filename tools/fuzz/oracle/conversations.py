@@ -23,7 +23,7 @@ from h2.settings import SettingCodes
 
 from libevrpc.protocols import events as ours
 from libevrpc.protocols.detection import AdapterContext
-from libevrpc.protocols.engine import RequestExtras
+from libevrpc.protocols.engine import ROUND_BYTES_MAX, RequestExtras
 from libevrpc.protocols.events import BOTH_STREAMS, UNARY
 from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
 from libevrpc.protocols.grpc.messages import PREFIX
@@ -162,7 +162,8 @@ class _Conversation(ABC):
         self.collect(self.rng.randrange(4) == 0)
 
     def collect(self, crowded: bool) -> None:
-        while frames := self.engine.data_to_send(crowded):
+        self.engine.round_bytes = 0 if crowded else ROUND_BYTES_MAX
+        while frames := self.engine.data_to_send():
             self.to_theirs += b"".join(map(bytes, frames))
         for event in self.engine.take_events():
             assert not isinstance(event, ours.Broken | ours.Rejected), event

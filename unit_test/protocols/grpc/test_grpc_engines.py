@@ -33,8 +33,9 @@ from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
 from libevrpc.protocols.grpc.messages import PREFIX
 from libevrpc.protocols.grpc.server import GrpcServer
 from libevrpc.protocols.http.call_mapping import compression_of
+from libevrpc.protocols.http2.connection import WINDOW_BYTES
 from libevrpc.protocols.http2.frames import DATA, HEADERS
-from libevrpc.protocols.http2.sending import SHORT_BYTES, WINDOW_BYTES
+from libevrpc.protocols.http2.sending import SHORT_BYTES
 from libevrpc.protocols.metadata import fields_of, pairs_of
 from unit_test.support.contexts import context_of
 from unit_test.support.http2 import EMPTY, Peer, Wire, request_frames

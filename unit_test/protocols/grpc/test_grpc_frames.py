@@ -14,8 +14,8 @@ from h2 import events
 from libevrpc import RpcClient, RpcError, StatusCode
 from libevrpc.protocols.grpc import headers
 from libevrpc.protocols.grpc.messages import PREFIX
+from libevrpc.protocols.http2.connection import WINDOW_BYTES
 from libevrpc.protocols.http2.frames import WINDOW_UPDATE, frame
-from libevrpc.protocols.http2.sending import WINDOW_BYTES
 from unit_test.support.http2 import EMPTY, HEAD, Peer, frames_in
 from unit_test.support.rpc import WAIT_S, Raw, pool_of, wait_until
 from unit_test.support.streams import BLOCK, KINDS, Kinds, message

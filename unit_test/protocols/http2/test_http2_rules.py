@@ -8,6 +8,7 @@ from fuzz.oracle.conversations import LIMITS, server_engine
 
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.net.pieces import UNSENT, Pieces
+from libevrpc.protocols.arrival import ArrivalLimit
 from libevrpc.protocols.engine import RequestExtras
 from libevrpc.protocols.events import (
     BOTH_STREAMS,
@@ -23,8 +24,13 @@ from libevrpc.protocols.events import (
     Writable,
 )
 from libevrpc.protocols.grpc.client import GrpcClient, GrpcEncoder
-from libevrpc.protocols.grpc.messages import LONG_MESSAGES_MAX, PREFIX
-from libevrpc.protocols.http2.connection import CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX
+from libevrpc.protocols.grpc.flow import LONG_MESSAGES_MAX
+from libevrpc.protocols.grpc.messages import PREFIX
+from libevrpc.protocols.http2.connection import (
+    CONNECTION_WINDOW_BYTES,
+    FRAME_BYTES_MAX,
+    WINDOW_BYTES,
+)
 from libevrpc.protocols.http2.frames import (
     ACK,
     CONTINUATION,
@@ -47,7 +53,6 @@ from libevrpc.protocols.http2.frames import (
     frame,
 )
 from libevrpc.protocols.http2.hpack import encode_fields
-from libevrpc.protocols.http2.sending import WINDOW_BYTES
 from unit_test.support.http2 import EMPTY, HEAD, Wire, request_frames, settings
 
 MANY = {":path": "/a.B/Many"}
@@ -191,7 +196,7 @@ def test_what_comes_for_a_closed_stream_is_discarded(wire):
     assert not wire.sent
     assert wire.feed(frame(DATA, END_STREAM, 3, EMPTY)).events[0].user_fields == {"a": "b"}
     wire.feed(*[frame(DATA, 0, 1, bytes(2**20))] * (CONNECTION_WINDOW_BYTES // 2**22))
-    assert [(kind, number) for kind, _, number, _ in wire.sent] == [(WINDOW_UPDATE, 0)]
+    assert {(kind, number) for kind, _, number, _ in wire.sent} == {(WINDOW_UPDATE, 0)}
 
 
 def test_a_reset_cancels_its_call_and_gets_no_answer(wire):
@@ -278,7 +283,9 @@ def test_long_messages_take_turns_and_are_not_copied(wire):
     body, engine = bytes(2**20), wire.engine
     for request in wire.feed(request_frames(1), request_frames(3)).events:
         engine.respond(request, body)
-    assert len(b"".join(engine.data_to_send(crowded=True))) < 1000
+    engine.round_bytes = 0
+    assert len(b"".join(engine.data_to_send())) < 1000
+    engine.round_bytes = 2**20 + 4096
     [output] = engine.data_to_send()
     assert isinstance(output, Pieces)
     assert sum(getattr(each, "obj", None) is body for each in output.parts) == 5
@@ -288,8 +295,9 @@ def test_long_messages_take_turns_and_are_not_copied(wire):
 def test_a_window_opens_only_for_messages_that_the_program_has_taken(wire):
     message = PREFIX.pack(0, 40_000) + bytes(40_000)
     assert len(wire.feed(request_frames(1, MANY, message * 2, False)).of(Message)) == 2
-    assert not wire.sent + wire.step(wire.engine.consumed, 1, 0).sent
-    assert wire.step(wire.engine.consumed, 1, 0).of(WINDOW_UPDATE) == [(1, (80_010).to_bytes(4))]
+    assert not wire.sent + wire.step(wire.engine.consumed, 1, 40_000).sent
+    updates = wire.step(wire.engine.consumed, 1, 40_000).of(WINDOW_UPDATE)
+    assert updates == [(1, (80_010).to_bytes(4))]
 
 
 def upload(number, size=LIMITS.body_bytes_max, more=None):
@@ -297,7 +305,7 @@ def upload(number, size=LIMITS.body_bytes_max, more=None):
 
 
 def opened(wire):
-    return [number for number, _ in wire.of(WINDOW_UPDATE)]
+    return list(dict(wire.of(WINDOW_UPDATE)))
 
 
 def test_long_messages_share_a_limited_room(wire):
@@ -311,14 +319,15 @@ def test_long_messages_share_a_limited_room(wire):
     assert 101 not in opened(wire)  # a whole message keeps its room until its request ends
     assert opened(wire.feed(frame(DATA, END_STREAM, 1))) == [101]
     for now_s in (0, 9):  # the time in which a request waits for us is not its own
-        wire.step(wire.engine.expire_streams, now_s, 9, 9)
+        wire.step(wire.engine.expire_streams, now_s, ArrivalLimit(9), 9)
     assert sorted(wire.errors()) == [*numbers[3:], 99, 101]
     assert opened(wire) == [103]
 
 
 def test_an_upload_that_stalls_keeps_little_room():
     wire = Wire(server_engine(limits=MessageLimits()))
-    assert len(opened(wire.feed(*(upload(number, 2**26) for number in range(1, 200, 2))))) == 100
+    numbers = range(1, 200, 2)
+    assert {*opened(wire.feed(*(upload(number, 2**26) for number in numbers)))} == {0, *numbers}
 
 
 def test_long_messages_that_fill_the_room_all_arrive_beside_a_stalled_one():
@@ -349,8 +358,12 @@ def test_a_response_that_waits_for_its_turn_on_a_slow_link_is_not_stalled(wire):
     ).events:
         wire.step(wire.engine.respond, request, bytes(100_000))
     for now_s in (0, 9):
-        assert not wire.feed(update(0, 1)).step(wire.engine.expire_streams, now_s, 9, 9).errors()
-    assert len(wire.step(wire.engine.expire_streams, 18, 9, 9).errors()) == 4
+        assert (
+            not wire.feed(update(0, 1))
+            .step(wire.engine.expire_streams, now_s, ArrivalLimit(9), 9)
+            .errors()
+        )
+    assert len(wire.step(wire.engine.expire_streams, 18, ArrivalLimit(9), 9).errors()) == 4
 
 
 def test_a_response_that_only_the_socket_holds_back_is_not_stalled(wire):
@@ -358,7 +371,7 @@ def test_a_response_that_only_the_socket_holds_back_is_not_stalled(wire):
     [request] = wire.feed(*windows, request_frames(1)).events
     wire.engine.respond(request, bytes(100_000))
     for now_s in (0, 9, 18):
-        wire.engine.expire_streams(now_s, 9, 9)
+        wire.engine.expire_streams(now_s, ArrivalLimit(9), 9)
     assert not wire.feed().errors()
     assert sum(len(data) for _, data in wire.of(DATA)) == 100_005
 
@@ -366,10 +379,10 @@ def test_a_response_that_only_the_socket_holds_back_is_not_stalled(wire):
 def test_the_message_of_a_stream_may_be_slow_unless_others_wait(wire):
     wire.feed(*(upload(number, more=MANY) for number in range(1, 2 * LONG_MESSAGES_MAX + 2, 2)))
     for now_s in (0, 9):
-        assert not wire.step(wire.engine.expire_streams, now_s, 9, 9).sent
+        assert not wire.step(wire.engine.expire_streams, now_s, ArrivalLimit(9), 9).sent
     wire.feed(upload(99, more=MANY))
     for now_s in (10, 19):
-        wire.step(wire.engine.expire_streams, now_s, 9, 9)
+        wire.step(wire.engine.expire_streams, now_s, ArrivalLimit(9), 9)
     assert (len(wire.of(StreamClosed)), opened(wire)) == (LONG_MESSAGES_MAX + 1, [99])
     assert wire.feed(*[frame(DATA, 0, 99, bytes(150_000))] * 2).of(Message)
 
@@ -381,8 +394,8 @@ def test_a_response_that_gets_no_window_is_given_up_but_not_that_of_a_stream(wir
     for request in wire.of(Request):
         wire.engine.send_message(5, b"a")
         wire.step(wire.engine.respond, request, b"a")
-    wire.step(wire.engine.expire_streams, 0, 9, 9).feed(update(3, 1))
-    assert wire.step(wire.engine.expire_streams, 9, 9, 9).errors() == {1: "CANCEL"}
+    wire.step(wire.engine.expire_streams, 0, ArrivalLimit(9), 9).feed(update(3, 1))
+    assert wire.step(wire.engine.expire_streams, 9, ArrivalLimit(9), 9).errors() == {1: "CANCEL"}
 
 
 @pytest.mark.parametrize("where", ["result", "error", "headers"])
@@ -420,11 +433,11 @@ def test_a_malformed_request_that_has_ended_is_only_reset(wire):
 
 def test_a_slow_request_fails_alone(wire):
     wire.feed(request_frames(1, None, EMPTY[:2], False))
-    assert not wire.step(wire.engine.expire_streams, 100, 30, 30).sent
+    assert not wire.step(wire.engine.expire_streams, 100, ArrivalLimit(30), 30).sent
     wire.feed(request_frames(3, None, None, False))
     assert wire.engine.stream_counts() == (2, 0)
-    assert not wire.step(wire.engine.expire_streams, 129, 30, 30).sent
-    [rejected] = wire.step(wire.engine.expire_streams, 130, 30, 30).events
+    assert not wire.step(wire.engine.expire_streams, 129, ArrivalLimit(30), 30).sent
+    [rejected] = wire.step(wire.engine.expire_streams, 130, ArrivalLimit(30), 30).events
     assert rejected.error.code is StatusCode.DEADLINE_EXCEEDED
     assert wire.feed(frame(DATA, 0, 1, b"late"), frame(DATA, END_STREAM, 3, EMPTY)).of(Request)
 

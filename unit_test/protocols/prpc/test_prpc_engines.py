@@ -88,7 +88,11 @@ class Pair:
         encoder = PrpcEncoder("a.B", "C")
         prepared = encoder.encode(self.last_id, payload, 5, fields, RequestExtras(**extras))
         assert len(prepared) > len(payload)
-        return bytes(self.client.request(SimpleNamespace(correlation_id=self.last_id), prepared))
+        return bytes(
+            self.client.request(
+                SimpleNamespace(correlation_id=self.last_id, oneway=False), prepared
+            )
+        )
 
     def request(self, fields=None, **extras):
         return events_of(self.server, self.frame(fields, **extras))[-1]

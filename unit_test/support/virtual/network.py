@@ -25,8 +25,6 @@ from unit_test.support.virtual.scheduler import Scheduler, never
 from unit_test.support.virtual.waits import replace
 
 PACKET_BYTES = 64 * 1024
-PACKET_S = 0.01
-"""On a slow link, packets are so short that one takes this long."""
 WINDOW_BYTES = 6 * 1024 * 1024
 """The most bytes on their way in one direction, like Linux's default limit in tcp_rmem."""
 
@@ -37,14 +35,25 @@ class Link:
     Attributes:
         delay_s: how long bytes travel in each direction.
         bytes_per_s: the rate of each direction, which the connections share.
+        packet_s: on a slow link, packets are so short that one takes this long. A test that
+            transfers for minutes saves time with longer ones.
         connections: how many have been made.
     """
 
-    __slots__ = ("bytes_per_s", "connections", "delay_s", "free_at_s", "is_cut", "pipes")
+    __slots__ = (
+        "bytes_per_s",
+        "connections",
+        "delay_s",
+        "free_at_s",
+        "is_cut",
+        "packet_s",
+        "pipes",
+    )
 
     def __init__(self) -> None:
         self.delay_s = 0.0
         self.bytes_per_s = inf
+        self.packet_s = 0.01
         self.connections = 0
         self.is_cut = False
         self.free_at_s = {"to server": 0.0, "to client": 0.0}
@@ -105,7 +114,9 @@ class _Pipe:
     def _take(self, now_s: float) -> None:
         link = self._link
         try:
-            data = self.source.recv(max(1, int(min(PACKET_BYTES, link.bytes_per_s * PACKET_S))))
+            data = self.source.recv(
+                max(1, int(min(PACKET_BYTES, link.bytes_per_s * link.packet_s)))
+            )
         except ConnectionResetError:
             data = b""
         sent_s = now_s + len(data) / link.bytes_per_s

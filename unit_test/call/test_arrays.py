@@ -1,0 +1,105 @@
+"""Long arrays travel without copies, and a program may still change them as soon as before."""
+
+import asyncio
+import tracemalloc
+
+import numpy
+import pytest
+
+from libevrpc import RpcError, service
+
+pytestmark = pytest.mark.virtual
+
+MIB = 2**20
+
+
+@service
+class Arrays:
+    def __init__(self):
+        self.sums = []
+        self.kept = ones()
+
+    def total(self, array: numpy.ndarray) -> int:
+        self.sums.append(int(array.sum()))
+        return self.sums[-1]
+
+    def doubled(self, array: numpy.ndarray) -> numpy.ndarray:
+        array *= 2
+        return array
+
+    def next(self) -> numpy.ndarray:
+        self.kept += 1
+        return self.kept
+
+
+def ones(size=2 * MIB):
+    return numpy.ones(size // 4, "i4")
+
+
+@pytest.fixture
+def arrays(site):
+    site.serve(made := Arrays(), workers=1)
+    return made
+
+
+@pytest.mark.parametrize("tls", [False, True])
+@pytest.mark.parametrize("settings", [{}, {"compress": "gzip"}, {"log_calls": True}], ids="".join)
+def test_an_array_arrives_and_can_be_written(site, arrays, tls, settings):
+    proxy = site.client(**settings).proxy(Arrays)
+    array = numpy.arange(MIB // 2, dtype="f4").reshape(-1, 8)
+    for _ in range(2):  # the first request of a connection is not cut
+        found = proxy.doubled(array)
+        found += 1
+        assert numpy.array_equal(found, 2 * array + 1)
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_an_array_has_a_checksum(site, arrays):
+    assert site.client(checksum=True).proxy(Arrays).total(ones()) == MIB // 2
+
+
+def test_both_ends_together_hold_one_copy_of_an_argument(world, site, arrays):
+    world.link(site.served.address).bytes_per_s = 100 * MIB
+    proxy = site.client().proxy(Arrays)
+    array = ones(8 * MIB)
+    proxy.total(array[:1])
+    tracemalloc.start()
+    try:
+        assert proxy.total(array) == len(array)
+        assert tracemalloc.get_traced_memory()[1] < 1.3 * array.nbytes
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_an_array_may_change_after_its_call_has_timed_out(world, site, arrays):
+    world.link(site.served.address).bytes_per_s = MIB
+    array = ones()
+    with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
+        site.client().proxy(Arrays, timeout_s=0.5).total(array)
+    array[:] = 0
+    world.advance(3)
+    assert arrays.sums == [len(array)]
+
+
+def test_an_array_may_change_while_its_call_is_awaited(world, site, arrays):
+    world.link(site.served.address).bytes_per_s = 4 * MIB
+    array = ones()
+
+    async def main():
+        call = asyncio.ensure_future(site.async_client().proxy(Arrays).total(array))
+        await asyncio.sleep(0.1)
+        array[:] = 0
+        return await call
+
+    assert asyncio.run(main()) == len(array)
+
+
+def test_a_result_may_change_once_its_handler_has_returned(world, site, arrays):
+    world.link(site.served.address).bytes_per_s = 4 * MIB
+    proxy = site.async_client().proxy(Arrays)
+
+    async def main():
+        return await asyncio.gather(proxy.next(), proxy.next())
+
+    assert [set(each) for each in asyncio.run(main())] == [{2}, {3}]

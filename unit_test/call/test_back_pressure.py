@@ -1,0 +1,188 @@
+"""While replies or requests wait for their link, further calls wait too, and none is lost."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from libevrpc import RpcError, StatusCode, inline
+from unit_test.support.rpc import Raw
+
+pytestmark = pytest.mark.virtual
+
+MIB = 2**20
+PART = bytes(MIB // 2)
+SMALL_ROOM = {"body_bytes_max": MIB, "unsent_bytes_max": MIB}
+
+
+class Files:
+    def __init__(self):
+        self.started = []
+
+    def worker(self, name):
+        self.started.append(name)
+        return PART
+
+    @inline
+    def inline(self, name):
+        return self.worker(name)
+
+    async def coroutine(self, name):
+        return self.worker(name)
+
+    async def together(self, name):
+        await asyncio.sleep(0.1)
+        return self.worker(name)
+
+    def size(self, data):
+        return len(data)
+
+    def echo(self, data):
+        return data
+
+
+@pytest.fixture
+def files(site):
+    site.serve(made := Files(), workers=1, unsent_pause_bytes=MIB, **SMALL_ROOM)
+    return made
+
+
+@pytest.fixture
+def link(world, site, files):
+    made = world.link(site.served.address)
+    made.bytes_per_s = 2 * MIB
+    return made
+
+
+def connected(site, **settings):
+    client = site.client(timeout_s=100, **settings)
+    client.call("Files.size", b"")
+    return client
+
+
+@pytest.mark.parametrize("tls", [False, True])
+@pytest.mark.parametrize("method", ["worker", "inline", "coroutine"])
+def test_handlers_wait_for_a_slow_reader_without_a_worker(world, site, files, link, method, tls):
+    client, other = connected(site), connected(site)
+    with world.takes(3, within_s=0.1):
+        futures = [client.future(f"Files.{method}", number) for number in range(12)]
+        world.advance(0.1)
+        assert 2 <= len(files.started) <= 4
+        with world.takes(0.02, within_s=0.02):  # the only worker is free for another connection
+            assert other.call("Files.size", b"a") == 1
+        assert [each.result() for each in futures] == [PART] * 12
+    assert files.started == list(range(12))
+
+
+def test_the_replies_of_handlers_that_have_run_are_delivered(site, link):
+    client = connected(site)
+    futures = [client.future("Files.together", number) for number in range(12)]
+    assert [each.result() for each in futures] == [PART] * 12
+
+
+@pytest.mark.parametrize("method", ["worker", "coroutine"])
+def test_a_waiting_call_ends_without_running_and_frees_its_place(world, site, method):
+    site.serve(
+        files := Files(), concurrency_max=f"Files.{method}=2", **SMALL_ROOM, unsent_pause_bytes=MIB
+    )
+    world.link(site.served.address).bytes_per_s = MIB
+    client = connected(site)
+    replies = [client.future("Files.together", "long") for _ in range(8)]
+    world.advance(0.2)
+    for _ in range(3):
+        late = client.future(f"Files.{method}", "late", timeout_s=0.3)
+        cancelled = client.future(f"Files.{method}", "cancelled")
+        world.advance(0.1)
+        assert cancelled.cancel()
+        assert late.exception().code is StatusCode.DEADLINE_EXCEEDED
+        world.advance(0.1)
+    assert [each.result() for each in replies] == [PART] * 8
+    assert client.call(f"Files.{method}", "last") == PART
+    assert files.started == ["long"] * 8 + ["last"]
+    assert site.served.server.statistics().refused == 0
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_a_oneway_call_has_no_reply_to_wait_with(world, site, files, link):
+    client = connected(site)
+    replies = [client.future("Files.together", "long") for _ in range(8)]
+    world.advance(0.2)
+    client.oneway("Files.worker", "oneway")
+    world.advance(0.1)
+    assert files.started[-1] == "oneway"
+    assert [each.result() for each in replies] == [PART] * 8
+
+
+def test_a_peer_that_has_stopped_reading_loses_its_connection(world, site, files):
+    raw = Raw(site.served.address)
+    for call_id in range(1, 41):
+        raw.call("Files.worker", b"\x91\x00", call_id, content_type=1001, timeout_ms=100_000)
+    world.advance(29)
+    statistics = site.served.server.statistics
+    started = len(files.started)
+    assert 0 < statistics().in_flight == 40 - started
+    world.advance(10)
+    assert (statistics().connections, statistics().in_flight) == (0, 0)
+    assert len(files.started) == started
+    raw.close()
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_waiting_calls_hold_few_requests(world, site, files, link):
+    client = connected(site)
+    replies = [client.future("Files.together", "long") for _ in range(16)]
+    world.advance(0.2)
+    sizes = [client.future("Files.size", PART) for _ in range(8)]
+    world.advance(3)
+    assert site.served.server.statistics().in_flight == 2  # the first beyond unsent_pause_bytes
+    assert [each.result() for each in replies + sizes] == [PART] * 16 + [len(PART)] * 8
+
+
+# -- requests ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("hedge_after_s", [0, 50])
+def test_blocking_calls_wait_for_room(world, site, link, hedge_after_s):
+    client = connected(site, retries_max=0, hedge_after_s=hedge_after_s, **SMALL_ROOM)
+    with ThreadPoolExecutor(8) as pool, world.takes(2, within_s=0.1):
+        sizes = pool.map(lambda _: client.call("Files.size", PART, idempotent=True), range(8))
+        assert list(sizes) == [len(PART)] * 8
+
+
+def test_awaited_calls_wait_for_room_from_the_dial_on(site, link):
+    client = site.async_client(timeout_s=100, retries_max=0, **SMALL_ROOM)
+
+    async def main():
+        return await asyncio.gather(*(client.call("Files.size", PART) for _ in range(8)))
+
+    assert asyncio.run(main()) == [len(PART)] * 8
+
+
+def test_a_future_fails_instead_of_blocking(world, site, link):
+    client = connected(site, retries_max=0, **SMALL_ROOM)
+    with world.takes(0):
+        futures = [client.future("Files.size", PART) for _ in range(8)]
+    assert {each.exception() and each.exception().errno for each in futures} == {None, 1011}
+
+
+def test_a_request_that_waits_beyond_its_deadline_is_never_sent(world, site, link):
+    client = connected(site, retries_max=0, **SMALL_ROOM)
+    link.cut()
+    sent = [client.future("Files.size", PART) for _ in range(3)]
+    with world.takes(1), pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
+        client.call("Files.echo", PART, timeout_s=1)
+    link.mend()
+    world.advance(5)
+    assert site.served.server.statistics().calls == 1 + sum(not each.exception() for each in sent)
+
+
+def test_waiting_requests_leave_a_stopping_server(world, site, files, link):
+    client = connected(site, retries_max=0, **SMALL_ROOM)
+    link.bytes_per_s = MIB / 16
+    with ThreadPoolExecutor(8) as pool:
+        calls = [pool.submit(client.call, "Files.size", PART) for _ in range(6)]
+        world.advance(0.1)
+        pool.submit(site.served.server.stop, 60)
+        world.advance(0.1)
+        codes = [each.exception().code for each in calls if each.done()]
+        assert codes == [StatusCode.UNAVAILABLE] * 4
