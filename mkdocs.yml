@@ -152,6 +152,7 @@ nav:
           - reference/handlers.md
           - reference/calls.md
           - reference/streams.md
+          - reference/flow-control.md
           - reference/interceptors.md
           - reference/steering.md
           - reference/access.md
