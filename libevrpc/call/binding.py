@@ -33,9 +33,10 @@ SPARE_BYTES = 8 * 2**20
 """How much of errors and notices may wait beyond `unsent_bytes_max`: as much as one read of the
 shortest requests can cause. Closing the connection instead would lose the replies of calls that
 ran, and brpc's clients repeat a call whose connection broke."""
-FINISHED_BYTES_MAX = 2 * 2**30
-"""How much may wait beyond `unsent_bytes_max` in the replies of handlers that had started before
-the connection was full: the longest replies of all workers, with the default settings."""
+EXCESS_FACTOR = 32
+"""Handlers that have started before their connection was full still have replies. All connections
+of a server together may exceed their limit by so many times `unsent_bytes_max`: with the default
+settings, by the longest replies of all workers."""
 
 AnyEngine = TypeVar("AnyEngine", bound=Engine, covariant=True)
 _Result = TypeVar("_Result")
@@ -63,7 +64,6 @@ class Binding(Generic[AnyEngine]):
 
     Attributes:
         streams: the open streams, by their ids.
-        is_full: a reply has left more than `unsent_bytes_max` waiting; see `post_when_room`.
     """
 
     __slots__ = (
@@ -72,8 +72,8 @@ class Binding(Generic[AnyEngine]):
         "_posted",
         "_room_job",
         "_round_bytes",
+        "_watches_room",
         "engine",
-        "is_full",
         "owner",
         "streams",
         "transport",
@@ -89,7 +89,7 @@ class Binding(Generic[AnyEngine]):
         self._posted = 0  # how many jobs of `poster` have not run
         self._round_bytes = FIRST_ROUND_BYTES
         self._room_job: Callable[[], object] | None = None
-        self.is_full = False
+        self._watches_room = False  # the transport has `_run_room_job`
         engine.round_bytes = FIRST_ROUND_BYTES
 
     @property
@@ -167,8 +167,13 @@ class Binding(Generic[AnyEngine]):
 
         return self.act(step)
 
-    def respond(self, request: Request, outcome: Outcome) -> bool:
-        """Send the answer to a request; return False if there is no room for it."""
+    def respond(self, request: Request, outcome: Outcome, full: set[Binding[Any]]) -> bool:
+        """Send the answer to a request; return False if there is no room for it.
+
+        Args:
+            full: the bindings of the server in which more than `unsent_bytes_max` waits. This one
+                adds itself, and its owner removes it once it `has_room_again`.
+        """
         engine: ServerEngine = request.engine
         own_bytes = engine.features.call_buffer_bytes
         if isinstance(outcome, RpcError) or request.oneway or len(outcome) <= own_bytes:
@@ -176,11 +181,12 @@ class Binding(Generic[AnyEngine]):
             return True
 
         def step() -> bool:  # under the lock, or several replies would take the same room
-            excess_bytes = self._waiting_bytes() + len(outcome) - self.transport.unsent_bytes_max
-            if excess_bytes > FINISHED_BYTES_MAX:
-                return False
-            if excess_bytes > 0:
-                self.is_full = True
+            bytes_max = self.transport.unsent_bytes_max
+            if not self._has_room_for(len(outcome)):
+                full.add(self)
+                excess_bytes = sum(max(0, each.waiting_bytes - bytes_max) for each in full.copy())
+                if excess_bytes >= EXCESS_FACTOR * bytes_max:
+                    return False
             engine.respond(request, outcome)
             return True
 
@@ -193,12 +199,8 @@ class Binding(Generic[AnyEngine]):
             self._watch_room()
 
     def has_room_again(self) -> bool:
-        """Return True, and clear `is_full`, if a quarter of `unsent_bytes_max` is free."""
-        with self._lock:
-            if self._waiting_bytes() > self._resume_bytes() and not self.transport.closed:
-                return False
-            self.is_full = False
-            return True
+        """Return True if a quarter of `unsent_bytes_max` is free, or the connection has ended."""
+        return self.waiting_bytes <= self._resume_bytes() or self.transport.closed
 
     def post(self, job: Callable[[], object]) -> None:
         """Run `job` on the loop; the binding `is_busy` until then."""
@@ -222,8 +224,9 @@ class Binding(Generic[AnyEngine]):
         with self._lock:
             self._posted += change
 
-    def _waiting_bytes(self) -> int:
-        """Count what waits for the peer, except for streams: their readers may stop for long."""
+    @property
+    def waiting_bytes(self) -> int:
+        """What waits for the peer, except for streams: their readers may stop for long."""
         transport = self.transport
         if transport.stalled_since_s is None:  # its unsent bytes only wait to share a send
             return self.engine.unsent_call_bytes
@@ -233,17 +236,26 @@ class Binding(Generic[AnyEngine]):
         return self.transport.unsent_bytes_max * 3 // 4
 
     def _has_room_for(self, size: int) -> bool:
-        waiting_bytes = self._waiting_bytes()
-        if size < LONG_BYTES:  # a short request passes those that wait in the engine
-            waiting_bytes -= self.engine.unsent_call_bytes
-        return not waiting_bytes or waiting_bytes + size <= self.transport.unsent_bytes_max
+        bytes_max = self.transport.unsent_bytes_max
+        waiting_bytes = self.waiting_bytes
+        if size < LONG_BYTES:  # a short message passes the long ones that wait in the engine
+            waiting_bytes -= min(self.engine.unsent_call_bytes, bytes_max)
+        return not waiting_bytes or waiting_bytes + size <= bytes_max
 
     def _watch_room(self) -> None:
-        """Leave the job of `post_when_room` to the transport, once the engine has little enough."""
+        """Let the transport post the job of `post_when_room`, once the engine has little enough."""
         left_bytes = self._resume_bytes() - self.engine.unsent_call_bytes
-        if self._room_job is not None and (left_bytes >= 0 or self.transport.closed):
-            self.transport.post_when_sent(max(0, left_bytes), self._room_job)
+        if not self._watches_room and (left_bytes >= 0 or self.transport.closed):
+            self._watches_room = True
+            self.transport.post_when_sent(max(0, left_bytes), self._run_room_job)
+
+    def _run_room_job(self) -> None:
+        with self._lock:
+            job = self._room_job
             self._room_job = None
+            self._watches_room = False
+        assert job is not None
+        job()
 
     def _flush(self, admitted: bool = False) -> None:
         transport = self.transport

@@ -52,6 +52,11 @@ def _prpc_engine(endpoint: Endpoint, options: ConnectionOptions) -> ClientEngine
     return PrpcClient(options.limits, options.stream_buffer_bytes_max, options.token, monotonic_s)
 
 
+def _is_long(frame: Sized | None) -> bool:
+    """Return True for a request that must not pass those that wait, or they might get no room."""
+    return frame is not None and len(frame) >= LONG_BYTES
+
+
 class Connection(ConnectionState):
     """One connection to one server, from the dial to its end; see `ClientConnection`.
 
@@ -117,7 +122,8 @@ class Connection(ConnectionState):
         if (transport := self.pending.transport) is not None and type(frame) is bytes:
             sent = transport.send(frame, call)
         else:
-            sent = not self.going_away and binding.request(call, frame)
+            is_refused = self.going_away or (self._queued and _is_long(frame))
+            sent = not is_refused and binding.request(call, frame)
         if not sent:
             call.failure = self.send_failure()
         call.done = True
@@ -159,9 +165,7 @@ class Connection(ConnectionState):
                 if (binding := self._binding) is None:
                     self._queued[call] = frame
                     return True
-        # A long request stays behind those that wait for room, or they might never get any.
-        is_behind = self._queued and call.waits_for_room and len(frame or b"") >= LONG_BYTES
-        if not is_behind and self._send_on(binding, call, frame):
+        if not (self._queued and _is_long(frame)) and self._send_on(binding, call, frame):
             return True
         return self._wait_for_room(binding, call, frame)
 

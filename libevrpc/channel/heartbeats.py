@@ -13,7 +13,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.timers import Timer
-from libevrpc.net.transport import Transport
+from libevrpc.net.transport import TCP_TIMEOUT_S, Transport, wait_for_closed_window
 
 ANSWER_S = 1.0
 """How long a server that left a call unanswered may take to answer a heartbeat."""
@@ -129,6 +129,9 @@ class Heartbeats:
         """Send heartbeats from now on: the server has sent its hello. Any thread."""
         self._schedule = HeartbeatClient(timeout_s, monotonic_s())
         self._loop.post(self.check_soon)
+        # A server stops reading while its replies wait. Heartbeats find a dead one sooner than TCP.
+        if timeout_s <= TCP_TIMEOUT_S and self.transport is not None:
+            wait_for_closed_window(self.transport.sock)
 
     def check_soon(self) -> None:
         """Check shortly whether the connection is idle: it has just been used."""

@@ -182,8 +182,9 @@ class ServerSettings(Settings):
     )
     unsent_bytes_max: int = rules.size(
         64 * MIB,
-        "size of the replies waiting to be sent on one connection above which its further calls"
-        " wait to be started",
+        "size of the replies waiting to be sent on one connection above which further calls of"
+        " the same methods wait to be started. All connections together may exceed it by 32 times"
+        " this size. Beyond that, calls fail with RESOURCE_EXHAUSTED (4008)",
     )
     unsent_pause_bytes: int = rules.size(
         4 * MIB,
@@ -305,8 +306,9 @@ class ServerSettings(Settings):
     )
     ping_interval_s: float = rules.span(
         0.0,
-        "longest time for which the server sends nothing on a PRPC or gRPC connection. Set it below"
-        " the idle timeout of your proxy, so that quiet streams survive. 0 means no pings",
+        "time within which the server pings a quiet PRPC or gRPC connection. Set it below the idle"
+        " timeout of your proxy, so that quiet streams survive. With `idle_timeout_s`, only"
+        " connections with calls are pinged. 0 means no pings",
         0.0,
     )
 

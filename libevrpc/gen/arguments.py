@@ -29,7 +29,7 @@ class ServerArguments(TypedDict, total=False):
     calls_per_connection_max: int | None
     """Maximum number of calls in flight on one connection. Further calls fail with RESOURCE_EXHAUSTED (2004)."""
     unsent_bytes_max: int | None
-    """Size of the replies waiting to be sent on one connection above which its further calls wait to be started."""
+    """Size of the replies waiting to be sent on one connection above which further calls of the same methods wait to be started. All connections together may exceed it by 32 times this size. Beyond that, calls fail with RESOURCE_EXHAUSTED (4008)."""
     unsent_pause_bytes: int | None
     """The server takes no requests from a connection while more than this is waiting for its socket, or is held by the requests that wait because of `unsent_bytes_max`."""
     connections_max: int | None
@@ -101,7 +101,7 @@ class ServerArguments(TypedDict, total=False):
     report_timeout_s: float | None
     """How long a center may take to answer a report before the server tries the next one. Connecting may take half of it. If you raise it, add as much to the centers' `expiry_s`."""
     ping_interval_s: float | None
-    """Longest time for which the server sends nothing on a PRPC or gRPC connection. Set it below the idle timeout of your proxy, so that quiet streams survive. 0 means no pings."""
+    """Time within which the server pings a quiet PRPC or gRPC connection. Set it below the idle timeout of your proxy, so that quiet streams survive. With `idle_timeout_s`, only connections with calls are pinged. 0 means no pings."""
 
 
 class ClientArguments(TypedDict, total=False):

@@ -8,8 +8,8 @@ LONG_BYTES = 64 * 1024
 """From this length on, copying a message costs more than handling its parts one by one."""
 UNSENT = 1 << 63
 """The `offset` of a message that no peer has got; see `HasOffset`."""
-_PARTS_MAX = 1000
-"""More parts are joined: one system call takes 1,024 (IOV_MAX), and many parts are short ones."""
+PARTS_MAX = 1000
+"""The most parts for one system call, which takes 1,024 (IOV_MAX)."""
 
 Part = bytes | memoryview
 
@@ -37,14 +37,14 @@ Frame = bytes | Pieces
 """What a transport sends."""
 
 
-def owned(part: Part) -> Part:
-    """Return a part, or a copy if it is borrowed."""
-    return part if isinstance(part, bytes) or isinstance(part.obj, bytes) else bytes(part)
+def is_borrowed(part: Part) -> bool:
+    """Return True for a part whose memory the program may change after its call."""
+    return not (isinstance(part, bytes) or isinstance(part.obj, bytes))
 
 
 def frame_of(parts: list[Part], size: int) -> Frame:
     """Return parts of about `size` bytes as one frame; join them only where that is cheaper."""
-    if size >= LONG_BYTES and len(parts) <= _PARTS_MAX:
+    if size >= LONG_BYTES and len(parts) <= PARTS_MAX:
         return Pieces(*parts)
     return b"".join(parts)
 

@@ -22,15 +22,16 @@ from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.allocator import keep_freed_memory
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.net.pieces import LONG_BYTES, Frame, Part, owned
+from libevrpc.net.pieces import LONG_BYTES, PARTS_MAX, Frame, Part, is_borrowed
 from libevrpc.net.poller import READ, WRITE
 from libevrpc.net.timers import Timer
 
+TCP_TIMEOUT_S = 90
 _KEEPALIVE = (
     (socket.TCP_KEEPIDLE, 60),
     (socket.TCP_KEEPINTVL, 10),
     (socket.TCP_KEEPCNT, 3),
-    (socket.TCP_USER_TIMEOUT, 90_000),
+    (socket.TCP_USER_TIMEOUT, TCP_TIMEOUT_S * 1000),
 )
 """TCP finds a peer that has vanished within 90 s, whether the connection is idle or bytes wait for
 an acknowledgement; see tcp(7). Heartbeats, where the protocol has them, find it sooner."""
@@ -98,6 +99,13 @@ def tune_socket(sock: socket.socket) -> None:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option, value in _KEEPALIVE:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def wait_for_closed_window(sock: socket.socket) -> None:
+    """Let a peer take no bytes for any time. TCP_USER_TIMEOUT also limits that (tcp(7))."""
+    if sock.family in (socket.AF_INET, socket.AF_INET6):
+        with contextlib.suppress(OSError):  # the connection has ended
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
 
 
 def reset_at_end(sock: socket.socket) -> None:
@@ -261,6 +269,7 @@ class Transport(TransportCore):
         "__weakref__",
         "_ended",
         "_finishing",
+        "_has_borrowed",
         "_keep_freed_bytes",
         "_paused",
         "_place",
@@ -297,6 +306,7 @@ class Transport(TransportCore):
         self._keep_freed_bytes = keep_freed_bytes
         self._ended = False  # the socket is shut; while only `closed`, what is unsent is still sent
         self._finishing: _Finisher | None = None
+        self._has_borrowed = False
         self._reading = False
         self._resets = False
         self._paused = False
@@ -328,8 +338,10 @@ class Transport(TransportCore):
     def copy_borrowed(self) -> None:
         """Copy the unsent parts whose memory the program may change from now on. Any thread."""
         with self.send_lock:
-            if self._unsent:
-                self._unsent = deque(map(owned, self._unsent))
+            if self._has_borrowed and self._unsent:
+                parts = self._unsent
+                self._unsent = deque(bytes(each) if is_borrowed(each) else each for each in parts)
+            self._has_borrowed = False
 
     def took_from(self, offset: int) -> bool:
         """Return True if the kernel has taken any byte from `offset` on. Any thread.
@@ -576,7 +588,7 @@ class Transport(TransportCore):
     def _send_parts(self, parts: tuple[Part, ...]) -> bool:
         """Send at once and queue the rest; return False if the connection is broken."""
         try:
-            sent = 0 if self._unsent else self.sock.sendmsg(parts)
+            sent = 0 if self._unsent else self.sock.sendmsg(parts[:PARTS_MAX])
         except OSError as exc:
             if not self._survives(exc):
                 return False
@@ -602,6 +614,7 @@ class Transport(TransportCore):
             self.loop.post(self._watch_writes)
         elif self.unsent_bytes <= self._unsent_pause_bytes < self.unsent_bytes + len(data):
             self.loop.post(self._watch_writes)  # reading must pause
+        self._has_borrowed |= is_borrowed(data)
         self._unsent.append(data)
         self.unsent_bytes += len(data)
 

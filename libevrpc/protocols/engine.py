@@ -362,6 +362,9 @@ class ServerEngine(Engine):
     def respond(self, request: Request, outcome: Outcome) -> None:
         """Send the answer to a request; end the connection where the protocol has no errors."""
 
+    def drop_reply(self, correlation_id: int) -> None:
+        """Send no more of a reply whose caller has cancelled its call."""
+
     def accept_stream(self, request: Request) -> None:
         """Let the client send on the stream of a request."""
 

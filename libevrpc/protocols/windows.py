@@ -39,12 +39,16 @@ class Window:
 
     Attributes:
         wanted_bytes: the size that the measurements call for.
+        inherited_bytes, proof_bytes: the connection's measurement at its start, which it gets once
+            its reader has consumed this much more.
         since_s, span_bytes: when the current measurement began, and what was consumed since.
         grown_bytes: what it has beyond its protocol's first window, and holds of the budgets.
     """
 
     since_s: float
-    wanted_bytes: int
+    inherited_bytes: int
+    proof_bytes: int
+    wanted_bytes: int = 0
     span_bytes: int = 0
     grown_bytes: int = 0
 
@@ -93,14 +97,19 @@ class Windows:
     def adapt(self, window: Window | None, first_bytes: int, consumed_bytes: int) -> Window:
         """Count what a stream's reader has consumed since the last call, and return its window.
 
-        A new window begins with the connection's latest measurement. A window shrinks by at most
-        `consumed_bytes`, since the sender may use all the room that it was given.
+        A reader that has consumed half of its first window goes on with the connection's latest
+        measurement. A window shrinks by at most `consumed_bytes`, since the sender may use all the
+        room that it was given.
         """
         now_s = self.clock()
         if window is None:
-            window = Window(now_s, self._latest_wanted_bytes)
+            window = Window(now_s, self._latest_wanted_bytes, first_bytes // 2)
         else:
             self._measure(window, now_s, consumed_bytes)
+        window.proof_bytes -= consumed_bytes
+        if window.inherited_bytes and window.proof_bytes <= 0:
+            window.wanted_bytes = max(window.wanted_bytes, window.inherited_bytes)
+            window.inherited_bytes = 0
         least_bytes = max(0, window.grown_bytes - consumed_bytes)
         self._resize(window, least_bytes, window.wanted_bytes - first_bytes)
         return window

@@ -6,8 +6,9 @@ import logging
 import socket
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from libevrpc.call.binding import Binding
 from libevrpc.config.settings import ServerSettings, is_set_by_user, requested_keep_bytes
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
@@ -64,6 +65,7 @@ class PoolThread:
 
     Args:
         start_tasks: see `Executors`.
+        full_bindings: see `SessionHost`.
 
     Attributes:
         calls: what the calls of its connections share.
@@ -83,6 +85,7 @@ class PoolThread:
         adapters: Sequence[ProtocolAdapter],
         policy: CallPolicy,
         tls: ServerTls | None,
+        full_bindings: set[Binding[Any]],
     ) -> None:
         self._settings = settings
         self._tls = tls
@@ -101,7 +104,13 @@ class PoolThread:
         )
         limits = _timer_limits(settings)
         self._host = SessionHost(
-            self.calls, adapters, authenticator, limits, self._count_timed_out, self._remove
+            self.calls,
+            adapters,
+            authenticator,
+            limits,
+            self._count_timed_out,
+            self._remove,
+            full_bindings,
         )
         if authenticator is not None:
             watch = TokenWatch(self.loop, self.sessions, authenticator, settings.drain_s)

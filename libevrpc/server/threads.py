@@ -5,8 +5,9 @@ from __future__ import annotations
 import resource
 import threading
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from libevrpc.call.binding import Binding
 from libevrpc.clock import monotonic_s
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import UsageError
@@ -81,6 +82,7 @@ class ServerThreads:
         self._policy.start(methods.by_name.values())
         if any(entry.is_async for entry in methods.by_name.values()):
             self.start_runner()
+        full_bindings: set[Binding[Any]] = set()
         self.pool = tuple(
             PoolThread(
                 f"libevrpc-loop-{number}",
@@ -92,6 +94,7 @@ class ServerThreads:
                 adapters,
                 self._policy,
                 self.tls,
+                full_bindings,
             )
             for number in range(settings.threads)
         )

@@ -109,9 +109,7 @@ def start_pairs(
     stack: ExitStack, given: Options, round_trip_ms: float, bytes_per_s: float = 0
 ) -> dict[str, Pair]:
     """Start a server, a link and a client for grpcio and for each chosen peer."""
-    # The servers stand for programs that call `run`, where this value is the default.
-    name = "LIBEVRPC_SERVER_KEEP_FREED_BYTES"
-    tuned, started = {name: os.environ.get(name, "64 MiB")}, []
+    started = []
     for peer in "grpcio", *given.peers:
         shape = stack, round_trip_ms / 1000, bytes_per_s
         link = (
@@ -119,10 +117,7 @@ def start_pairs(
             if given.namespaces
             else RelayLink(*shape)
         )
-        around = link.around_server
-        server = Child(
-            stack, "network_grpc.serve", peer, link.host, around=around, environment=tuned
-        )
+        server = Child(stack, "network_grpc.serve", peer, link.host, around=link.around_server)
         client = Child(stack, "network_grpc.call", peer, around=link.around_client)
         started.append((peer, server, link, client))
     return {

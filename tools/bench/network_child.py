@@ -30,22 +30,17 @@ class Child:
         role: the module and the function, such as `network_grpc.serve`. The module must call
             `play` when it is run.
         arguments: for the function; they travel as JSON.
-        around, environment: see `Process`.
+        around: see `Process`.
     """
 
     def __init__(
-        self,
-        stack: ExitStack,
-        role: str,
-        *arguments: object,
-        around: Sequence[str] = (),
-        environment: Mapping[str, str] = {},
+        self, stack: ExitStack, role: str, *arguments: object, around: Sequence[str] = ()
     ) -> None:
         module, function = role.split(".")
         program = Path(__file__).resolve().with_name(f"{module}.py")
         log = Path(stack.enter_context(TemporaryDirectory()), f"{role}.log")
         words = [sys.executable, str(program), function, json.dumps(arguments)]
-        self.process = Process(words, log, environment, around=around).start()
+        self.process = Process(words, log, around=around).start()
         stack.callback(self.process.kill)
         self._resident_bytes = 0
 

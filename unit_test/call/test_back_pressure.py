@@ -6,7 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from libevrpc import RpcError, StatusCode, inline
-from unit_test.support.rpc import Raw
+from libevrpc.call import binding
+from unit_test.support.rpc import Raw, pool_of
 
 pytestmark = pytest.mark.virtual
 
@@ -22,6 +23,10 @@ class Files:
     def worker(self, name):
         self.started.append(name)
         return PART
+
+    @inline
+    def note(self, name):
+        self.started.append(name)
 
     @inline
     def inline(self, name):
@@ -80,37 +85,68 @@ def test_the_replies_of_handlers_that_have_run_are_delivered(site, link):
     assert [each.result() for each in futures] == [PART] * 12
 
 
+def filled(world, site, method, count=8):
+    """Return a client whose connection is full of the replies of a method, and their futures."""
+    client = connected(site, retries_max=0)
+    replies = []
+    for _ in range(count):
+        replies.append(client.future(f"Files.{method}", "long"))
+        world.advance(0.001)
+    return client, replies
+
+
+def test_other_methods_go_on_beside_a_burst(world, site, files, link):
+    client, replies = filled(world, site, "worker")
+    with world.takes(0.2, within_s=0.2):
+        assert client.call("Files.size", b"a") == 1
+    assert len(files.started) < 8
+    assert [each.result() for each in replies] == [PART] * 8
+
+
 @pytest.mark.parametrize("method", ["worker", "coroutine"])
-def test_a_waiting_call_ends_without_running_and_frees_its_place(world, site, method):
-    site.serve(
-        files := Files(), concurrency_max=f"Files.{method}=2", **SMALL_ROOM, unsent_pause_bytes=MIB
-    )
-    world.link(site.served.address).bytes_per_s = MIB
-    client = connected(site)
-    replies = [client.future("Files.together", "long") for _ in range(8)]
-    world.advance(0.2)
+def test_a_waiting_call_holds_no_place_and_is_no_fault(world, site, method):
+    limit = {"concurrency_max": f"Files.{method}=2", "unsent_pause_bytes": MIB}
+    site.serve(files := Files(), **limit, **SMALL_ROOM)
+    world.link(site.served.address).bytes_per_s = MIB / 4
+    client, replies = filled(world, site, method, 4)
     for _ in range(3):
         late = client.future(f"Files.{method}", "late", timeout_s=0.3)
         cancelled = client.future(f"Files.{method}", "cancelled")
         world.advance(0.1)
         assert cancelled.cancel()
         assert late.exception().code is StatusCode.DEADLINE_EXCEEDED
-        world.advance(0.1)
-    assert [each.result() for each in replies] == [PART] * 8
-    assert client.call(f"Files.{method}", "last") == PART
-    assert files.started == ["long"] * 8 + ["last"]
-    assert site.served.server.statistics().refused == 0
+    waiting = [client.future(f"Files.{method}", "waits") for _ in range(2)]
+    world.advance(0.1)
+    other = connected(site, retries_max=0).future(f"Files.{method}", "other")
+    world.advance(1)
+    assert files.started[-1] == "other"
+    outcomes = [each.exception() or each.result() for each in (*replies, other, *waiting)]
+    assert outcomes.count(PART) >= 6  # on resuming, each needs a place again
+    assert {"late", "cancelled"}.isdisjoint(files.started)
+    assert [client.call(f"Files.{method}", "last") for _ in range(3)] == [PART] * 3
+    assert sum(each.calls.history.faults for each in pool_of(site.served.server)) == 0
 
 
 @pytest.mark.parametrize("wire", ["prpc"])
-def test_a_oneway_call_has_no_reply_to_wait_with(world, site, files, link):
-    client = connected(site)
-    replies = [client.future("Files.together", "long") for _ in range(8)]
-    world.advance(0.2)
-    client.oneway("Files.worker", "oneway")
-    world.advance(0.1)
-    assert files.started[-1] == "oneway"
+def test_calls_behind_a_waiting_inline_call_keep_their_order_and_none_is_lost(
+    world, site, files, link
+):
+    client, replies = filled(world, site, "inline")
+    for number in range(1500):  # beyond calls_per_connection_max
+        client.oneway("Files.note", number)
     assert [each.result() for each in replies] == [PART] * 8
+    world.advance(1)
+    assert files.started == ["long"] * 8 + list(range(1500))
+
+
+def test_the_connections_of_a_server_share_a_limit_on_their_excess(world, site, link, monkeypatch):
+    monkeypatch.setattr(binding, "EXCESS_FACTOR", 4)
+    clients = [connected(site, retries_max=0) for _ in range(2)]
+    for _ in range(2):  # the excess is given back
+        futures = [each.future("Files.together", "long") for each in clients for _ in range(9)]
+        errors = [each.exception().errno for each in futures if each.exception()]
+        assert 3 <= len(errors) <= 7
+        assert set(errors) == {4008}
 
 
 def test_a_peer_that_has_stopped_reading_loses_its_connection(world, site, files):
@@ -132,10 +168,10 @@ def test_waiting_calls_hold_few_requests(world, site, files, link):
     client = connected(site)
     replies = [client.future("Files.together", "long") for _ in range(16)]
     world.advance(0.2)
-    sizes = [client.future("Files.size", PART) for _ in range(8)]
+    sizes = [client.future("Files.together", PART) for _ in range(8)]
     world.advance(3)
     assert site.served.server.statistics().in_flight == 2  # the first beyond unsent_pause_bytes
-    assert [each.result() for each in replies + sizes] == [PART] * 16 + [len(PART)] * 8
+    assert [each.result() for each in replies + sizes] == [PART] * 24
 
 
 # -- requests ---------------------------------------------------------------------------------
@@ -163,6 +199,24 @@ def test_a_future_fails_instead_of_blocking(world, site, link):
     with world.takes(0):
         futures = [client.future("Files.size", PART) for _ in range(8)]
     assert {each.exception() and each.exception().errno for each in futures} == {None, 1011}
+
+
+def test_futures_do_not_starve_a_blocking_call(world, site, link):
+    client = connected(site, retries_max=0, **SMALL_ROOM)
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(20):
+            client.future("Files.size", PART[: MIB // 8])
+        blocking = pool.submit(client.call, "Files.size", PART, timeout_s=3)
+        while not blocking.done():
+            client.future("Files.size", PART[: MIB // 8])
+            world.advance(0.02)
+    assert blocking.result() == len(PART)
+
+
+def test_short_requests_have_a_limit_too(site, link):
+    client = connected(site, retries_max=0, **SMALL_ROOM)
+    futures = [client.future("Files.size", PART[:30_000]) for _ in range(200)]
+    assert sum(not each.exception() for each in futures) * 30_000 < 2.5 * MIB
 
 
 def test_a_request_that_waits_beyond_its_deadline_is_never_sent(world, site, link):

@@ -46,11 +46,9 @@ def race(monkeypatch):
 
 
 @pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
-@pytest.mark.parametrize(("finished_bytes_max", "dropped"), [(2**31, 0), (len(BLOB), 1)])
-def test_replies_that_race_for_room(
-    race, rpc_serve, monkeypatch, wire, finished_bytes_max, dropped
-):
-    monkeypatch.setattr(binding, "FINISHED_BYTES_MAX", finished_bytes_max)
+@pytest.mark.parametrize(("factor", "dropped"), [(32, 0), (0.1, 1)])
+def test_replies_that_race_for_room(race, rpc_serve, monkeypatch, wire, factor, dropped):
+    monkeypatch.setattr(binding, "EXCESS_FACTOR", factor)
     served = rpc_serve(Files(), **ROOM_FOR_ONE)
     with RpcClient(served.address, wire=wire, codec="msgpack", timeout_s=WAIT_S) as client:
         futures = [client.future("Files.read", "a") for _ in range(3)]

@@ -6,6 +6,8 @@ import socket
 import pytest
 
 from libevrpc import RpcClient, RpcError
+from libevrpc.channel import heartbeats
+from libevrpc.net import transport
 from libevrpc.protocols.prpc.codec import encode_request
 from libevrpc.protocols.prpc.server import PrpcServer
 from unit_test.support.rpc import Raw, pool_of
@@ -87,6 +89,30 @@ def test_a_cancelled_upload_frees_the_link(world, site):
         assert upload.cancel()
     with world.takes(1.3, within_s=0.3):
         assert client.call("Files.write", bytes(MIB)) == MIB
+
+
+@pytest.mark.parametrize("cause", ["cancel", "deadline"])
+def test_abandoned_replies_free_the_link(world, site, cause):
+    client = slow_client(world, site, 2 * MIB)
+    client.call("Files.read", 0)
+    timeout_s = 0.5 if cause == "deadline" else 100
+    replies = [client.future("Files.read", 4 * MIB, timeout_s=timeout_s) for _ in range(6)]
+    world.advance(0.6)
+    for each in replies:
+        each.cancel()
+    with world.takes(0.75, within_s=0.3):
+        assert len(client.call("Files.read", MIB)) == MIB
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_tcp_does_not_end_a_connection_whose_server_has_stopped_reading(site, monkeypatch):
+    sockets = []
+    monkeypatch.setattr(heartbeats, "wait_for_closed_window", sockets.append)
+    site.serve(Files())
+    site.client().call("Files.read", 0)
+    transport.wait_for_closed_window(*sockets)
+    assert sockets[0].getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 0
 
 
 # -- progress is life -------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from libevrpc import RpcError
 from libevrpc.encoding.buffers import SHARED_BYTES_MIN, new_buffer, place_in
 from libevrpc.encoding.typed.codec import Codec
 from libevrpc.errors import Errno
-from libevrpc.net.pieces import Pieces, owned
+from libevrpc.net.pieces import Pieces, is_borrowed
 
 MIB = 2**20
 ARRAY = numpy.arange(MIB // 8, dtype="f8")
@@ -109,7 +109,7 @@ def test_long_arrays_are_lent_and_give_the_same_bytes():
     value = {"a": [ARRAY, ARRAY[:5], ARRAY[::2]], "b": [ARRAY]}
     pieces = codec.lend(value)
     assert bytes(pieces) == codec.encode(value)
-    borrowed = [part for part in pieces.parts if owned(part) is not part]
+    borrowed = [part for part in pieces.parts if is_borrowed(part)]
     assert [numpy.shares_memory(each, ARRAY) for each in borrowed] == [True, False, True]
     assert peak_of(lambda: codec.lend({"a": [ARRAY]})) < SIZE / 8
     assert codec.lend({"a": [ARRAY[:5]]}) == codec.encode({"a": [ARRAY[:5]]})

@@ -442,6 +442,13 @@ def test_a_long_message_is_read_in_long_parts(missing, buffered, asked) -> None:
     assert len(transport.receive()) <= 16384
 
 
+def test_a_message_may_have_more_parts_than_a_system_call(make) -> None:
+    transport, _, peer = make()
+    assert transport.send(Pieces(*[b"ab"] * 3000))
+    with peer.makefile("rb") as reader:
+        assert reader.read(6000) == b"ab" * 3000
+
+
 @pytest.mark.parametrize("held", [False, True])
 def test_a_long_message_to_a_closed_peer_is_refused(make, held) -> None:
     transport, owner, peer = make()

@@ -31,6 +31,8 @@ def test_an_engine_has_no_streams_metadata_or_notices_by_default():
     assert client.expected_bytes() == client.stream_counts() == (0, 0)
     assert client.inflated(b"message") == client.deflated(1, b"message", 2) == b"message"
     assert not server.user_agent(request)
+    assert not any([server.hold_requests(True), client.expected_place(), client.unsent_raw_bytes])
+    assert not client.takes_early_messages(1)
     assert client.ready
     assert not any([client.takes_frames, client.unread_replies, client.unconfirmed_bytes()])
     assert (client.handshake_error(1.0), client.ping(None)) == ("", b"")

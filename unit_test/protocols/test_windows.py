@@ -55,10 +55,12 @@ def test_a_link_without_delay_needs_no_window(connect):
     assert windows.adapt(windows.adapt(None, MIB, MIB), MIB, 8 * MIB).grown_bytes == 0
 
 
-def test_a_new_stream_begins_with_the_latest_measurement(connect, clock):
+def test_a_new_stream_soon_gets_the_latest_measurement(connect, clock):
     windows = connect()
     size = Reader(windows, clock).read(40 * MIB, 1)
-    assert MIB + Reader(windows, clock).window.grown_bytes == size
+    reader = Reader(windows, clock)
+    assert reader.read(40 * MIB, 0.01) <= 2 * MIB  # a reader that stops here keeps little
+    assert reader.read(40 * MIB, 0.004) == size
 
 
 @pytest.mark.parametrize("shared", [False, True], ids=["connection", "server"])

@@ -71,6 +71,9 @@ class LoneTable:
         self.answers.append(outcome)
         return True
 
+    def drop_reply(self, correlation_id):
+        pass
+
     def close(self, reason):
         self.closed.append(reason)
 

@@ -54,6 +54,7 @@ ADMISSION = (
     CallTable._limit_error,  # noqa: SLF001
     CallTable._equip,  # noqa: SLF001
     CallPolicy.admit,
+    CallPolicy.acquire,
 )
 ADMISSION_FLAGS = (
     shortcuts.method_needs_checks,
@@ -68,6 +69,7 @@ ADMISSION_EXEMPT = {
     "`admit` skips only where no worker is waited for": "has_room()",
     "only while the credentials are not settled": "check() admits_certificates now_s",
     "only with access rules": "identities() _callers_of() isdisjoint() service method",
+    "only at the limit on calls": "postponed oneway_calls",
     "only with a limiter": "acquire() release limit lock owner",
     "only with streams": "stream_counts() open_stream() append() _on_stream_end",
     "only with a gate": "gate() close",
@@ -112,9 +114,10 @@ def test_a_step_that_may_be_skipped_gains_no_rule_unnoticed():
     """A rule can do without new names, if it combines known ones or calls a plain function."""
     reviewed = {
         "screen": 24,
-        "_limit_error": 14,
+        "_limit_error": 15,
         "_equip": 11,
-        "admit": 19,
+        "admit": 15,
+        "acquire": 5,
         "record": 28,
         "release": 4,
         "run_end_hooks": 2,

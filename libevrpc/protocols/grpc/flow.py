@@ -140,10 +140,19 @@ class GrpcFlow(Http2Engine[FlowT]):
 
     # -- room for long messages ---------------------------------------------------------
 
+    def gets_room_at_once(self, call: FlowT, size: int) -> bool:
+        """Return True if the window of a call will cover all of a message that begins now."""
+        if size <= WINDOW_BYTES + (call.window.grown_bytes if call.window else 0):
+            return True
+        return not call.unread_bytes and self._is_ample(size)
+
+    def _is_ample(self, size: int) -> bool:
+        return self._room_bytes - size >= self._ample_bytes and not self.waiting_for_room
+
     def _extend_room(self, call: FlowT, arrived_bytes: int) -> bool:
         """Reserve room for more of a long message; return False if it has to wait for that."""
         missing_bytes = call.size - call.reserved_bytes
-        if self._room_bytes - missing_bytes >= self._ample_bytes and not self.waiting_for_room:
+        if self._is_ample(missing_bytes):
             self._raise_window(call.size)
             return self._reserve(call, missing_bytes)
         if self.own_window > WINDOW_BYTES:

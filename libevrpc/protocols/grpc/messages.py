@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from abc import abstractmethod
 from collections.abc import Mapping
+from io import BytesIO
 from typing import TypeVar
 
 from libevrpc.encoding.buffers import MessageBuffer, new_buffer, place_in
@@ -171,7 +172,10 @@ class GrpcEngine(GrpcFlow[CallT]):
         if size > call.message_bytes_max:
             raise exhausted(f"message of {size} bytes, limit {call.message_bytes_max}")
         if start + size > end:
-            call.buffer = new_buffer(size, call.is_msgpack and not (flag or call.receives_many))
+            if self.gets_room_at_once(call, size):
+                call.buffer = new_buffer(size, call.is_msgpack and not (flag or call.receives_many))
+            else:  # `new_buffer` soon allocates the whole size, which no budget would cover
+                call.buffer = BytesIO()
             call.size = size
             call.missing_bytes = size
             call.is_compressed = bool(flag)

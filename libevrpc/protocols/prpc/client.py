@@ -8,7 +8,7 @@ from functools import partial
 
 from libevrpc.errors import Errno, ProtocolError
 from libevrpc.gen.rpc_meta_pb2 import RpcMeta, StreamFrameMeta, StreamSettings
-from libevrpc.net.pieces import Frame
+from libevrpc.net.pieces import LONG_BYTES, Frame
 from libevrpc.protocols.engine import IDLE, ClientEngine, Sender
 from libevrpc.protocols.events import (
     UNARY,
@@ -25,6 +25,7 @@ from libevrpc.protocols.events import (
 )
 from libevrpc.protocols.prpc.codec import (
     HEADER_BYTES,
+    META_ROOM_BYTES,
     Offer,
     decode_wrapped,
     encode_request,
@@ -124,7 +125,9 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
     def _offer(self, stream_id: int, offer: Offer) -> Frame:
         stream = _Stream(stream_id, offer.streams)
         self.open_streams[stream_id] = stream
-        if not (self.peer_reads_fragments and offer.streams.requests):
+        # A long offer may wait for its turn, and its messages would pass it.
+        is_short = len(offer.frame) < LONG_BYTES - META_ROOM_BYTES
+        if not (self.peer_reads_fragments and offer.streams.requests and is_short):
             return offer.frame
         stream.sends_early = True
         stream.peer = StreamSettings(stream_id=-stream_id)
@@ -145,7 +148,9 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         """See `ClientEngine`."""
         if self.drop_queue(correlation_id):  # the server has not got the whole request
             return
-        if not expired and len(self._cancelled) < CANCELS_MAX:
+        # The server knows of the deadline, but would go on sending a long reply.
+        is_news = not expired or bool(self.decoder.fragmented)
+        if is_news and len(self._cancelled) < CANCELS_MAX:
             self._cancelled.append(correlation_id)
         if self._extended:
             self._send_cancels()

@@ -17,8 +17,8 @@ A *fragment* has ``FRAG``, its length and a slot in place of the header's three 
 next bytes of a long frame. The fragments of a slot make one frame, and an empty one drops it.
 
 `PrpcDecoder` takes bytes in pieces of any size and returns events. An error ends the stream with
-one `Broken`, after the events of all complete frames before it. Memory is allocated for what has
-arrived of a frame, never for what its header announces.
+one `Broken`, after the events of all complete frames before it. Memory follows what has arrived
+of a frame, and not what its header announces; see `new_buffer`.
 
 A *plain* frame is a request or a successful reply without compression, checksum, token, stream or a
 field of our extensions. `FrameCutter` reads those without the general decoder.

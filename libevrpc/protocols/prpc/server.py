@@ -243,7 +243,9 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         else:
             frame = encode_reply(call_id, outcome, content_type=request.head.content_type)
         if (stream := request.state) is None:
-            if not self.send_call(object(), frame):
+            # A client may use one id for several calls.
+            key = object() if self.queued_bytes(call_id) else call_id
+            if not self.send_call(key, frame):
                 self.output.append(frame)
             return
         if stream.connected:
@@ -255,6 +257,10 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
             return
         stream.peer_ended = True
         self.end_and_report(stream, RpcError(StatusCode.CANCELLED, "the call has ended"), drop=True)
+
+    def drop_reply(self, correlation_id: int) -> None:
+        """See `ServerEngine`."""
+        self.drop_queue(correlation_id)
 
     # -- streams ------------------------------------------------------------------------
 

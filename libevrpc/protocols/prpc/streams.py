@@ -72,6 +72,7 @@ class StreamState:
         window_bytes, sent, confirmed: the flow control of what this end sends, in bytes.
         window, received, taken, adapted, reported: that of what it receives; the last two are the
             values of `taken` at the window's latest change, and in the latest feedback.
+        offered: up to which count of `received` any feedback has let the peer send.
         unread: messages that the program has not taken.
     """
 
@@ -94,6 +95,7 @@ class StreamState:
     taken: int = 0
     adapted: int = 0
     reported: int = 0
+    offered: int = 0
     unread: int = 0
 
     @property
@@ -226,14 +228,16 @@ class PrpcEngine(PrpcSender, Generic[StateT]):
         grown_bytes = 0
         if self.peer_reads_fragments and stream.taken - stream.adapted >= STEP_BYTES:
             grown_bytes = self._adapt_window(stream)
-        due_bytes = (
-            1  # the peer of a raw stream may have any window, and must not wait for this end
-        )
+        # The peer of a raw stream may have any window, so it gets feedback before this end waits.
+        due_bytes = 1
         if cost_bytes or stream.unread:
             due_bytes = update_bytes(stream.own_window_bytes)
         if stream.taken - stream.reported >= due_bytes or grown_bytes > 0:
             stream.reported = stream.taken
-            window_bytes = None if stream.window is None else stream.own_window_bytes
+            window_bytes = None
+            if stream.window is not None:
+                window_bytes = stream.own_window_bytes
+                stream.offered = max(stream.offered, stream.taken + window_bytes)
             feedback = {"consumed_size": stream.taken}
             self.emit(stream, FEEDBACK, feedback=feedback, window_bytes=window_bytes)
 
@@ -305,7 +309,7 @@ class PrpcEngine(PrpcSender, Generic[StateT]):
     def _add(self, stream: StreamState, meta: StreamFrameMeta, data: bytes) -> str:
         """Pass on what a DATA frame brings; if that is too much, return the reason."""
         unread_bytes = stream.received - stream.taken
-        if stream.window is not None and unread_bytes <= stream.own_window_bytes:
+        if stream.received < stream.offered:
             unread_bytes = 0
         cost_bytes = stream.cost_bytes
         message_bytes_max = self.limits.body_bytes_max - META_ROOM_BYTES

@@ -274,6 +274,7 @@ class ServerCall(CallCore):
 
     Attributes:
         failure_replaced: an interceptor has replaced the controller's failure by a response.
+        was_postponed: it has waited for its own caller to read, which is no load of the server.
         token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
         on_cancel: cancels its task.
@@ -287,6 +288,7 @@ class ServerCall(CallCore):
     replied_early = False
     failure_replaced = False
     run_over = False
+    was_postponed = False
     token_name = ""
     stream: ServerStream | None = None
     call_log: ServerCallLog | None = None

@@ -205,6 +205,10 @@ class CallPolicy:
             return _mismatch_error(request, entry)
         if self.gate is not None and (error := self.gate(entry, close)):
             return error
+        return self.acquire(entry)
+
+    def acquire(self, entry: MethodEntry) -> RpcError | None:
+        """Take a place in a method's limiter, if it has one; return the error if there is none."""
         if entry.limiter is not None:
             with self.lock:
                 if not entry.limiter.acquire():
@@ -216,8 +220,9 @@ class CallPolicy:
     def release(self, call: ServerCall) -> None:
         """Free the place of a call in its method's limiter."""
         assert call.entry.limiter is not None
+        measured = not (call.failed or call.was_postponed)
         with self.lock:
-            call.entry.limiter.release(call.arrived_s, monotonic_s(), measured=not call.failed)
+            call.entry.limiter.release(call.arrived_s, monotonic_s(), measured=measured)
 
     def run_callback(self, callback: Callable[[], object]) -> None:
         """Run a callback of a call that has ended. It may block, so it must not run on a loop."""

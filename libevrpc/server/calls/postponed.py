@@ -3,34 +3,53 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from libevrpc.server.calls.call import ServerCall
+
+CALL_BYTES: Final = 4096
+"""What a call counts beside its request, so that the limit on bytes also bounds their number."""
 
 
 class Postponed:
     """Keeps calls without a thread. They stay in flight, with their deadlines. Thread-safe.
 
     Attributes:
-        request_bytes: the size of their requests.
+        methods: the names of the methods whose replies have filled the connection. The calls of
+            other methods go on, so that a burst of long replies delays no short call.
+        request_bytes: the size of the calls' requests.
+        oneway_calls: how many of the calls are one-way.
     """
 
-    __slots__ = ("_calls", "_lock", "request_bytes")
+    __slots__ = ("_calls", "_has_inline", "_lock", "methods", "oneway_calls", "request_bytes")
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._calls: dict[int, ServerCall] | None = {}  # None once they are taken
+        self._has_inline = False
+        self.methods: set[tuple[str, str]] = set()
         self.request_bytes = 0
+        self.oneway_calls = 0
 
-    def add(self, call: ServerCall) -> bool:
-        """Keep a call that has not started; return False if it has to run now after all."""
+    def add(self, call: ServerCall, on_added: Callable[[ServerCall], object]) -> bool:
+        """Keep a call that has not started, if it has to wait; return False if it is to run now.
+
+        `on_added` gets the call before `take_all` can return it.
+        """
+        # An inline call ends before any later request of its connection starts.
+        if call.request.head.name not in self.methods and not self._has_inline:
+            return False
         if not call.add_end_hook(partial(self._drop, call.number)):
             return False  # it has ended, and its run only releases it
         with self._lock:
             if self._calls is None:
                 return False
             self._calls[call.number] = call
-            self.request_bytes += _size_of(call)
+            self._has_inline |= call.entry.inline
+            self._count(call, 1)
+            on_added(call)
         return True
 
     def take_all(self) -> list[ServerCall]:
@@ -44,9 +63,10 @@ class Postponed:
         with self._lock:
             if not self._calls or (call := self._calls.pop(number, None)) is None:
                 return
-            self.request_bytes -= _size_of(call)
+            self._count(call, -1)
         call.after_run(None)
 
-
-def _size_of(call: ServerCall) -> int:
-    return len(call.request.payload) + len(call.request.attachment)
+    def _count(self, call: ServerCall, change: int) -> None:
+        request = call.request
+        self.request_bytes += change * (CALL_BYTES + len(request.payload) + len(request.attachment))
+        self.oneway_calls += change * request.oneway

@@ -27,7 +27,7 @@ from libevrpc.net.poller import Poller
 from libevrpc.net.timers import Timer
 from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
-from libevrpc.protocols.engine import EXPIRED, NO_DEADLINE_S, MissingMethod, Oneway, Outcome
+from libevrpc.protocols.engine import EXPIRED, NO_DEADLINE_S, MissingMethod, Outcome
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
@@ -64,6 +64,12 @@ class TableOwner(Protocol):
 
     def send_headers(self, request: Request, fields: Mapping[str, str], compress_type: int) -> bool:
         """See `ServerEngine.send_headers`. Thread-safe."""
+
+    def limit_postponed(self) -> None:
+        """Take no more requests while those of the postponed calls are too much."""
+
+    def drop_reply(self, correlation_id: int) -> None:
+        """See `ServerEngine`."""
 
     def expect_heartbeats(self) -> None:
         """Note that the peer has sent a heartbeat."""
@@ -357,6 +363,8 @@ class CallTable(TableCore):
             open_streams, _ = request.engine.stream_counts()
             in_flight = max(in_flight, open_streams)
         calls_max = self.host.limits.calls_max
+        if (postponed := self.postponed) is not None:
+            in_flight -= postponed.oneway_calls  # their callers cannot know that they wait
         if in_flight - self.host.executors.count_postponed(self) >= calls_max:
             text = f"{calls_max} calls are in flight on this connection already"
             return RpcError.from_errno(Errno.LIMIT, text)
@@ -544,25 +552,43 @@ class CallTable(TableCore):
 
     # -- back-pressure ------------------------------------------------------------------
 
-    def begin_postponing(self) -> None:
-        """Start no handler until `resume`: too many replies wait for the peer. Thread-safe."""
+    def begin_postponing(self, request: Request) -> None:
+        """Start no call of this request's method until `resume`. Thread-safe."""
         with self.lock:
             self.postponed = self.postponed or Postponed()
+            self.postponed.methods.add(request.head.name)
 
     def postpone(self, call: ServerCall, /) -> bool:
         """See `CallOwner`."""
-        request = call.request
-        if request.oneway and request.engine.features.oneway is Oneway.NO_REPLY:
-            return False
         postponed = self.postponed
-        return postponed is not None and postponed.add(call)
+        if postponed is None or not postponed.add(call, self._free_place):
+            return False
+        if postponed.request_bytes > self.settings.unsent_pause_bytes:
+            self.host.loop.post(self.owner.limit_postponed)
+        return True
+
+    def _free_place(self, call: ServerCall) -> None:
+        """Leave the place in a limiter to the callers of other connections while a call waits."""
+        call.was_postponed = True
+        with self.lock:
+            on_release = call.on_release
+            call.on_release = None
+        if on_release is not None:
+            on_release(call)
 
     def resume(self) -> None:
         """Start the postponed calls. They are postponed again if their replies fill the room."""
         with self.lock:
             postponed = self.postponed
             self.postponed = None
+        policy = self.host.policy
         for call in postponed.take_all() if postponed else ():
+            if error := policy.acquire(call.entry):
+                self.finish(call, error)
+                call.after_run(None)
+                continue
+            if call.entry.limiter is not None:
+                call.on_release = policy.release
             self.host.executors.start(call)
 
     # -- interruptions ------------------------------------------------------------------
@@ -575,7 +601,10 @@ class CallTable(TableCore):
         """End the calls with this id for their caller; return False if there are none."""
         ended = Interruption.silent("cancelled by the caller")
         calls = self._indexed().pop_id(correlation_id)
-        return sum(self.finish(call, ended) for call in calls) > 0
+        if sum(self.finish(call, ended) for call in calls):
+            return True
+        self.owner.drop_reply(correlation_id)
+        return False
 
     def recall(self, correlation_ids: Collection[int]) -> None:
         """Refuse the calls with these ids that still wait for a worker, if the server stops."""
@@ -669,6 +698,8 @@ def _log_outcome(call_log: ServerCallLog, request: Request, outcome: Outcome) ->
 def _ends_in_fault(call: ServerCall, error: RpcError, now_s: float) -> bool:
     """Return True if the error with which a call ends counts against the server."""
     if error.errno == Errno.STOPPING:
+        return False
+    if call.was_postponed and (isinstance(error, Interruption) or not call.started_s):
         return False
     # A caller's deadline is a little earlier than the server's, so it often arrives as a cancel.
     overdue = now_s - call.arrived_s >= NEARLY_ALL * (call.deadline_s - call.arrived_s)

@@ -46,6 +46,9 @@ log = get_logger(__name__)
 
 HELD_BYTES_MAX = 64 * 1024
 """A connection is not read further while its engine holds back more than this."""
+_LONG_REPLY_BYTES = 4096
+"""On a full connection, such a reply makes further calls of its method wait. Shorter ones are
+bounded by `unsent_pause_bytes`, and by the limit on calls."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +58,7 @@ class SessionHost:
     Attributes:
         on_timed_out: counts a connection that its timers end.
         on_closed: gets a session whose connection has ended, and the reason.
+        full_bindings: shared by all pool threads; see `Binding.respond`.
     """
 
     calls: CallHost
@@ -63,6 +67,7 @@ class SessionHost:
     timer_limits: TimerLimits
     on_timed_out: Callable[[], object]
     on_closed: Callable[[Session, str], object]
+    full_bindings: set[Binding[Any]]
 
 
 @replaceable
@@ -274,11 +279,14 @@ class Session(SessionCore):
             self.frames = engine.frames
         if engine.features.ordered:
             self._pause(engine.held_bytes > HELD_BYTES_MAX)
-        elif self.calls.postponed is not None or self._paused:
-            self._limit_postponed()
+        elif self._paused:
+            self.limit_postponed()
 
-    def _limit_postponed(self) -> None:
-        """Take no more requests while those of the postponed calls are too much."""
+    def limit_postponed(self) -> None:
+        """See `TableOwner`."""
+        binding = self._engines.current
+        if binding is None or binding.engine.features.ordered:  # it runs one call at a time
+            return
         postponed = self.calls.postponed
         bytes_max = self.calls.settings.unsent_pause_bytes
         self._pause(postponed is not None and postponed.request_bytes > bytes_max)
@@ -296,12 +304,13 @@ class Session(SessionCore):
             self.transport.resume_reading()
 
     def _resume_calls(self, binding: Binding[ServerEngine]) -> None:
+        self._host.full_bindings.discard(binding)  # first: a later reply adds it again
         if not binding.has_room_again():
+            self._host.full_bindings.add(binding)
             binding.post_when_room(partial(self._resume_calls, binding))
             return
         self.calls.resume()
-        if self._paused and not binding.engine.features.ordered:
-            self._limit_postponed()
+        self.limit_postponed()
 
     def _start_page(self, binding: Binding[ServerEngine], page: PageRequest) -> None:
         def answer(made: object) -> None:
@@ -334,9 +343,12 @@ class Session(SessionCore):
             return True
         if not engine.features.heartbeats:
             self.timers.last_read_s = monotonic_s()  # the connection is idle from the reply on
-        sent = binding.respond(request, outcome)
-        if binding.is_full:
-            self.calls.begin_postponing()  # first: the job must find it, and undo it
+        full = self._host.full_bindings
+        sent = binding.respond(request, outcome, full)
+        if full and binding in full:
+            is_long = not isinstance(outcome, RpcError) and len(outcome) >= _LONG_REPLY_BYTES
+            if is_long:  # first: the job must find it, and undo it
+                self.calls.begin_postponing(request)
             binding.post_when_room(partial(self._resume_calls, binding))
         return sent
 
@@ -350,6 +362,11 @@ class Session(SessionCore):
         return self._engines.binding_of(engine).act(
             engine.send_headers, request, fields, compress_type
         )
+
+    def drop_reply(self, correlation_id: int) -> None:
+        """See `TableOwner`."""
+        if (binding := self._engines.current) is not None and binding.engine.unsent_call_bytes:
+            binding.act(binding.engine.drop_reply, correlation_id)
 
     def expect_heartbeats(self) -> None:
         """Close the connection from now on if the peer is silent: it has sent a heartbeat.

@@ -72,6 +72,12 @@ def test_too_many_long_messages_lower_it(wire):
     assert not granted(wire, 5)
 
 
+def test_a_message_without_room_gets_no_memory_ahead(wire):
+    wire.feed(begun(1, 60 * MIB), begun(3, 60 * MIB), begun(5, 15 * MIB))
+    wire.feed(frame(DATA, 0, 5, PART[:250_000])[:-1])
+    assert wire.engine.expected_place() is None
+
+
 def test_the_larger_window_counts_only_for_what_was_on_its_way(wire):
     message = frame(DATA, 0, 3, PREFIX.pack(0, MIB - 5) + PART[5:])
     wire.feed(begun(1, 16 * MIB), request_frames(3, MANY, None, False))

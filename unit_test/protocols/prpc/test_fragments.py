@@ -24,6 +24,7 @@ from libevrpc.protocols.events import (
     Switch,
     Writable,
 )
+from libevrpc.protocols.prpc import streams
 from libevrpc.protocols.prpc.client import PrpcClient
 from libevrpc.protocols.prpc.codec import (
     FRAGMENT_SLOTS,
@@ -311,6 +312,53 @@ def test_early_messages_wait_at_the_server_for_the_handler(pair):
     assert pair.server.stream_counts() == (1, 0)
     pair.to_client()
     assert not pair.to_server()
+
+
+def test_a_long_offer_gets_no_early_messages_that_could_pass_it(pair):
+    stream_id = pair.call(streams=BOTH_STREAMS, attachment=BLOCK).correlation_id
+    assert not pair.client.has_room(stream_id)
+
+
+def test_a_cancelled_reply_is_dropped_at_both_ends(pair):
+    call_id = pair.call().correlation_id
+    [request] = pair.to_server()
+    for _ in range(2):  # as for two requests with one id
+        pair.server.respond(request, LONG)
+    assert not pair.to_client(1)
+    pair.client.cancel(call_id, True)
+    assert [each.method for each in pair.to_server()] == ["Cancel"]
+    pair.server.drop_reply(call_id)
+    assert [each.payload for each in pair.to_client()] == [LONG]
+    assert not pair.client.decoder.fragmented
+
+
+def test_a_shrinking_window_takes_back_no_room_that_was_offered(pair, clock, monkeypatch):
+    monkeypatch.setattr(streams, "UNCONSUMED_BYTES_MAX", 0)
+    stream_id, request = pair.stream(BOTH_STREAMS)
+    data = bytes(12_000)
+    for step in range(1500):
+        while pair.client.has_room(stream_id):
+            pair.client.send_message(stream_id, data)
+        if step % 20 == 0 or step > 100:
+            events = pair.to_server() if step else pair.server.take_events()
+            assert all(type(each) is Message for each in events)
+        if not step:  # the first window needs no offer
+            request.state.offered = WINDOW_BYTES
+            pair.to_server()
+            pair.server.windows.round_trip_s = 0.1
+        clock.advance(0.0001 if step < 150 else 0.01)
+        pair.server.consumed(request.stream_id, len(data))
+        pair.to_client()
+    assert request.state.own_window_bytes < request.state.offered
+
+
+def test_a_peer_that_needs_no_feedback_gets_none(pair):
+    stream_id, request = pair.stream(UNARY)
+    request.state.peer.need_feedback = False
+    pair.client.send_message(stream_id, BLOCK)
+    pair.to_server()
+    pair.server.consumed(request.stream_id, len(BLOCK))
+    assert not sent_by(pair.server)
 
 
 def test_a_refusal_is_the_only_answer_to_early_messages(pair):
