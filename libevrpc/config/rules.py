@@ -91,8 +91,9 @@ def stream_buffer() -> Any:
     return size(
         64 * MIB,
         "maximum amount of unread data in one raw stream, beyond which the stream is reset. Must"
-        " be at least the sender's window (max_buf_size in brpc). The windows of a connection's"
-        " streams also grow by at most this much together, and those of a server by four times it",
+        " be at least the sender's window (max_buf_size in brpc). The window of any stream also"
+        " grows by at most this much, those of a connection together by twice this much, and those"
+        " of a server by four times this much",
         MIB,
     )
 

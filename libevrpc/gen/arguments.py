@@ -85,7 +85,7 @@ class ServerArguments(TypedDict, total=False):
     security: str | None
     """With `loopback`, the server needs a token or client certificates to listen on an address that other machines can reach. `none` turns this check off."""
     stream_buffer_bytes_max: int | None
-    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc). The windows of a connection's streams also grow by at most this much together, and those of a server by four times it."""
+    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc). The window of any stream also grows by at most this much, those of a connection together by twice this much, and those of a server by four times this much."""
     share_percent: float | None
     """Fixed percentage of its services' calls that the server receives, whatever the load. Calls with a key follow a weight derived from it. With 0, the weight decides."""
     adapt_weight: bool | None
@@ -176,7 +176,7 @@ class ClientArguments(TypedDict, total=False):
     registry_tls: str | None
     """Whether connections to the centers use TLS, with the same files as calls. `auto` uses TLS if calls require it. `required` also refuses ZooKeeper, etcd, Consul, HTTP registries and Lars, which libevrpc can reach only in plaintext."""
     stream_buffer_bytes_max: int | None
-    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc). The windows of a connection's streams also grow by at most this much together, and those of a server by four times it."""
+    """Maximum amount of unread data in one raw stream, beyond which the stream is reset. Must be at least the sender's window (max_buf_size in brpc). The window of any stream also grows by at most this much, those of a connection together by twice this much, and those of a server by four times this much."""
     tls_dns_identity: str | None
     """What the certificates of a `dns://` target must contain. `name` is the name in the target. `address` is the address that DNS returned, which lets DNS choose the identity."""
     even_keys: bool | None

@@ -20,8 +20,9 @@ GAIN: Final = 4
 stream, it therefore grows by this factor in each round trip."""
 PROBE_EVERY_S: Final = 1.0
 """How often the round trip is measured while a stream is read. Queues on the way change it."""
-CONNECTIONS_PER_BUDGET: Final = 4
-"""A server's budget is that of so many connections."""
+CONNECTION_FACTOR: Final = 2
+SERVER_FACTOR: Final = 4
+"""The budgets of a connection and of a server are so many times the growth of the largest window."""
 _UPDATE_BYTES_MAX: Final = 2**20
 
 
@@ -65,7 +66,7 @@ class Windows:
     for a new stream, and streams that all want more end up with equal parts.
 
     Args:
-        bytes_max: the connection's budget: by how much its windows may grow together.
+        bytes_max: by how much one window may grow. The connection's budget follows from it.
         clock: returns monotonic seconds.
         server_budget: a further budget, which the connection shares with others.
 
@@ -150,8 +151,9 @@ class Windows:
 
     def _resize(self, window: Window, least_bytes: int, wanted_bytes: int) -> None:
         held_bytes = window.grown_bytes
-        share_bytes = (held_bytes + self._bytes_max - self._grown_bytes) * 3 // 4
-        grown_bytes = max(least_bytes, min(wanted_bytes, share_bytes))
+        free_bytes = CONNECTION_FACTOR * self._bytes_max - self._grown_bytes
+        share_bytes = (held_bytes + free_bytes) * 3 // 4
+        grown_bytes = max(least_bytes, min(wanted_bytes, share_bytes, self._bytes_max))
         if (budget := self._server_budget) is not None and (grown_bytes or held_bytes):
             with budget.lock:
                 share_bytes = (held_bytes + budget.free_bytes) * 3 // 4

@@ -14,7 +14,7 @@ from libevrpc.config.credentials import Reloading, read_tokens
 from libevrpc.config.settings import ServerSettings, tls_mode
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.events import MessageLimits
-from libevrpc.protocols.windows import CONNECTIONS_PER_BUDGET, ServerBudget
+from libevrpc.protocols.windows import SERVER_FACTOR, ServerBudget
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.connection.adapters import open_adapters
@@ -138,7 +138,7 @@ class ServerParts:
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             not_ready=self.membership.why_not_ready,
             window_budget=ServerBudget(
-                CONNECTIONS_PER_BUDGET * settings.stream_buffer_bytes_max, threading.Lock()
+                SERVER_FACTOR * settings.stream_buffer_bytes_max, threading.Lock()
             ),
             clock=monotonic_s,
         )

@@ -174,6 +174,20 @@ def test_waiting_calls_hold_few_requests(world, site, files, link):
     assert [each.result() for each in replies + sizes] == [PART] * 24
 
 
+@pytest.mark.parametrize("wire", ["grpc"])
+def test_a_grpc_server_reads_on_while_waiting_calls_hold_their_limit(world, site, files, link):
+    client = connected(site)
+    replies = [client.future("Files.together", "long") for _ in range(24)]
+    world.advance(0.2)
+    replies += [client.future("Files.together", PART) for _ in range(2)]
+    world.advance(1)
+    replies += [client.future("Files.together", PART) for _ in range(2)]
+    world.advance(1)
+    assert client.call("Files.size", b"x") == 1
+    assert site.served.server.statistics().in_flight == 4
+    assert [each.result() for each in replies] == [PART] * 28
+
+
 # -- requests ---------------------------------------------------------------------------------
 
 

@@ -138,14 +138,14 @@ def test_a_window_grows_until_the_link_is_the_limit(world, site, direction, bloc
 def test_stopped_readers_stay_within_the_budget_of_their_connection(world, site, wire):
     site.serve(handler := AsyncKinds())
     world.link(site.served.address).delay_s = 0.1
-    stub = site.client(stream_buffer_bytes_max=2 * MIB).stub(KINDS)
+    stub = site.client(stream_buffer_bytes_max=MIB).stub(KINDS)
     with ExitStack() as stack:
         for _ in range(4):
             read(stack.enter_context(stub.Down(message())), 48)
         world.advance(5)
         ahead = handler.sent // len(BLOCK) - 4 * 48
         first = 4 * (WINDOW_BLOCKS[wire] + (UNSENT_BLOCKS + 1 if wire == "grpc" else 1))
-        assert first + 16 < ahead <= first + 32 + 4
+        assert first + 8 < ahead <= first + 32 + 4
         with world.takes(0.2):
             stub.One(message())
 

@@ -42,6 +42,12 @@ def test_a_window_grows_and_shrinks_with_the_rate(connect, clock):
     assert reader.read(10 * MIB, 2) == pytest.approx(GAIN * MIB, rel=0.1)
 
 
+def test_a_stream_alone_gets_the_largest_window_and_leaves_room_for_the_next(connect, clock):
+    windows = connect(8 * MIB)
+    sizes = [Reader(windows, clock).read(400 * MIB, 0.5) - MIB for _ in range(2)]
+    assert sizes == [8 * MIB, 6 * MIB]
+
+
 def test_one_pause_only_halves_what_a_window_aims_at(connect, clock):
     reader = Reader(connect(), clock)
     size = reader.read(40 * MIB, 1)
@@ -66,7 +72,7 @@ def test_a_new_stream_soon_gets_the_latest_measurement(connect, clock):
 @pytest.mark.parametrize("shared", [False, True], ids=["connection", "server"])
 def test_streams_share_a_budget_equally(connect, clock, shared):
     budget = ServerBudget(10 * MIB if shared else 2**40)
-    one = connect(10 * MIB, budget)
+    one = connect(5 * MIB, budget)
     readers = [Reader(connect(64 * MIB, budget) if shared else one, clock) for _ in range(3)]
     for _ in range(40):
         for reader in readers:

@@ -568,3 +568,9 @@ def test_the_reason_of_a_goaway_reaches_the_callers():
     assert broken.by_peer
     assert "error 11: too" in str(broken.error)
     assert [each.offset == UNSENT for each in wire.senders] == [False, True]
+
+
+def test_a_server_pings_only_until_it_has_ended_the_connection(wire):
+    assert len(wire.step(wire.engine.keep_alive).of(PING)) == 1
+    assert wire.feed(frame(DATA, 0, 0)).errors() == {0: "PROTOCOL_ERROR"}
+    assert not wire.step(wire.engine.keep_alive).sent
