@@ -22,7 +22,7 @@ PROBE_EVERY_S: Final = 1.0
 """How often the round trip is measured while a stream is read. Queues on the way change it."""
 CONNECTION_FACTOR: Final = 2
 SERVER_FACTOR: Final = 4
-"""The budgets of a connection and of a server are so many times the growth of the largest window."""
+"""The budgets of a connection and of a server are so many times what one window may grow by."""
 _UPDATE_BYTES_MAX: Final = 2**20
 
 
