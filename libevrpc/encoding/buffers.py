@@ -7,6 +7,7 @@ arrived: a header alone must not make its receiver allocate what it announces.
 from __future__ import annotations
 
 import re
+import weakref
 from io import BytesIO
 from typing import Final, Protocol, cast
 
@@ -68,7 +69,7 @@ def allocate(size: int, is_mutable: bool) -> bytes | bytearray:
 
 
 class _LongBuffer:
-    __slots__ = ("_is_msgpack", "_position", "_size", "_start", "_view", "_whole")
+    __slots__ = ("__weakref__", "_is_msgpack", "_position", "_size", "_start", "_view", "_whole")
 
     def __init__(self, size: int, is_msgpack: bool) -> None:
         self._size = size
@@ -106,6 +107,9 @@ class _LongBuffer:
         else:
             self._whole = BytesIO(allocate(self._size, False))
             self._view = self._whole.getbuffer()
+            # This keeps both out of a garbage cycle. Its collector would close the BytesIO while
+            # the view exists, and Python reports that BufferError from version 3.13 on.
+            weakref.finalize(self, self._view.release).atexit = False
 
     def tell(self) -> int:
         return self._position
