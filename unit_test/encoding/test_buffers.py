@@ -1,6 +1,8 @@
 """A long message is collected with one copy at most, and its array uses the same memory."""
 
+import gc
 import tracemalloc
+import weakref
 from dataclasses import dataclass
 from typing import Any
 
@@ -129,3 +131,15 @@ def test_lending_reports_what_encoding_does():
 
 def test_an_argument_that_is_checked_on_a_copy_is_not_lent():
     assert type(Codec(Checked).lend(Checked(ARRAY))) is bytes
+
+
+def test_an_abandoned_message_in_a_cycle_is_collected_without_an_error():
+    size = 2**20
+    buffer = new_buffer(size, False)
+    buffer.write(bytes(size // 2))
+    cycle = [buffer, place_in(buffer, 10)]
+    cycle.append(cycle)
+    alive = weakref.ref(buffer)
+    del buffer, cycle
+    gc.collect()  # pytest turns an error in a finalizer into a failure
+    assert alive() is None
