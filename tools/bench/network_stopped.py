@@ -1,4 +1,4 @@
-"""Hold streams that nobody reads, for `stopped` of network.py."""
+"""Run the server and the client with which network.py measures streams that are never read."""
 
 from __future__ import annotations
 
