@@ -280,11 +280,21 @@ class Binding(Generic[AnyEngine]):
             self._watch_room()
 
     def _pause_rounds(self) -> None:
+        """Take no round until the kernel has nearly all that waits now."""
+        transport = self.transport
         self.engine.round_bytes = 0
-        self.transport.post_when_sent(CROWDED_BYTES, lambda: self.act(self._resume_rounds))
+        offset = transport.bytes_out + transport.unsent_bytes - CROWDED_BYTES
+        transport.post_when_sent(CROWDED_BYTES, lambda: self.act(self._resume_rounds), offset)
 
     def _resume_rounds(self) -> None:
-        self.engine.round_bytes = self._round_bytes
+        """Take a round that is at least as long as what has passed the engine in its pause.
+
+        Otherwise a steady flow of short calls would keep the whole link.
+        """
+        engine = self.engine
+        engine.round_bytes = max(self._round_bytes, self.transport.unsent_bytes)
+        self._flush(admitted=True)
+        engine.round_bytes = min(engine.round_bytes, self._round_bytes)
 
     def _send(self, frame: Frame, sender: Sender | None, admitted: bool) -> bool:
         transport = self.transport

@@ -22,7 +22,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.allocator import keep_freed_memory
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.net.pieces import LONG_BYTES, PARTS_MAX, Frame, Part, is_borrowed
+from libevrpc.net.pieces import LONG_BYTES, PARTS_MAX, UNSENT, Frame, Part, is_borrowed
 from libevrpc.net.poller import READ, WRITE
 from libevrpc.net.timers import Timer
 
@@ -89,6 +89,7 @@ class _SendWaiter(NamedTuple):
 
     left_bytes: int
     job: Callable[[], object]
+    offset: int
 
 
 def tune_socket(sock: socket.socket) -> None:
@@ -329,10 +330,15 @@ class Transport(TransportCore):
         """Let short frames share their sends until `uncork`. Any thread."""
         self.corked = True
 
-    def post_when_sent(self, left_bytes: int, job: Callable[[], object]) -> None:
-        """Post `job` once at most `left_bytes` wait for the peer, or it has gone. Any thread."""
+    def post_when_sent(
+        self, left_bytes: int, job: Callable[[], object], offset: int = UNSENT
+    ) -> None:
+        """Post `job` once at most `left_bytes` wait for the peer, or it has gone. Any thread.
+
+        It is also posted once the kernel has taken the bytes before `offset`.
+        """
         with self.send_lock:
-            self._send_waiters += (_SendWaiter(left_bytes, job),)
+            self._send_waiters += (_SendWaiter(left_bytes, job, offset),)
             self._post_send_waiters()
 
     def copy_borrowed(self) -> None:
@@ -625,7 +631,7 @@ class Transport(TransportCore):
     def _post_send_waiters(self) -> None:
         remaining = []
         for waiter in self._send_waiters:
-            if self._waiting_bytes() <= waiter.left_bytes:
+            if self._waiting_bytes() <= waiter.left_bytes or self.bytes_out >= waiter.offset:
                 self.loop.post(waiter.job)
             else:
                 remaining.append(waiter)
