@@ -49,7 +49,13 @@ MakeEngine = Callable[[Endpoint, ConnectionOptions], ClientEngine]
 
 
 def _prpc_engine(endpoint: Endpoint, options: ConnectionOptions) -> ClientEngine:
-    return PrpcClient(options.limits, options.stream_buffer_bytes_max, options.token, monotonic_s)
+    return PrpcClient(
+        options.limits,
+        options.stream_buffer_bytes_max,
+        options.token,
+        monotonic_s,
+        options.eager_requests,
+    )
 
 
 def _is_long(frame: Sized | None) -> bool:

@@ -28,6 +28,7 @@ class ConnectionOptions:
         on_stream_lost: gets the error of a raw stream that has failed after it was closed.
         silence_s_max: heartbeats end a connection that is silent for this long; 0: they do so only
             if the server asks for them.
+        eager_requests: see `PrpcClient`.
     """
 
     limits: MessageLimits
@@ -39,6 +40,7 @@ class ConnectionOptions:
     stream_buffer_bytes_max: int = 64 * 2**20
     on_stream_lost: Callable[[RpcError], object] | None = field(default=None, repr=False)
     silence_s_max: float = 0.0
+    eager_requests: bool = False
 
     def renewed(self) -> ConnectionOptions:
         """Return the options for a new connection. Any thread."""

@@ -160,6 +160,16 @@ class ClientCall:
     hedged: bool = False
 
     @property
+    def is_blocking(self) -> bool:
+        """See `Sender`."""
+        return self.on_done is None
+
+    @property
+    def sends_by_hand(self) -> bool:
+        """See `Sender`."""
+        return self.stream is not None and self.stream.takes_turns
+
+    @property
     def waits_for_room(self) -> bool:
         """False for a future and a one-way call: a program could make them without any bound."""
         is_future = self.on_done is not None and self.loop is None and self.stream is None

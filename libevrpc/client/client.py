@@ -243,15 +243,15 @@ class ClientBase:
         return spec
 
     def typed_spec(
-        self, name: str, method: MethodContract, content_type: int | None, waits: bool
+        self, name: str, method: MethodContract, content_type: int | None, borrows: bool
     ) -> MethodSpec:
         """Return the spec of a method of the typed service `name`. Not for users."""
         if content_type is None:
             content_type = ContentType.MSGPACK
-        key = name, content_type, (method, waits)
+        key = name, content_type, (method, borrows)
         spec = self._object_specs.get(key)
         if spec is None:
-            spec = typed_method(self.client_protocol, name, method, content_type, waits)
+            spec = typed_method(self.client_protocol, name, method, content_type, borrows)
             self._keep_spec(key, spec)
         return spec
 
@@ -405,6 +405,7 @@ class ClientBase:
             stream_buffer_bytes_max=settings.stream_buffer_bytes_max,
             on_stream_lost=self._lost_streams.append,
             silence_s_max=self.client_profile.silence_s_max,
+            eager_requests=settings.eager_requests,
         )
         times = DialOptions(
             settings.resolve_timeout_s, settings.connect_timeout_s, secure=self._secure
@@ -475,7 +476,8 @@ class RpcClient(ClientBase):
             **options: `timeout_s`, `metadata`, `controller`, `key`, `idempotent` and `content_type`
                 apply to every call of the proxy. `metadata` is a dict of strings to send, and
                 `call` describes the others. Pass `name` if the server offers the service under
-                another name.
+                another name. With `borrow_arrays=True`, a blocking unary call sends long NumPy
+                arrays without a copy, so no other thread may change them until the call returns.
 
         Raises:
             UsageError: the class is not a typed service, or has an unsupported annotation.

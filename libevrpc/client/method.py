@@ -208,9 +208,12 @@ def _typed(parse: Callable[[bytes], Any], label: str, hint: Any) -> Callable[[by
 
 
 def typed_method(
-    protocol: ClientProtocol, service: str, method: MethodContract, content_type: int, waits: bool
+    protocol: ClientProtocol, service: str, method: MethodContract, content_type: int, borrows: bool
 ) -> MethodSpec:
-    """Return the spec of a typed service's method, for a caller that `waits` on its thread or not.
+    """Return the spec of a typed service's method.
+
+    Args:
+        borrows: its callers block, and leave their arrays unchanged meanwhile; see `Codec.lend`.
 
     Raises:
         UsageError: the protocol cannot carry its arguments and its exceptions.
@@ -222,7 +225,7 @@ def typed_method(
     parse = method.result.decode
     if content_type != ContentType.MSGPACK:  # their default, which saves each call two partials
         encode, parse = (partial(each, content_type=content_type) for each in (encode, parse))
-    elif waits and method.arguments.has_arrays and not any(method.streams):
+    elif borrows and method.arguments.has_arrays and not any(method.streams):
         encode = method.lend_request
     return replace(spec, encode=encode, parse=parse).streaming(method.streams)
 

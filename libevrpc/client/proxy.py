@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 Service = TypeVar("Service")
 Parameters = ParamSpec("Parameters")
 Result = TypeVar("Result")
-_OPTIONS = ("timeout_s", "controller", "key", "idempotent", "metadata", "content_type", "name")
 
 
 class ProxyArguments(CallArguments, total=False):
@@ -31,13 +30,17 @@ class ProxyArguments(CallArguments, total=False):
 
     content_type: int
     name: str
+    borrow_arrays: bool
+
+
+_OPTIONS = tuple(ProxyArguments.__annotations__)
 
 
 class ProxyOwner(Protocol):
     """The client of a proxy; see `ClientBase`."""
 
     def typed_spec(
-        self, name: str, method: MethodContract, content_type: int | None, waits: bool
+        self, name: str, method: MethodContract, content_type: int | None, borrows: bool
     ) -> MethodSpec:
         """Return the spec of a method of the service `name`."""
 
@@ -105,7 +108,8 @@ class Proxy:
             raise AttributeError(f"service {self._contract.name} has no method {name!r}{hint}")
         given = self._options.get
         service = given("name") or self._contract.name
-        spec = self._client.typed_spec(service, method, given("content_type"), self._style.waits)
+        borrows = self._style.waits and bool(given("borrow_arrays"))
+        spec = self._client.typed_spec(service, method, given("content_type"), borrows)
         options = partial(
             self._client.call_options,
             spec,

@@ -484,6 +484,12 @@ class ClientSettings(Settings):
         "spread the keys of calls evenly by weight where no center assigns them. It sends most keys"
         " to other servers, so all clients of a service need the same value",
     )
+    eager_requests: bool = rules.setting(
+        False,
+        "send requests over PRPC as early as gRPC does. Later calls then pass the long request of a"
+        " future or an awaited call, and a stream's `send` does not wait for the server to accept"
+        " the call",
+    )
 
     def _check_together(self) -> None:
         for low, high in (

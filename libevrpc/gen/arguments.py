@@ -181,3 +181,5 @@ class ClientArguments(TypedDict, total=False):
     """What the certificates of a `dns://` target must contain. `name` is the name in the target. `address` is the address that DNS returned, which lets DNS choose the identity."""
     even_keys: bool | None
     """Spread the keys of calls evenly by weight where no center assigns them. It sends most keys to other servers, so all clients of a service need the same value."""
+    eager_requests: bool | None
+    """Send requests over PRPC as early as gRPC does. Later calls then pass the long request of a future or an awaited call, and a stream's `send` does not wait for the server to accept the call."""

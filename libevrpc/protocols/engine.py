@@ -476,6 +476,14 @@ class Sender(Protocol):
     offset: int
     oneway: bool
 
+    @property
+    def is_blocking(self) -> bool:
+        """True if its caller's thread does nothing else until it has ended."""
+
+    @property
+    def sends_by_hand(self) -> bool:
+        """True if the program sends each message of its stream itself, and not by an iterator."""
+
 
 class ClientEngine(Engine):
     """Writes the requests of one connection and reads their replies.

@@ -41,7 +41,7 @@ from measure.partitions.network import NetworkError
 from network_child import MIB, Child
 from network_links import PacketLink, RelayLink
 
-NAMES = {"grpcio": "grpcio", "pyzmq": "pyzmq", "grpc": "libevrpc, gRPC", "prpc": "libevrpc, PRPC"}
+NAMES = {"grpcio": "grpcio", "grpc": "libevrpc, gRPC", "prpc": "libevrpc, PRPC"}
 WIRES = "grpc", "prpc"
 LOADS = {
     "64k-down": ("64 KiB messages, down", "stream", 64 * 1024, True),
@@ -198,10 +198,10 @@ def beside(given: Options) -> None:
 def arrays(given: Options) -> None:
     """Measure the echo of an array."""
 
-    def turn(peer: str) -> Figures:
-        before = {side: child.processor_s() for side, child in sides[peer].items()}
-        began_s, calls = time.monotonic(), sides[peer]["client"].ask("echo", given.seconds)
-        spent = {side: child.processor_s() - before[side] for side, child in sides[peer].items()}
+    def turn(row: str) -> Figures:
+        before = {side: child.processor_s() for side, child in sides[row].items()}
+        began_s, calls = time.monotonic(), sides[row]["client"].ask("echo", given.seconds)
+        spent = {side: child.processor_s() - before[side] for side, child in sides[row].items()}
         spent |= {"both": sum(spent.values()), "elapsed": time.monotonic() - began_s}
         return {figure: seconds * 1000 / calls for figure, seconds in spent.items()}
 
@@ -215,26 +215,29 @@ def arrays(given: Options) -> None:
             *("Client's memory", "Server's memory"),
         ],
     )
+    rows = {"pyzmq": ("pyzmq", True)}  # by their titles: the peer, and whether it borrows
+    for wire in given.peers:
+        rows |= {f"{NAMES[wire]}, borrowed": (wire, True), NAMES[wire]: (wire, False)}
     with ExitStack() as stack:
         sides = {
-            peer: {
-                "client": Child(stack, "network_arrays.call", peer, ARRAY_BYTES),
+            row: {
+                "client": Child(stack, "network_arrays.call", peer, ARRAY_BYTES, borrows),
                 "server": Child(stack, "network_arrays.serve", peer),
             }
-            for peer in ("pyzmq", *given.peers)
+            for row, (peer, borrows) in rows.items()
         }
-        for peer, each in sides.items():
+        for row, each in sides.items():
             each["client"].ask("connect", each["server"].address)
             for child in each.values():
                 child.watch_memory()  # before the warm-up, whose memory malloc may keep
-            turn(peer)
+            turn(row)
         rounds = Rounds(given.rounds, sides, turn)
-        for peer, each in sides.items():
+        for row, each in sides.items():
             print_row(
-                NAMES[peer],
-                *(rounds.median(peer, figure) for figure in ("client", "server", "both")),
-                f"{rounds.ratio(peer, 'pyzmq', 'both'):.2f}",
-                rounds.median(peer, "elapsed"),
+                row,
+                *(rounds.median(row, figure) for figure in ("client", "server", "both")),
+                f"{rounds.ratio(row, 'pyzmq', 'both'):.2f}",
+                rounds.median(row, "elapsed"),
                 *(child.grown_bytes() / ARRAY_BYTES for child in each.values()),
             )
 

@@ -54,8 +54,8 @@ class Caller:
 
     _echo: Callable[[Floats], Floats]
 
-    def __init__(self, peer: str, size: int) -> None:
-        self._peer = peer
+    def __init__(self, peer: str, size: int, borrows: bool) -> None:
+        self._peer, self._borrows = peer, borrows
         self._array = np.arange(size // 4, dtype=np.float32)
 
     def connect(self, address: str) -> None:
@@ -71,7 +71,8 @@ class Caller:
             self._echo = echo
         else:
             self._client = libevrpc.RpcClient(address, wire=self._peer)
-            self._echo = self._client.proxy(Arrays, timeout_s=TIMEOUT_S).echo
+            proxy = self._client.proxy(Arrays, timeout_s=TIMEOUT_S, borrow_arrays=self._borrows)
+            self._echo = proxy.echo
         self._echo(self._array[:1])
 
     def echo(self, seconds: float) -> int:
@@ -85,9 +86,9 @@ class Caller:
         return calls
 
 
-def call(peer: str, size: int) -> None:
-    """Be a client with an array of so many bytes."""
-    obey(Caller(peer, size))
+def call(peer: str, size: int, borrows: bool) -> None:
+    """Be a client with an array of so many bytes, which it copies unless it `borrows` it."""
+    obey(Caller(peer, size, borrows))
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """Long arrays travel without copies, and a program may still change them as soon as before."""
 
 import asyncio
+import threading
 import tracemalloc
 
 import numpy
@@ -45,7 +46,7 @@ def arrays(site):
 @pytest.mark.parametrize("tls", [False, True])
 @pytest.mark.parametrize("settings", [{}, {"compress": "gzip"}, {"log_calls": True}], ids="".join)
 def test_an_array_arrives_and_can_be_written(site, arrays, tls, settings):
-    proxy = site.client(**settings).proxy(Arrays)
+    proxy = site.client(**settings).proxy(Arrays, borrow_arrays=True)
     array = numpy.arange(MIB // 2, dtype="f4").reshape(-1, 8)
     for _ in range(2):  # the first request of a connection is not cut
         found = proxy.doubled(array)
@@ -55,12 +56,13 @@ def test_an_array_arrives_and_can_be_written(site, arrays, tls, settings):
 
 @pytest.mark.parametrize("wire", ["prpc"])
 def test_an_array_has_a_checksum(site, arrays):
-    assert site.client(checksum=True).proxy(Arrays).total(ones()) == MIB // 2
+    proxy = site.client(checksum=True).proxy(Arrays, borrow_arrays=True)
+    assert proxy.total(ones()) == MIB // 2
 
 
-def test_both_ends_together_hold_one_copy_of_an_argument(world, site, arrays):
+def test_both_ends_together_hold_one_copy_of_a_borrowed_argument(world, site, arrays):
     world.link(site.served.address).bytes_per_s = 100 * MIB
-    proxy = site.client().proxy(Arrays)
+    proxy = site.client().proxy(Arrays, borrow_arrays=True)
     array = ones(8 * MIB)
     proxy.total(array[:1])
     tracemalloc.start()
@@ -76,10 +78,20 @@ def test_an_array_may_change_after_its_call_has_timed_out(world, site, arrays):
     world.link(site.served.address).bytes_per_s = MIB
     array = ones()
     with pytest.raises(RpcError, match="DEADLINE_EXCEEDED"):
-        site.client().proxy(Arrays, timeout_s=0.5).total(array)
+        site.client().proxy(Arrays, timeout_s=0.5, borrow_arrays=True).total(array)
     array[:] = 0
     world.advance(3)
     assert arrays.sums == [len(array)]
+
+
+def test_another_thread_may_change_an_array_that_is_not_borrowed(world, site, arrays):
+    world.link(site.served.address).bytes_per_s = 4 * MIB
+    client = site.client()
+    array = ones()
+    client.proxy(Arrays, borrow_arrays=True).total(array)  # its spec must not be used again
+    threading.Timer(0.1, array.fill, [0]).start()
+    assert client.proxy(Arrays).total(array) == len(array)
+    assert not array.any()
 
 
 def test_an_array_may_change_while_its_call_is_awaited(world, site, arrays):
@@ -87,7 +99,8 @@ def test_an_array_may_change_while_its_call_is_awaited(world, site, arrays):
     array = ones()
 
     async def main():
-        call = asyncio.ensure_future(site.async_client().proxy(Arrays).total(array))
+        proxy = site.async_client().proxy(Arrays, borrow_arrays=True)
+        call = asyncio.ensure_future(proxy.total(array))
         await asyncio.sleep(0.1)
         array[:] = 0
         return await call

@@ -204,6 +204,27 @@ def test_calls_on_a_used_connection_take_one_round_trip(world, site, handler, tl
 
 
 @pytest.mark.parametrize("wire", ["prpc"])
+@pytest.mark.parametrize(("eager", "round_trips"), [(False, 2), (True, 1)])
+def test_send_waits_for_the_acceptance_unless_it_is_eager(world, site, handler, eager, round_trips):
+    world.link(site.served.address).delay_s = 0.25
+    stub = site.client(eager_requests=eager).stub(KINDS)
+    stub.One(message())
+    with world.takes(0.5 * round_trips), stub.Both() as call:
+        call.send(message(b"a"))
+        assert next(call).value == b"a"
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_the_first_send_raises_the_refusal_of_its_call(world, site, handler):
+    world.link(site.served.address).delay_s = 0.25
+    stub = site.client(retries_max=0).stub(KINDS)
+    stub.One(message())
+    site.served.faults.refuse(times=1)
+    with stub.Both() as call, pytest.raises(RpcError, match="RESOURCE_EXHAUSTED|UNAVAILABLE"):
+        call.send(message(b"a"))
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
 @pytest.mark.parametrize("refusal", ["limit", "stop"])
 def test_early_messages_reach_the_server_that_accepts_their_stream(world, rpc_serve, wire, refusal):
     first, second = rpc_serve(Kinds(), drain_s=5), rpc_serve(Kinds())

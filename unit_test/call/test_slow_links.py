@@ -1,7 +1,10 @@
 """On a slow link, a long message delays no short call, and a steady transfer is never cut off."""
 
+import asyncio
 import contextlib
+import itertools
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -20,10 +23,14 @@ MIB = 2**20
 
 
 class Files:
+    def __init__(self):
+        self.written = []
+
     def read(self, size):
         return bytes(size)
 
     def write(self, data):
+        self.written.append(len(data))
         return len(data)
 
     def stream(self, size):
@@ -39,10 +46,11 @@ def slow_down(world, site, bytes_per_s):
     link.packet_s = max(link.packet_s, 8 * KIB / bytes_per_s)
 
 
-def slow_client(world, site, bytes_per_s, **settings):
+def slow_client(world, site, bytes_per_s, eager=True, **settings):
     site.serve(Files(), Kinds(), **settings)
     slow_down(world, site, bytes_per_s)
-    return site.client(timeout_s=1000, retries_max=0, token_file=settings.get("token_file", ""))
+    token_file = settings.get("token_file", "")
+    return site.client(timeout_s=1000, retries_max=0, token_file=token_file, eager_requests=eager)
 
 
 @pytest.fixture
@@ -53,12 +61,19 @@ def token_file(tmp_path):
 
 
 @pytest.mark.parametrize("tls", [False, True])
-@pytest.mark.parametrize("long", ["first reply", "request", "messages"])
+@pytest.mark.parametrize(
+    "long", ["first reply", "blocking request", "future's request", "messages"]
+)
 def test_a_long_message_delays_no_short_call(world, site, long, tls):
-    client = slow_client(world, site, 2 * MIB)
+    client = slow_client(world, site, 2 * MIB, eager=long == "future's request")
     if long == "first reply":
         call = client.future("Files.read", 6 * MIB)
-    elif long == "request":
+    elif long == "blocking request":
+        client.call("Files.read", 0)
+        pool = ThreadPoolExecutor(1)
+        call = pool.submit(client.call, "Files.write", bytes(6 * MIB))
+        pool.shutdown(wait=False)
+    elif long == "future's request":
         client.call("Files.read", 0)
         call = client.future("Files.write", bytes(6 * MIB))
     else:
@@ -71,6 +86,29 @@ def test_a_long_message_delays_no_short_call(world, site, long, tls):
     assert call.result()
 
 
+@pytest.mark.parametrize("wire", ["prpc"])
+@pytest.mark.parametrize("eager", [False, True])
+@pytest.mark.parametrize("style", ["futures", "awaited"])
+def test_requests_keep_their_order_unless_they_are_eager(world, site, style, eager):
+    site.serve(files := Files(), workers=1)
+    slow_down(world, site, 2 * MIB)
+    sizes = [2 * MIB, 1]
+
+    async def main():
+        client = site.async_client(eager_requests=eager)
+        await client.call("Files.read", 0)
+        await asyncio.gather(*(client.call("Files.write", bytes(size)) for size in sizes))
+
+    if style == "awaited":
+        asyncio.run(main())
+    else:
+        client = site.client(eager_requests=eager)
+        client.call("Files.read", 0)
+        for each in [client.future("Files.write", bytes(size)) for size in sizes]:
+            each.result()
+    assert files.written == (sizes[::-1] if eager else sizes)
+
+
 def test_a_stream_takes_turns_with_long_replies(world, site):
     client = slow_client(world, site, 2 * MIB)
     client.call("Files.read", 0)
@@ -78,6 +116,34 @@ def test_a_stream_takes_turns_with_long_replies(world, site):
     with client.stub(KINDS).Down(message()) as call, world.takes(1, within_s=1):
         assert [next(call).value for _ in range(3)] == [BLOCK] * 3
     assert [len(each.result()) for each in replies] == [2 * MIB] * 6
+
+
+@pytest.mark.parametrize("long", ["reply", "responses", "request", "requests"])
+def test_short_calls_that_fill_the_link_leave_a_share_to_a_long_one(world, site, wire, long):
+    size = 4000 if wire == "grpc" else 20 * KIB  # longer ones take turns over gRPC
+    client = slow_client(world, site, MIB)
+    stub = client.stub(KINDS)
+    stub.One(message(bytes(MIB)))
+    is_over = False
+
+    def call_again(done=None):
+        if not (is_over or (done and done.exception())):
+            short = ("Files.write", bytes(size)) if "request" in long else ("Files.read", size)
+            client.future(*short).add_done_callback(call_again)
+
+    for _ in range(MIB // 2 // size):
+        call_again()
+    world.advance(0.5)
+    with world.takes(3, within_s=2):
+        if long == "reply":
+            client.call("Files.read", MIB, timeout_s=10)
+        elif long == "request":
+            client.call("Files.write", bytes(MIB), timeout_s=10)
+        elif long == "requests":
+            stub.Up([message(BLOCK)] * 16, timeout_s=10)
+        else:
+            assert len(list(itertools.islice(stub.Down(message(), timeout_s=10), 16))) == 16
+    is_over = True
 
 
 def test_a_cancelled_upload_frees_the_link(world, site):
@@ -127,6 +193,15 @@ def test_a_steady_upload_outlasts_all_time_limits(world, site, token_file, has_t
     with world.takes(128, within_s=1):
         assert client.call("Files.write", bytes(MIB)) == MIB
     assert other is None or other.result() is False
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_steady_uploads_in_their_order_outlast_all_time_limits(world, site):
+    client = slow_client(world, site, 8 * KIB, eager=False)
+    client.call("Files.read", 0)
+    with world.takes(128, within_s=1):
+        uploads = [client.future("Files.write", bytes(MIB // 2)) for _ in range(2)]
+        assert [each.result() for each in uploads] == [MIB // 2] * 2
 
 
 def test_a_steady_download_outlasts_all_time_limits(world, site):

@@ -32,7 +32,7 @@ def tables_of(words: str) -> list[list[list[str]]]:
 
 def test_each_part_prints_its_table() -> None:
     tables = tables_of("--peers prpc --loads 64k-down,1m-up,16m-down")
-    assert [len(rows) for rows in tables] == [3, 4, 2, 2, 2]
+    assert [len(rows) for rows in tables] == [3, 4, 3, 2, 2]
     assert [row[-2:] for row in tables[-1]] == [["0", "3"]] * 2  # failed calls, open streams
 
 

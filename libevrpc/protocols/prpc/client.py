@@ -80,9 +80,11 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         token: sent with a heartbeat before all else. Servers that ask for none, brpc's too, answer
             it like any other.
         clock: returns monotonic seconds.
+        eager: the program relies neither on the order of its requests, nor on a stream's `send`
+            waiting for the acceptance.
     """
 
-    __slots__ = ("_cancelled", "_extended", "_hello_sent")
+    __slots__ = ("_cancelled", "_eager", "_extended", "_hello_sent")
 
     def __init__(
         self,
@@ -90,8 +92,10 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         buffer_bytes_max: int,
         token: bytes = b"",
         clock: Callable[[], float] = lambda: 0.0,
+        eager: bool = False,
     ) -> None:
         super().__init__("client", limits, buffer_bytes_max, Windows(buffer_bytes_max, clock))
+        self._eager = eager
         self._hello_sent = False
         self._extended = False  # the server has sent its hello; otherwise it may be brpc's
         self._cancelled: list[int] = []
@@ -109,10 +113,11 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
     def request(self, call: Sender, prepared: Frame | Offer) -> Frame:
         """See `ClientEngine`. The first request that has room for the hello carries it."""
         if isinstance(prepared, Offer):
-            prepared = self._offer(call.correlation_id, prepared)
+            prepared = self._offer(call, prepared)
         if self._hello_sent:
-            # A one-way request keeps its place: its caller cannot wait for it before the next call.
-            is_queued = not call.oneway and self.send_call(call.correlation_id, prepared, call)
+            is_queued = self._may_be_passed(call) and self.send_call(
+                call.correlation_id, prepared, call
+            )
             return b"" if is_queued else prepared
         hello = {HELLO_FIELD: hello_field(fragments_id=call.correlation_id)}
         with_hello = with_fields(prepared, RpcMeta(user_fields=write_fields(hello)))
@@ -122,12 +127,23 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
             return with_hello
         return prepared
 
-    def _offer(self, stream_id: int, offer: Offer) -> Frame:
+    def _may_be_passed(self, call: Sender) -> bool:
+        """Return True if a later request may reach the server before that of `call`.
+
+        A program cannot tell which calls of its other threads come after a blocking call. It has no
+        way to wait for a one-way call before it makes the next one.
+        """
+        return not call.oneway and (self._eager or call.is_blocking)
+
+    def _offer(self, call: Sender, offer: Offer) -> Frame:
+        stream_id = call.correlation_id
         stream = _Stream(stream_id, offer.streams)
         self.open_streams[stream_id] = stream
         # A long offer may wait for its turn, and its messages would pass it.
         is_short = len(offer.frame) < LONG_BYTES - META_ROOM_BYTES
         if not (self.peer_reads_fragments and offer.streams.requests and is_short):
+            return offer.frame
+        if call.sends_by_hand and not self._eager:  # its first `send` must raise a refusal
             return offer.frame
         stream.sends_early = True
         stream.peer = StreamSettings(stream_id=-stream_id)

@@ -59,7 +59,7 @@ class Pair:
     """A client and a server after their hellos, whose rounds have 128 KiB."""
 
     def __init__(self, clock=lambda: 0.0):
-        self.client = PrpcClient(LIMITS, 2**26, clock=clock)
+        self.client = PrpcClient(LIMITS, 2**26, clock=clock, eager=True)
         self.server = PrpcServer(replace(context_of(LIMITS), clock=clock))
         self.client.round_bytes = self.server.round_bytes = 128 * KIB
         self.calls = []
@@ -69,7 +69,9 @@ class Pair:
         assert self.to_client() == [Hello(30.0)]
 
     def call(self, payload=b"", **extras):
-        call = SimpleNamespace(correlation_id=len(self.calls) + 1, offset=UNSENT)
+        call = SimpleNamespace(
+            correlation_id=len(self.calls) + 1, offset=UNSENT, sends_by_hand=True
+        )
         call.oneway = extras.get("oneway", False)
         self.calls.append(call)
         encode = PrpcEncoder("a.B", "C").encode
@@ -122,7 +124,7 @@ def test_other_clients_get_whole_frames_and_the_old_hello(announced_id, call_id,
 
 def test_an_earlier_server_gets_whole_frames_and_no_early_messages():
     pair = Pair()
-    pair.client = PrpcClient(LIMITS, 2**26)
+    pair.client = PrpcClient(LIMITS, 2**26, eager=True)
     pair.client.round_bytes = 64 * KIB
     pair.call()
     events_of(pair.client, encode_reply(-1, b"", user_fields={HELLO_FIELD: hello_field()}))

@@ -90,7 +90,8 @@ class Pair:
         assert len(prepared) > len(payload)
         return bytes(
             self.client.request(
-                SimpleNamespace(correlation_id=self.last_id, oneway=False), prepared
+                SimpleNamespace(correlation_id=self.last_id, oneway=False, is_blocking=True),
+                prepared,
             )
         )
 
