@@ -144,9 +144,9 @@ def test_the_connections_of_a_server_share_a_limit_on_their_excess(world, site, 
     clients = [connected(site, retries_max=0) for _ in range(2)]
     for _ in range(2):  # the excess is given back
         futures = [each.future("Files.together", "long") for each in clients for _ in range(9)]
-        errors = [each.exception().errno for each in futures if each.exception()]
+        errors = [each.exception() for each in futures if each.exception()]
         assert 3 <= len(errors) <= 7
-        assert set(errors) == {4008}
+        assert {(each.errno, "reply dropped" in each.text) for each in errors} == {(4008, True)}
 
 
 def test_a_peer_that_has_stopped_reading_loses_its_connection(world, site, files):

@@ -7,6 +7,7 @@ import pytest
 from libevrpc import RpcClient
 from libevrpc.call import binding
 from libevrpc.call.binding import Binding
+from libevrpc.net.pieces import Pieces
 from libevrpc.net.transport import Transport
 from unit_test.support.rpc import WAIT_S
 
@@ -25,10 +26,14 @@ class Files:
 
 @pytest.fixture
 def race(monkeypatch):
-    """Let three threads reach a binding's lock together, while the socket takes no long message."""
+    """Let three threads reach a binding's lock together, while the socket takes no long message.
+
+    Returns the list of what their steps have returned.
+    """
+    results = []
     act, together, sent = Binding.act, threading.Barrier(3), threading.Event()
     left = threading.Barrier(3, sent.set)
-    on_writable = Transport.on_writable
+    on_writable, send_behind = Transport.on_writable, Transport.send_behind
 
     def racing(self, step, *arguments, **options):
         on_worker = "work" in threading.current_thread().name and not sent.is_set()
@@ -36,13 +41,21 @@ def race(monkeypatch):
             return act(self, step, *arguments, **options)
         together.wait(WAIT_S)
         try:
-            return act(self, step, *arguments, **options)
+            results.append(result := act(self, step, *arguments, **options))
+            return result
         finally:
             left.wait(WAIT_S)
 
+    def queue_all(self, data, *more):  # else the reading client lets the kernel take any amount
+        if isinstance(data, Pieces) and not (sent.is_set() or self.unsent_bytes):
+            return self.send_later(bytes(data), 0, None)
+        return send_behind(self, data, *more)
+
     monkeypatch.setattr(Binding, "act", racing)
+    monkeypatch.setattr(Transport, "send_behind", queue_all)
     monkeypatch.setattr(Transport, "on_writable", lambda self: sent.is_set() and on_writable(self))
     monkeypatch.setattr(binding, "SPARE_BYTES", 4096)
+    return results
 
 
 @pytest.mark.parametrize("wire", ["prpc", "grpc", "tinyrpc"])
@@ -53,7 +66,9 @@ def test_replies_that_race_for_room(race, rpc_serve, monkeypatch, wire, factor, 
     with RpcClient(served.address, wire=wire, codec="msgpack", timeout_s=WAIT_S) as client:
         futures = [client.future("Files.read", "a") for _ in range(3)]
         errors = [error for each in futures if (error := each.exception())]
-    assert ["reply dropped" in each.text for each in errors] == [True] * dropped
+    assert race.count(False) == dropped
+    # A refused reply is offered once more, and may find room by then.
+    assert ["reply dropped" in each.text for each in errors] in ([], [True] * dropped)
 
 
 def test_messages_of_streams_that_race_for_room_all_arrive(race, rpc_serve):
