@@ -129,8 +129,10 @@ class Binding(Generic[AnyEngine]):
         with self._lock:
             result = step(*arguments)
             self._flush(admitted)
+            if not self.engine.events:
+                return result
             events = self.engine.take_events()
-        if events and (others := [event for event in events if not self._take_after_step(event)]):
+        if others := [event for event in events if not self._take_after_step(event)]:
             self.owner.on_events(self, others)
         return result
 
@@ -181,9 +183,10 @@ class Binding(Generic[AnyEngine]):
             return True
 
         def step() -> bool:  # under the lock, or several replies would take the same room
-            bytes_max = self.transport.unsent_bytes_max
-            if not self._has_room_for(len(outcome)):
+            is_behind = self.engine.unsent_call_bytes or self.transport.unsent_bytes
+            if is_behind and not self._has_room_for(len(outcome)):
                 full.add(self)
+                bytes_max = self.transport.unsent_bytes_max
                 excess_bytes = sum(max(0, each.waiting_bytes - bytes_max) for each in full.copy())
                 if excess_bytes >= EXCESS_FACTOR * bytes_max:
                     return False

@@ -267,10 +267,6 @@ class Stream:
         if self.compress_type:
             data = self._binding.engine.deflated(self._id, data, self.compress_type)
         self._binding.act(self._binding.engine.send_message, self._id, data, admitted=True)
-        self._note_sent(data)
-
-    def _note_sent(self, data: bytes) -> None:
-        """Take a message that the engine has got."""
 
     def _take(self) -> bytes | None:
         if not self._inbox:
@@ -525,11 +521,12 @@ class ClientStream(Stream):
             self._begin_servers_turn()
         return ready
 
-    def _note_sent(self, data: bytes) -> None:
+    def _put(self, data: bytes) -> None:
+        super()._put(data)
         assert self._binding is not None
         if not self.connected and self._binding.engine.takes_early_messages(self._id):
             self._early = self._early or []
-            self._early.append(data)
+            self._early.append(bytes(data))
         else:
             self.connected = True
         self._has_sent = True

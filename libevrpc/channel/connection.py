@@ -297,7 +297,8 @@ class Connection(ConnectionState):
                 self.answered = True
                 if self.on_answer is not None:
                     self.on_answer()
-        self._close_if_drained()
+        if self.going_away:
+            self._close_if_drained()
 
     def on_events(self, binding: Binding[ClientEngine], events: list[Event]) -> None:
         """See `BindingOwner`."""

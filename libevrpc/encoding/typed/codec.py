@@ -11,6 +11,7 @@ import msgspec
 
 from libevrpc import compat
 from libevrpc.encoding import values
+from libevrpc.encoding.buffers import SHARED_BYTES_MIN
 from libevrpc.encoding.protobufs import JSON_FOR_HTTP, ContentType
 from libevrpc.encoding.typed import other_types
 from libevrpc.encoding.typed.builder import check_hint, form_of
@@ -152,7 +153,7 @@ class Codec:
             each.contains_itself for each in records
         )
         self.has_arrays = any(other_types.is_array(kind) for each in forms for kind in each.classes)
-        self._harmless_bytes = self._memory.harmless_bytes
+        self._harmless_bytes = min(self._memory.harmless_bytes, SHARED_BYTES_MIN)
         if self._may_be_deep:
             self._harmless_bytes = min(self._harmless_bytes, values.DEPTH_MAX)
 
@@ -169,9 +170,9 @@ class Codec:
         try:
             if len(payload) > self._harmless_bytes:
                 self._check_size(payload, content_type)
-            if type(payload) is bytearray and (self._may_be_deep or not self._decodes_alone):
-                # No array may share a message that is read twice, or that has untyped values.
-                payload = memoryview(payload).toreadonly()
+                if type(payload) is bytearray and (self._may_be_deep or not self._decodes_alone):
+                    # No array may share a message that is read twice, or that has untyped values.
+                    payload = memoryview(payload).toreadonly()
             return decode(payload) if self._decodes_alone else self._read(payload, content_type)
         except MemoryError:
             raise

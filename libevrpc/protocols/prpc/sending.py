@@ -71,13 +71,11 @@ class PrpcSender(Engine):
 
     def send_in_order(self, key: Hashable, frame: Frame, is_message: bool) -> None:
         """Send a frame behind the earlier ones with this key. Only messages wait for a turn."""
-        queue = self._queues.get(key)
-        size = len(frame)
-        is_short_notice = not is_message and size < LONG_BYTES
-        if queue is None and (is_short_notice or (size <= self.round_bytes and not self._queues)):
+        is_first_in_turn = not self._queues and len(frame) <= self.round_bytes
+        if is_first_in_turn or not (is_message or len(frame) >= LONG_BYTES or key in self._queues):
             self.output.append(frame)
         else:
-            self._append(queue or self._new_queue(key, False, None), frame)
+            self._append(self._queues.get(key) or self._new_queue(key, False, None), frame)
 
     def queued_bytes(self, key: Hashable) -> int:
         """Return how much waits with this key. Needs no lock."""
@@ -100,9 +98,9 @@ class PrpcSender(Engine):
         """See `Engine`. The queues send in turn, about `round_bytes` together."""
         output = self.output
         self.output = []
-        turns = self._turns
-        if not (turns and self.round_bytes):
+        if not (self._turns and self.round_bytes):
             return output
+        turns = self._turns
         parts: list[Part] = []
         taken_bytes = 0
         while turns and (left_bytes := self.round_bytes - taken_bytes) > 0:

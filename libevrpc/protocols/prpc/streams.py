@@ -73,7 +73,9 @@ class StreamState:
         window, received, taken, adapted, reported: that of what it receives; the last two are the
             values of `taken` at the window's latest change, and in the latest feedback.
         offered: up to which count of `received` any feedback has let the peer send.
+        report_bytes: how much `taken` grows between two feedbacks.
         unread: messages that the program has not taken.
+        cost_bytes: what each message counts beside its length; 0 in a raw stream.
     """
 
     id: int
@@ -96,12 +98,12 @@ class StreamState:
     adapted: int = 0
     reported: int = 0
     offered: int = 0
+    report_bytes: int = update_bytes(WINDOW_BYTES)
     unread: int = 0
+    cost_bytes: int = field(init=False)
 
-    @property
-    def cost_bytes(self) -> int:
-        """What each message counts beside its length."""
-        return 0 if self.streams == UNARY else MESSAGE_COST_BYTES
+    def __post_init__(self) -> None:
+        self.cost_bytes = 0 if self.streams == UNARY else MESSAGE_COST_BYTES
 
     @property
     def own_window_bytes(self) -> int:
@@ -111,7 +113,7 @@ class StreamState:
     @property
     def queue_key(self) -> Hashable:
         """The key of its frames in `PrpcSender`."""
-        return RAW_KEY if self.streams == UNARY else self
+        return self if self.cost_bytes else RAW_KEY
 
     @property
     def unconfirmed_bytes(self) -> int:
@@ -229,9 +231,7 @@ class PrpcEngine(PrpcSender, Generic[StateT]):
         if self.peer_reads_fragments and stream.taken - stream.adapted >= STEP_BYTES:
             grown_bytes = self._adapt_window(stream)
         # The peer of a raw stream may have any window, so it gets feedback before this end waits.
-        due_bytes = 1
-        if cost_bytes or stream.unread:
-            due_bytes = update_bytes(stream.own_window_bytes)
+        due_bytes = stream.report_bytes if cost_bytes or stream.unread else 1
         if stream.taken - stream.reported >= due_bytes or grown_bytes > 0:
             stream.reported = stream.taken
             window_bytes = None
@@ -247,6 +247,7 @@ class PrpcEngine(PrpcSender, Generic[StateT]):
         before_bytes = stream.own_window_bytes
         stream.window = windows.adapt(stream.window, WINDOW_BYTES, stream.taken - stream.adapted)
         stream.adapted = stream.taken
+        stream.report_bytes = update_bytes(stream.own_window_bytes)
         if windows.begin_probe():
             self.emit(stream, FEEDBACK, probe=windows.clock())
         return stream.own_window_bytes - before_bytes
@@ -378,8 +379,8 @@ class PrpcEngine(PrpcSender, Generic[StateT]):
             stream_id=stream.peer.stream_id, source_stream_id=stream.id, frame_type=kind, **fields
         )
         frame = encode_stream_frame(meta, data)
-        is_message = kind == DATA and not fields and stream.sent > 0
         if kind == FEEDBACK and "initial_fields" not in fields:  # it concerns the other direction
             self.output.append(frame)
         else:
+            is_message = kind == DATA and not fields and stream.sent > 0
             self.send_in_order(stream.queue_key, frame, is_message)

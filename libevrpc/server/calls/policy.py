@@ -205,17 +205,17 @@ class CallPolicy:
             return _mismatch_error(request, entry)
         if self.gate is not None and (error := self.gate(entry, close)):
             return error
-        return self.acquire(entry)
+        return None if entry.limiter is None else self.acquire(entry)
 
     def acquire(self, entry: MethodEntry) -> RpcError | None:
-        """Take a place in a method's limiter, if it has one; return the error if there is none."""
-        if entry.limiter is not None:
-            with self.lock:
-                if not entry.limiter.acquire():
-                    owner = entry.limiter.owner or entry.label
-                    text = f"{owner} is at its limit of {entry.limiter.limit} calls at once"
-                    return RpcError.from_errno(Errno.LIMIT, text)
-        return None
+        """Take a place in a method's limiter; return the error if there is none."""
+        assert entry.limiter is not None
+        with self.lock:
+            if entry.limiter.acquire():
+                return None
+            owner = entry.limiter.owner or entry.label
+            text = f"{owner} is at its limit of {entry.limiter.limit} calls at once"
+        return RpcError.from_errno(Errno.LIMIT, text)
 
     def release(self, call: ServerCall) -> None:
         """Free the place of a call in its method's limiter."""

@@ -363,14 +363,20 @@ class CallTable(TableCore):
             open_streams, _ = request.engine.stream_counts()
             in_flight = max(in_flight, open_streams)
         calls_max = self.host.limits.calls_max
-        if (postponed := self.postponed) is not None:
-            in_flight -= postponed.oneway_calls  # their callers cannot know that they wait
-        if in_flight - self.host.executors.count_postponed(self) >= calls_max:
+        if in_flight >= calls_max and in_flight - self._count_exempt() >= calls_max:
             text = f"{calls_max} calls are in flight on this connection already"
             return RpcError.from_errno(Errno.LIMIT, text)
         if not self.host.executors.has_room(entry, request):
             return RpcError.from_errno(Errno.LIMIT, "too many calls wait for a worker")
         return None
+
+    def _count_exempt(self) -> int:
+        """Count the waiting calls that take no place on the connection."""
+        postponed = self.postponed
+        oneway_calls = (
+            0 if postponed is None else postponed.oneway_calls
+        )  # no caller sees them wait
+        return oneway_calls + self.host.executors.count_postponed(self)
 
     def _equip(self, call: ServerCall, token_name: str) -> None:
         """Give a call what its request and its rules require beside the core's attributes."""
@@ -583,11 +589,11 @@ class CallTable(TableCore):
             self.postponed = None
         policy = self.host.policy
         for call in postponed.take_all() if postponed else ():
-            if error := policy.acquire(call.entry):
-                self.finish(call, error)
-                call.after_run(None)
-                continue
             if call.entry.limiter is not None:
+                if error := policy.acquire(call.entry):
+                    self.finish(call, error)
+                    call.after_run(None)
+                    continue
                 call.on_release = policy.release
             self.host.executors.start(call)
 
