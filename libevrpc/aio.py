@@ -405,7 +405,8 @@ class RpcClient(ClientBase):
     def proxy(self, service: Callable[..., Service], **options: Unpack[ProxyArguments]) -> Service:
         """Return a proxy of a typed service; see `libevrpc.RpcClient.proxy`.
 
-        Await its methods, or iterate over streaming ones with `async for`.
+        Await its methods, or iterate over streaming ones with `async for`. It refuses
+        `borrow_arrays`.
         """
         return cast(Service, _Proxy(self, service, options))
 

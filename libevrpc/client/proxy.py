@@ -98,6 +98,8 @@ class Proxy:
         self._client = client
         self._options = options
         self._style = style or _BLOCKING
+        if options.get("borrow_arrays") and not self._style.waits:
+            raise UsageError("borrow_arrays needs a blocking proxy; call one by asyncio.to_thread")
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name.startswith("_"):
@@ -108,7 +110,7 @@ class Proxy:
             raise AttributeError(f"service {self._contract.name} has no method {name!r}{hint}")
         given = self._options.get
         service = given("name") or self._contract.name
-        borrows = self._style.waits and bool(given("borrow_arrays"))
+        borrows = bool(given("borrow_arrays"))
         spec = self._client.typed_spec(service, method, given("content_type"), borrows)
         options = partial(
             self._client.call_options,

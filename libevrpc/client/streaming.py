@@ -112,7 +112,9 @@ class Exchange:
         """Return a request as it is sent."""
         call = self.call
         if not call.streams_requests:
-            raise UsageError(f"{call.service}.{call.method} takes one request, not a stream")
+            raise UsageError(
+                f"this call of {call.service}.{call.method} has one request, no stream"
+            )
         for hook in call.on_request:
             hook(message)
         data: bytes = self.options.spec.encode(message)

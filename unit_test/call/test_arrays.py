@@ -7,7 +7,7 @@ import tracemalloc
 import numpy
 import pytest
 
-from libevrpc import RpcError, service
+from libevrpc import RpcError, UsageError, service
 
 pytestmark = pytest.mark.virtual
 
@@ -99,13 +99,18 @@ def test_an_array_may_change_while_its_call_is_awaited(world, site, arrays):
     array = ones()
 
     async def main():
-        proxy = site.async_client().proxy(Arrays, borrow_arrays=True)
-        call = asyncio.ensure_future(proxy.total(array))
+        call = asyncio.ensure_future(site.async_client().proxy(Arrays).total(array))
         await asyncio.sleep(0.1)
         array[:] = 0
         return await call
 
     assert asyncio.run(main()) == len(array)
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_an_asyncio_proxy_borrows_no_arrays(site, arrays):
+    with pytest.raises(UsageError, match="borrow_arrays needs a blocking proxy"):
+        site.async_client().proxy(Arrays, borrow_arrays=True)
 
 
 def test_a_result_may_change_once_its_handler_has_returned(world, site, arrays):

@@ -74,7 +74,6 @@ def test_a_long_message_delays_no_short_call(world, site, long, tls):
         call = pool.submit(client.call, "Files.write", bytes(6 * MIB))
         pool.shutdown(wait=False)
     elif long == "future's request":
-        client.call("Files.read", 0)
         call = client.future("Files.write", bytes(6 * MIB))
     else:
         call = client.stub(KINDS).Up.future([message(bytes(6 * MIB))])
@@ -107,6 +106,54 @@ def test_requests_keep_their_order_unless_they_are_eager(world, site, style, eag
         for each in [client.future("Files.write", bytes(size)) for size in sizes]:
             each.result()
     assert files.written == (sizes[::-1] if eager else sizes)
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+@pytest.mark.parametrize("greets", [True, False], ids=["libevrpc", "brpc"])
+@pytest.mark.parametrize("has_token", [False, True])
+def test_eager_requests_wait_one_round_trip_for_a_new_server(
+    world, site, monkeypatch, token_file, greets, has_token
+):
+    if not greets:
+        monkeypatch.setattr(PrpcServer, "greet", lambda *_: None)
+    client = slow_client(world, site, 1000 * MIB, token_file=token_file * has_token)
+    world.link(site.served.address).delay_s = 0.1
+    client.future("Files.wait", 100)  # it has the hello, and its reply must not be waited for
+    uploads = [client.future("Files.write", bytes(MIB // 8)) for _ in range(3)]
+    with world.takes(0.6, within_s=0.05):  # the dial takes a round trip too
+        assert [each.result() for each in uploads] == [MIB // 8] * 3
+    with world.takes(0.2, within_s=0.05):
+        assert client.future("Files.write", bytes(MIB)).result() == MIB
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_an_eager_request_reaches_a_used_server_without_a_hello(world, site, monkeypatch):
+    monkeypatch.setattr(PrpcServer, "greet", lambda *_: None)
+    client = slow_client(world, site, 1000 * MIB)
+    client.call("Files.read", 0)  # from now on, plain replies bypass the engine
+    assert client.call("Files.write", bytes(MIB)) == MIB
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_the_first_eager_request_may_end_before_the_server_is_known(world, site):
+    client = slow_client(world, site, 1000 * MIB)
+    world.link(site.served.address).delay_s = 0.1
+    first, second = (client.future("Files.write", bytes(size)) for size in (MIB, MIB // 2))
+    world.advance(0.3)
+    assert first.cancel()
+    assert second.result() == MIB // 2
+    assert site.served.server.statistics().calls == 1
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+@pytest.mark.parametrize("is_wrong", [False, True], ids=["missing", "wrong"])
+def test_a_first_eager_request_learns_of_a_bad_token(site, token_file, tmp_path, is_wrong):
+    site.serve(Files(), token_file=token_file)
+    (wrong := tmp_path / "wrong").touch(0o600)
+    wrong.write_text("w" * 32)
+    client = site.client(eager_requests=True, token_file=str(wrong) * is_wrong)
+    with pytest.raises(RpcError, match="UNAUTHENTICATED"):
+        client.call("Files.write", bytes(8 * MIB))
 
 
 def test_a_stream_takes_turns_with_long_replies(world, site):

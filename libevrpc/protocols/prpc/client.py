@@ -37,6 +37,7 @@ from libevrpc.protocols.prpc.codec import (
 from libevrpc.protocols.prpc.extensions import (
     GOAWAY_FIELD,
     HELLO_FIELD,
+    INQUIRY_ID,
     INTERNAL_SERVICE,
     LATE_FIELD,
     PING_ID,
@@ -54,6 +55,9 @@ server runs further ones to their end."""
 FIRST_FEEDBACK_S = 0.25
 """See `PrpcClient.send_data`."""
 _INTERNAL_TIMEOUT_MS = 1000
+_OWN_IDS = (PING_ID, INQUIRY_ID)
+_HELLO_PING_ID = 999_999_999
+"""A hello needs a positive id of at most nine digits. No call of a new connection has this one."""
 
 
 @dataclass(slots=True, eq=False)
@@ -84,7 +88,7 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
             waiting for the acceptance.
     """
 
-    __slots__ = ("_cancelled", "_eager", "_extended", "_hello_sent")
+    __slots__ = ("_cancelled", "_eager", "_extended", "_has_inquired", "_hello_sent")
 
     def __init__(
         self,
@@ -98,6 +102,7 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         self._eager = eager
         self._hello_sent = False
         self._extended = False  # the server has sent its hello; otherwise it may be brpc's
+        self._has_inquired = False
         self._cancelled: list[int] = []
         if token:
             signed = encode_signed(INTERNAL_SERVICE, "Ping", PING_ID, token, _INTERNAL_TIMEOUT_MS)
@@ -114,12 +119,25 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         """See `ClientEngine`. The first request that has room for the hello carries it."""
         if isinstance(prepared, Offer):
             prepared = self._offer(call, prepared)
-        if self._hello_sent:
-            is_queued = self._may_be_passed(call) and self.send_call(
-                call.correlation_id, prepared, call
-            )
-            return b"" if is_queued else prepared
-        hello = {HELLO_FIELD: hello_field(fragments_id=call.correlation_id)}
+        if len(prepared) >= LONG_BYTES and self._may_be_passed(call):
+            if self._eager and not (self._extended or self._has_inquired):
+                self._inquire()
+            if self.send_call(call.correlation_id, prepared, call):
+                return b""
+        return prepared if self._hello_sent else self._with_hello(call.correlation_id, prepared)
+
+    def _inquire(self) -> None:
+        """Hold long requests back until it is known whether the server reads fragments."""
+        if not self._hello_sent:
+            ping = _internal("Ping", _HELLO_PING_ID, b"")
+            self.output.append(self._with_hello(_HELLO_PING_ID, ping))
+        # Only a reply with a negative id is certain to reach `on_event`; see `FrameCutter`.
+        self.output.append(_internal("Ping", INQUIRY_ID, b""))
+        self._has_inquired = True
+        self.awaits_peer = True
+
+    def _with_hello(self, call_id: int, prepared: Frame) -> Frame:
+        hello = {HELLO_FIELD: hello_field(fragments_id=call_id)}
         with_hello = with_fields(prepared, RpcMeta(user_fields=write_fields(hello)))
         meta_has_room = len(with_hello) > len(prepared)
         if meta_has_room and len(with_hello) <= self.limits.body_bytes_max + HEADER_BYTES:
@@ -191,8 +209,10 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         """See `PrpcEngine`."""
         if type(event) is not Reply or event.correlation_id > 0:
             self.events.append(event)
-        elif event.error_code == Errno.UNAUTHENTICATED and event.correlation_id == PING_ID:
+        elif event.error_code == Errno.UNAUTHENTICATED and event.correlation_id in _OWN_IDS:
             self.events.append(Unauthenticated(event.error_text))
+        elif event.correlation_id == INQUIRY_ID:
+            self.awaits_peer = False
         elif fields := event.user_fields:
             if not self._extended and (timeout_s := read_hello(fields)) is not None:
                 self._extended = True

@@ -50,6 +50,8 @@ NOTICE_ID = -1
 """Correlation id of notices: replies that answer no call."""
 PING_ID = -2
 """Correlation id of heartbeats and cancels. Their replies only show that the server is alive."""
+INQUIRY_ID = -3
+"""Correlation id of a ping whose reply shows that no hello of the server is still to come."""
 
 HELLO_VERSION = 1
 """Of the extensions; a peer with another version gets plain baidu_std."""

@@ -47,13 +47,22 @@ class PrpcSender(Engine):
 
     Attributes:
         peer_reads_fragments: the peer has announced them, with the other extensions of transfers.
+        awaits_peer: that is about to be known, and no queue has a turn until then.
     """
 
-    __slots__ = ("_queues", "_slot_waiters", "_slots", "_turns", "peer_reads_fragments")
+    __slots__ = (
+        "_queues",
+        "_slot_waiters",
+        "_slots",
+        "_turns",
+        "awaits_peer",
+        "peer_reads_fragments",
+    )
 
     def __init__(self, limits: MessageLimits) -> None:
         super().__init__(limits)
         self.peer_reads_fragments = False
+        self.awaits_peer = False
         self._queues: dict[Hashable, _Queue] = {}
         # Each queue is in one of these two, whose keys are in the order of their turns.
         self._turns: dict[_Queue, None] = {}
@@ -63,8 +72,10 @@ class PrpcSender(Engine):
     def send_call(self, key: Hashable, frame: Frame, sender: Sender | None = None) -> bool:
         """Queue a request or a reply if it has to take turns; return False if it need not."""
         size = len(frame)
-        fits = size < LONG_BYTES or (size <= self.round_bytes and not self._queues)
-        if fits or not self.peer_reads_fragments:
+        if size < LONG_BYTES:
+            return False
+        fits = size <= self.round_bytes and not self._queues
+        if (fits or not self.peer_reads_fragments) and not self.awaits_peer:
             return False
         self._append(self._new_queue(key, True, sender), frame)
         return True
@@ -98,7 +109,7 @@ class PrpcSender(Engine):
         """See `Engine`. The queues send in turn, about `round_bytes` together."""
         output = self.output
         self.output = []
-        if not (self._turns and self.round_bytes):
+        if not (self._turns and self.round_bytes) or self.awaits_peer:
             return output
         turns = self._turns
         parts: list[Part] = []
