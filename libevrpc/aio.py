@@ -266,7 +266,8 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
         **options: Unpack[StreamArguments],
     ) -> Response:
         """Send the requests, and return the response."""
-        response: Response = await _exchange(Exchange(self.options(**options), None), requests)
+        exchange = Exchange(self.options(**options), None, requests)
+        response: Response = await _exchange(exchange, requests)
         return response
 
 
@@ -282,7 +283,7 @@ class BidiStreamingMethod(MethodBase[Request, Response]):
 
         A task sends `requests`. If you omit them, use `StreamCall.send`.
         """
-        return StreamCall(Exchange(self.options(**options), None), requests)
+        return StreamCall(Exchange(self.options(**options), None, requests), requests)
 
 
 class Stub(stubs.Stub):
@@ -307,7 +308,7 @@ def _async_function(
     def begin(positional: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Exchange, Any]:
         request, items = method.opening(positional, keywords)
         if method.stream_name:
-            return Exchange(options(), None), _chained(request, items)
+            return Exchange(options(), None, items), _chained(request, items)
         return Exchange(options(), request), None
 
     async def call(*positional: Any, **keywords: Any) -> Any:

@@ -69,6 +69,7 @@ class Binding(Generic[AnyEngine]):
     __slots__ = (
         "_excess_bytes",
         "_lock",
+        "_long_end",
         "_posted",
         "_room_job",
         "_round_bytes",
@@ -86,6 +87,7 @@ class Binding(Generic[AnyEngine]):
         self.streams: dict[int, Any] = {}
         self._lock = threading.RLock()  # an HTTP page is made under it, and may answer calls
         self._excess_bytes = 0  # by which the last admitted message passed `unsent_bytes_max`
+        self._long_end = 0  # where the last long frame ends in the bytes of the transport
         self._posted = 0  # how many jobs of `poster` have not run
         self._round_bytes = FIRST_ROUND_BYTES
         self._room_job: Callable[[], object] | None = None
@@ -241,9 +243,10 @@ class Binding(Generic[AnyEngine]):
     def _has_room_for(self, size: int) -> bool:
         bytes_max = self.transport.unsent_bytes_max
         waiting_bytes = self.waiting_bytes
-        if size < LONG_BYTES:  # a short message passes the long ones that wait in the engine
-            waiting_bytes -= min(self.engine.unsent_call_bytes, bytes_max)
-        return not waiting_bytes or waiting_bytes + size <= bytes_max
+        if size < LONG_BYTES:  # long messages must not take the room of short ones
+            long_bytes = max(0, self._long_end - self.transport.bytes_out)
+            waiting_bytes -= min(self.engine.unsent_call_bytes + long_bytes, bytes_max)
+        return waiting_bytes <= 0 or waiting_bytes + size <= bytes_max
 
     def _watch_room(self) -> None:
         """Let the transport post the job of `post_when_room`, once the engine has little enough."""
@@ -284,10 +287,8 @@ class Binding(Generic[AnyEngine]):
 
     def _pause_rounds(self) -> None:
         """Take no round until the kernel has nearly all that waits now."""
-        transport = self.transport
         self.engine.round_bytes = 0
-        offset = transport.bytes_out + transport.unsent_bytes - CROWDED_BYTES
-        transport.post_when_sent(CROWDED_BYTES, lambda: self.act(self._resume_rounds), offset)
+        self.transport.post_when_sent(CROWDED_BYTES, lambda: self.act(self._resume_rounds))
 
     def _resume_rounds(self) -> None:
         """Take a round that is at least as long as what has passed the engine in its pause.
@@ -304,6 +305,8 @@ class Binding(Generic[AnyEngine]):
         if not admitted:  # what admitted messages have left above the limit takes no spare room
             return transport.send(frame, sender, SPARE_BYTES + self._excess_bytes)
         sent = transport.send(frame, sender, sys.maxsize)
+        if type(frame) is not bytes:
+            self._long_end = transport.bytes_out + transport.unsent_bytes
         excess_bytes = transport.unsent_bytes - transport.unsent_bytes_max
         self._excess_bytes = excess_bytes if excess_bytes > 0 else 0
         return sent

@@ -383,6 +383,7 @@ class ClientStream(Stream):
             Early messages do not count: each try sends them again.
         takes_turns: the program sends each message itself. Then the time in which it waits for a
             response also counts for `waited_s`.
+        may_send_early: see `Sender`.
         aborted: it has ended because the handler that uses it was cancelled.
         on_headers: gets the server's initial metadata.
     """
@@ -393,6 +394,7 @@ class ClientStream(Stream):
         super().__init__(streams, message_bytes_max)
         self.connected = False
         self.takes_turns = False
+        self.may_send_early = False
         self.aborted = False
         self.on_headers: Callable[[Mapping[str, str]], object] | None = None
         self._headers: Mapping[str, str] | None = None

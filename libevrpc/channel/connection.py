@@ -125,9 +125,9 @@ class Connection(ConnectionState):
             return False
         if self._engine.features.oneway is Oneway.AWAITED_REPLY:
             return not self._start(call, frame)
-        if (transport := self.pending.transport) is not None and type(frame) is bytes:
-            sent = transport.send(frame, call)
-        else:
+        transport = self.pending.transport
+        sent = transport is not None and type(frame) is bytes and transport.send(frame, call)
+        if not sent:
             is_refused = self.going_away or (self._queued and _is_long(frame))
             sent = not is_refused and binding.request(call, frame)
         if not sent:

@@ -165,9 +165,9 @@ class ClientCall:
         return self.on_done is None
 
     @property
-    def sends_by_hand(self) -> bool:
+    def may_send_early(self) -> bool:
         """See `Sender`."""
-        return self.stream is not None and self.stream.takes_turns
+        return self.stream is not None and self.stream.may_send_early
 
     @property
     def waits_for_room(self) -> bool:

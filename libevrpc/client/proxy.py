@@ -163,7 +163,7 @@ def _blocking_function(
         request, items = method.opening(positional, keywords)
         if not method.stream_name:
             return _Responses(Exchange(options(), request), None, reraise)
-        exchange = Exchange(options(), None)
+        exchange = Exchange(options(), None, items)
         messages = chain([request], items)
         if method.streams.responses:
             return _Responses(exchange, messages, reraise)

@@ -82,13 +82,18 @@ class _Offer:
 class Exchange:
     """A call of a streaming method, without the waiting, which threads and tasks do differently.
 
+    Args:
+        source: what the program has given for a stream of requests.
+
     Attributes:
         call: as its interceptors see it; they surround `start`.
         ended: done once the program has had all responses, or an error.
     """
 
-    def __init__(self, options: CallOptions, request: Any) -> None:
+    def __init__(self, options: CallOptions, request: Any, source: object = None) -> None:
         self.stream = new_stream(options)
+        # A refused call must not use up the items of an iterator.
+        self.stream.may_send_early = type(source) in (list, tuple)
         self.options = options
         self.call = new_call(options, request)
         self.ended: Completion[Any] = Completion()

@@ -252,7 +252,7 @@ class ClientStreamingMethod(MethodBase[Request, Response]):
     def _start(
         self, requests: Iterable[Request], here: bool, options: StreamArguments
     ) -> CallFuture[Response]:
-        return start_upload(Exchange(self.options(**options), None), requests, here)
+        return start_upload(Exchange(self.options(**options), None, requests), requests, here)
 
 
 class BidiStreamingMethod(MethodBase[Request, Response]):
@@ -265,7 +265,7 @@ class BidiStreamingMethod(MethodBase[Request, Response]):
 
         Another thread sends `requests`. If you omit them, use `StreamCall.send`.
         """
-        return StreamCall(Exchange(self.options(**options), None), requests)
+        return StreamCall(Exchange(self.options(**options), None, requests), requests)
 
 
 class Stub:

@@ -487,8 +487,7 @@ class ClientSettings(Settings):
     eager_requests: bool = rules.setting(
         False,
         "send requests over PRPC as early as gRPC does. Later calls then pass the long request of a"
-        " future or an awaited call, and a stream's `send` does not wait for the server to accept"
-        " the call",
+        " future or an awaited call, and a stream takes messages before the server has accepted it",
     )
 
     def _check_together(self) -> None:

@@ -182,4 +182,4 @@ class ClientArguments(TypedDict, total=False):
     even_keys: bool | None
     """Spread the keys of calls evenly by weight where no center assigns them. It sends most keys to other servers, so all clients of a service need the same value."""
     eager_requests: bool | None
-    """Send requests over PRPC as early as gRPC does. Later calls then pass the long request of a future or an awaited call, and a stream's `send` does not wait for the server to accept the call."""
+    """Send requests over PRPC as early as gRPC does. Later calls then pass the long request of a future or an awaited call, and a stream takes messages before the server has accepted it."""

@@ -22,7 +22,7 @@ from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock, replaceable
 from libevrpc.net.allocator import keep_freed_memory
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.net.pieces import LONG_BYTES, PARTS_MAX, UNSENT, Frame, Part, is_borrowed
+from libevrpc.net.pieces import LONG_BYTES, PARTS_MAX, Frame, Part, is_borrowed
 from libevrpc.net.poller import READ, WRITE
 from libevrpc.net.timers import Timer
 
@@ -85,11 +85,10 @@ class TransportOwner(Protocol):
 
 
 class _SendWaiter(NamedTuple):
-    """Holds the arguments of `Transport.post_when_sent`."""
+    """A job of `Transport.post_when_sent`, due once the kernel has the bytes before `offset`."""
 
-    left_bytes: int
-    job: Callable[[], object]
     offset: int
+    job: Callable[[], object]
 
 
 def tune_socket(sock: socket.socket) -> None:
@@ -330,15 +329,14 @@ class Transport(TransportCore):
         """Let short frames share their sends until `uncork`. Any thread."""
         self.corked = True
 
-    def post_when_sent(
-        self, left_bytes: int, job: Callable[[], object], offset: int = UNSENT
-    ) -> None:
-        """Post `job` once at most `left_bytes` wait for the peer, or it has gone. Any thread.
+    def post_when_sent(self, left_bytes: int, job: Callable[[], object]) -> None:
+        """Post `job` once at most `left_bytes` of the bytes so far wait, or the peer has gone.
 
-        It is also posted once the kernel has taken the bytes before `offset`.
+        Later bytes do not count, since a steady flow of them would never let it run. Any thread.
         """
         with self.send_lock:
-            self._send_waiters += (_SendWaiter(left_bytes, job, offset),)
+            offset = self.bytes_out + self.unsent_bytes - left_bytes
+            self._send_waiters += (_SendWaiter(offset, job),)
             self._post_send_waiters()
 
     def copy_borrowed(self) -> None:
@@ -631,7 +629,7 @@ class Transport(TransportCore):
     def _post_send_waiters(self) -> None:
         remaining = []
         for waiter in self._send_waiters:
-            if self._waiting_bytes() <= waiter.left_bytes or self.bytes_out >= waiter.offset:
+            if self.bytes_out >= waiter.offset or not self._waiting_bytes():
                 self.loop.post(waiter.job)
             else:
                 remaining.append(waiter)

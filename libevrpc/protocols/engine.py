@@ -481,8 +481,8 @@ class Sender(Protocol):
         """True if its caller's thread does nothing else until it has ended."""
 
     @property
-    def sends_by_hand(self) -> bool:
-        """True if the program sends each message of its stream itself, and not by an iterator."""
+    def may_send_early(self) -> bool:
+        """True if the program loses nothing by messages that are sent before a refusal."""
 
 
 class ClientEngine(Engine):

@@ -1,12 +1,15 @@
 """While replies or requests wait for their link, further calls wait too, and none is lost."""
 
 import asyncio
+import contextlib
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from libevrpc import RpcError, StatusCode, inline
 from libevrpc.call import binding
+from libevrpc.server.calls.limiter import Limiter
 from unit_test.support.rpc import Raw, pool_of
 
 pytestmark = pytest.mark.virtual
@@ -41,6 +44,9 @@ class Files:
 
     def size(self, data):
         return len(data)
+
+    def short(self, size):
+        return bytes(size)
 
     def echo(self, data):
         return data
@@ -121,22 +127,98 @@ def test_a_waiting_call_holds_no_place_and_is_no_fault(world, site, method):
     world.advance(1)
     assert files.started[-1] == "other"
     outcomes = [each.exception() or each.result() for each in (*replies, other, *waiting)]
-    assert outcomes.count(PART) >= 6  # on resuming, each needs a place again
+    assert outcomes == [PART] * 7
     assert {"late", "cancelled"}.isdisjoint(files.started)
     assert [client.call(f"Files.{method}", "last") for _ in range(3)] == [PART] * 3
     assert sum(each.calls.history.faults for each in pool_of(site.served.server)) == 0
 
 
-@pytest.mark.parametrize("wire", ["prpc"])
-def test_calls_behind_a_waiting_inline_call_keep_their_order_and_none_is_lost(
-    world, site, files, link
-):
+def test_waiting_calls_do_not_crowd_each_other_out_of_a_limiter(world, site, monkeypatch):
+    release, latencies_s = Limiter.release, []
+
+    def note_latency(self, admitted_s, now_s, measured):
+        latencies_s.extend([now_s - admitted_s] * measured)
+        release(self, admitted_s, now_s, measured)
+
+    monkeypatch.setattr(Limiter, "release", note_latency)
+    site.serve(Files(), concurrency_max="Files.worker=2", unsent_pause_bytes=MIB, **SMALL_ROOM)
+    world.link(site.served.address).bytes_per_s = MIB
+    _, replies = filled(world, site, "worker", 16)
+    assert [each.result() for each in replies] == [PART] * 16
+    assert max(latencies_s) < 0.01  # the wait for a reader must not lower an automatic limit
+
+
+def test_a_waiting_call_is_refused_if_others_have_all_places(world, site):
+    class Slow(Files):
+        def worker(self, name):
+            threading.Event().wait(20 * (name == "slow"))
+            return super().worker(name)
+
+    site.serve(Slow(), concurrency_max="Slow.worker=1", unsent_pause_bytes=MIB, **SMALL_ROOM)
+    world.link(site.served.address).bytes_per_s = MIB
+    client, other = (site.client(timeout_s=100, retries_max=0) for _ in range(2))
+    replies = []
+    for _ in range(6):
+        replies.append(client.future("Slow.worker", "long"))
+        world.advance(0.01)
+    other.future("Slow.worker", "slow")
+    with world.takes(1, within_s=1):
+        assert replies[-1].exception().errno == 2004
+
+
+def test_calls_behind_a_waiting_inline_call_keep_their_order(world, site, files, link):
     client, replies = filled(world, site, "inline")
-    for number in range(1500):  # beyond calls_per_connection_max
-        client.oneway("Files.note", number)
+    notes = [client.future("Files.note", number) for number in range(3)]
+    world.advance(0.01)
+    assert len(files.started) < 8
+    assert [each.result() for each in replies + notes] == [PART] * 8 + [None] * 3
+    assert files.started == ["long"] * 8 + [0, 1, 2]
+
+
+@pytest.mark.parametrize("method", ["inline", "worker"])
+def test_one_way_calls_do_not_wait_and_pass_no_inline_call(world, site, files, link, wire, method):
+    link.bytes_per_s = MIB / 2
+    client, replies = filled(world, site, method)
+    count = 1500 if (wire, method) == ("prpc", "inline") else 20  # beyond calls_per_connection_max
+    for number in range(count):
+        client.oneway("Files.note" if method == "inline" else "Files.worker", number)
+    world.advance(0.3)
+    long_calls = files.started.count("long")
+    assert (long_calls == 8) == (method == "inline")
+    assert files.started == ["long"] * long_calls + list(range(count))
     assert [each.result() for each in replies] == [PART] * 8
-    world.advance(1)
-    assert files.started == ["long"] * 8 + list(range(1500))
+
+
+@pytest.mark.parametrize("side", ["server", "client"])
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_calls_that_wait_for_room_go_on_beside_a_flow_of_short_ones(world, site, files, link, side):
+    client = connected(site, retries_max=0, **SMALL_ROOM)
+    short = ("Files.short", 20_000) if side == "server" else ("Files.size", bytes(20_000))
+    long = ("Files.worker", "long") if side == "server" else ("Files.size", bytes(300_000))
+    is_over = False
+
+    def call_again(done=None):
+        if not (is_over or (done and done.exception())):
+            client.future(*short).add_done_callback(call_again)
+
+    def call_later(number):
+        threading.Event().wait(number / 100)
+        return client.call(*long, timeout_s=20)
+
+    for _ in range(20):
+        call_again()
+    with ThreadPoolExecutor(8) as pool, world.takes(4, within_s=3):
+        assert all(pool.map(call_later, range(8)))
+    is_over = True
+
+
+def test_a_method_with_short_replies_is_not_held_up(world, site, files, link):
+    client, replies = filled(world, site, "together")
+    world.advance(0.1)
+    for _ in range(2):
+        with world.takes(0.2, within_s=0.2):
+            assert client.call("Files.short", 4000) == bytes(4000)
+    assert [each.result() for each in replies] == [PART] * 8
 
 
 def test_the_connections_of_a_server_share_a_limit_on_their_excess(world, site, link, monkeypatch):
@@ -172,6 +254,13 @@ def test_waiting_calls_hold_few_requests(world, site, files, link):
     world.advance(3)
     assert site.served.server.statistics().in_flight == 2  # the first beyond unsent_pause_bytes
     assert [each.result() for each in replies + sizes] == [PART] * 24
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_empty_requests_count_for_that_limit_too(world, site, link):
+    link.bytes_per_s = MIB / 8
+    filled(world, site, "worker", 300)
+    assert 255 <= site.served.server.statistics().in_flight <= 258
 
 
 @pytest.mark.parametrize("wire", ["grpc"])
@@ -215,16 +304,38 @@ def test_a_future_fails_instead_of_blocking(world, site, link):
     assert {each.exception() and each.exception().errno for each in futures} == {None, 1011}
 
 
-def test_futures_do_not_starve_a_blocking_call(world, site, link):
+@pytest.mark.parametrize("kind", ["future", "oneway"])
+def test_calls_that_never_wait_do_not_starve_a_blocking_call(world, site, link, kind):
     client = connected(site, retries_max=0, **SMALL_ROOM)
+
+    def start_call():
+        with contextlib.suppress(RpcError):
+            getattr(client, kind)("Files.size", PART[: MIB // 8])
+
     with ThreadPoolExecutor(1) as pool:
         for _ in range(20):
-            client.future("Files.size", PART[: MIB // 8])
+            start_call()
         blocking = pool.submit(client.call, "Files.size", PART, timeout_s=3)
         while not blocking.done():
-            client.future("Files.size", PART[: MIB // 8])
+            start_call()
             world.advance(0.02)
     assert blocking.result() == len(PART)
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_short_one_way_calls_have_room_behind_awaited_long_ones(world, site, files, link):
+    client = site.async_client(timeout_s=100, retries_max=0, **SMALL_ROOM)
+
+    async def main():
+        await client.call("Files.size", b"")
+        longs = asyncio.gather(*(client.call("Files.size", bytes(700_000)) for _ in range(2)))
+        await asyncio.sleep(0.01)
+        await client.oneway("Files.note", "short")
+        await longs
+
+    asyncio.run(main())
+    world.advance(1)
+    assert files.started == ["short"]
 
 
 def test_short_requests_have_a_limit_too(site, link):

@@ -3,13 +3,15 @@
 import asyncio
 import itertools
 import threading
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from unittest import mock
 
 import pytest
 
-from libevrpc import RpcClient, RpcError
+import libevrpc.grpc
+from libevrpc import RpcClient, RpcError, service
 from libevrpc.protocols.windows import ServerBudget
 from libevrpc.server import parts
 from unit_test.support.streams import BLOCK, KINDS, AsyncKinds, Kinds, message
@@ -201,6 +203,41 @@ def test_calls_on_a_used_connection_take_one_round_trip(world, site, handler, tl
         assert stub.One(message(BLOCK * 32)).value == BLOCK * 32
     with world.takes(0.5):
         assert stub.Up([message(b"x")] * 3).value == b"3"
+    with world.takes(0.5):
+        assert [each.value for each in stub.Both([message(b"x")])] == [b"x"]
+
+
+def test_a_list_starts_at_once_through_proxies_and_asyncio(world, site):
+    @service
+    class Sums:
+        def total(self, numbers: Iterable[int]) -> int:
+            return sum(numbers)
+
+    site.serve(Sums(), Kinds())
+    world.link(site.served.address).delay_s = 0.25
+    proxy = site.client().proxy(Sums)
+    proxy.total([])
+    with world.takes(0.5):
+        assert proxy.total([1, 2]) == 3
+
+    async def main():
+        client = site.async_client()
+        await client.proxy(Sums).total([])
+        with world.takes(1.5):
+            assert await client.proxy(Sums).total((1, 2)) == 3
+            assert (await client.stub(KINDS).Up([message(b"x")])).value == b"1"
+            assert [each.value async for each in client.stub(KINDS).Both([message(b"x")])] == [b"x"]
+
+    asyncio.run(main())
+
+
+def test_a_channel_of_grpcio_s_interface_sends_any_iterator_at_once(world, site, handler, wire):
+    world.link(site.served.address).delay_s = 0.25
+    with libevrpc.grpc.insecure_channel(site.served.address, wire=wire) as channel:
+        up = channel.stream_unary(f"/{KINDS.full_name}/Up")
+        up(iter([]))
+        with world.takes(0.5):
+            up(iter([b"", b""]))
 
 
 @pytest.mark.parametrize("wire", ["prpc"])
@@ -222,6 +259,19 @@ def test_the_first_send_raises_the_refusal_of_its_call(world, site, handler):
     site.served.faults.refuse(times=1)
     with stub.Both() as call, pytest.raises(RpcError, match="RESOURCE_EXHAUSTED|UNAVAILABLE"):
         call.send(message(b"a"))
+
+
+@pytest.mark.parametrize("wire", ["prpc"])
+@pytest.mark.parametrize(("eager", "left"), [(False, 9), (True, 0)])
+def test_a_refusal_takes_one_item_of_an_iterator_unless_eager(world, site, handler, eager, left):
+    world.link(site.served.address).delay_s = 0.25
+    stub = site.client(retries_max=0, eager_requests=eager).stub(KINDS)
+    stub.One(message())
+    site.served.faults.refuse(times=1)
+    requests = iter([message()] * 10)
+    with pytest.raises(RpcError):
+        stub.Up(requests)
+    assert len(list(requests)) == left
 
 
 @pytest.mark.parametrize("wire", ["prpc"])

@@ -263,7 +263,7 @@ def executor_chosen_by(step, kind, runner, engine, payload_bytes):
         "this worker": loop.poller.jobs,
         "any worker": workers.submit.called,
         "asyncio": start_tasks.called,
-        "the pool thread, later": executors.count_postponed(table),
+        "the pool thread, later": executors.count_waiting_inline(table),
     }
     [place] = [name for name, has_call in places.items() if has_call]
     return place

@@ -263,7 +263,7 @@ class CallState:
         if spec.streams == UNARY:
             options.on_headers = partial(self.headers.settle, error=None)
         else:
-            self._open(options)
+            self._open(options, request)
         send = partial(self._send, options, payload, loop)
         send_soon = send if loop is None else partial(loop.post, send)
 
@@ -286,10 +286,11 @@ class CallState:
         if timeout_s is not None and timeout_s < NO_DEADLINE_S:
             self._deadline_s = started_s + timeout_s
 
-    def _open(self, options: CallOptions) -> None:
+    def _open(self, options: CallOptions, request: Any) -> None:
         exchange = Exchange(options, None)
         self.exchange = exchange
         stream = exchange.stream
+        stream.may_send_early = request is not None  # grpcio reads any iterator at once
         self.outcome = exchange.ended
         stream.compress_type = self._controller.compress_type or options.settings.compress_type
 

@@ -84,8 +84,8 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         token: sent with a heartbeat before all else. Servers that ask for none, brpc's too, answer
             it like any other.
         clock: returns monotonic seconds.
-        eager: the program relies neither on the order of its requests, nor on a stream's `send`
-            waiting for the acceptance.
+        eager: the program relies neither on the order of its requests, nor on a stream taking
+            no message before its acceptance.
     """
 
     __slots__ = ("_cancelled", "_eager", "_extended", "_has_inquired", "_hello_sent")
@@ -161,7 +161,7 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         is_short = len(offer.frame) < LONG_BYTES - META_ROOM_BYTES
         if not (self.peer_reads_fragments and offer.streams.requests and is_short):
             return offer.frame
-        if call.sends_by_hand and not self._eager:  # its first `send` must raise a refusal
+        if not (self._eager or call.may_send_early):
             return offer.frame
         stream.sends_early = True
         stream.peer = StreamSettings(stream_id=-stream_id)

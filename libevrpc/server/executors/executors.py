@@ -69,7 +69,7 @@ class Executors:
             return True
         return runs_inline(entry, request) or (entry.fast and self._loop.poller.takes_jobs)
 
-    def count_postponed(self, owner: CallOwner) -> int:
+    def count_waiting_inline(self, owner: CallOwner) -> int:
         """Count the inline calls of a connection that wait until the loop is given back."""
         return len(self._inline.get(owner, ()))
 

@@ -69,9 +69,7 @@ class Pair:
         assert self.to_client() == [Hello(30.0)]
 
     def call(self, payload=b"", **extras):
-        call = SimpleNamespace(
-            correlation_id=len(self.calls) + 1, offset=UNSENT, sends_by_hand=True
-        )
+        call = SimpleNamespace(correlation_id=len(self.calls) + 1, offset=UNSENT)
         call.oneway = extras.get("oneway", False)
         self.calls.append(call)
         encode = PrpcEncoder("a.B", "C").encode
