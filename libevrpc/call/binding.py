@@ -8,7 +8,7 @@ from collections.abc import Callable, Sized
 from typing import Any, Generic, Protocol, TypeVar
 
 from libevrpc.errors import RpcError
-from libevrpc.net.pieces import LONG_BYTES, Frame
+from libevrpc.net.pieces import LONG_BYTES, Frame, Pieces
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.engine import (
     ROUND_BYTES_MAX,
@@ -305,7 +305,7 @@ class Binding(Generic[AnyEngine]):
         if not admitted:  # what admitted messages have left above the limit takes no spare room
             return transport.send(frame, sender, SPARE_BYTES + self._excess_bytes)
         sent = transport.send(frame, sender, sys.maxsize)
-        if type(frame) is not bytes:
+        if type(frame) is Pieces:  # only long frames are not joined
             self._long_end = transport.bytes_out + transport.unsent_bytes
         excess_bytes = transport.unsent_bytes - transport.unsent_bytes_max
         self._excess_bytes = excess_bytes if excess_bytes > 0 else 0

@@ -216,6 +216,7 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         elif fields := event.user_fields:
             if not self._extended and (timeout_s := read_hello(fields)) is not None:
                 self._extended = True
+                self.awaits_peer = False
                 self.peer_reads_fragments = read_fragments_id(fields) > 0
                 self.events.append(Hello(timeout_s))
                 self._send_cancels()

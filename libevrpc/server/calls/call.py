@@ -275,7 +275,6 @@ class ServerCall(CallCore):
     Attributes:
         failure_replaced: an interceptor has replaced the controller's failure by a response.
         was_postponed: it has waited for its own caller to read, which is no load of the server.
-        must_run: it is not postponed again, since a one-way call would bring it back each time.
         token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
         on_cancel: cancels its task.
@@ -290,7 +289,6 @@ class ServerCall(CallCore):
     failure_replaced = False
     run_over = False
     was_postponed = False
-    must_run = False
     token_name = ""
     stream: ServerStream | None = None
     call_log: ServerCallLog | None = None

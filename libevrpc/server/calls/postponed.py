@@ -1,18 +1,14 @@
-"""The calls of a connection that start only once its peer has read more replies."""
+"""`Postponed`: the calls of a connection that start only once its peer has read more replies."""
 
 from __future__ import annotations
 
 import threading
-from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
-from operator import attrgetter
 from typing import Final
 
-from libevrpc.net.eventloop import EventLoop
+from libevrpc.protocols.engine import Oneway
 from libevrpc.server.calls.call import ServerCall
-from libevrpc.server.calls.policy import CallPolicy
-from libevrpc.server.executors.executors import Executors
 
 CALL_BYTES: Final = 4096
 """What a call counts beside its request, so that the limit on bytes also bounds their number."""
@@ -43,9 +39,11 @@ class Postponed:
 
         `on_added` gets the call before `take_all` can return it.
         """
-        adds_a_reply = call.request.head.name in self.methods and not call.request.oneway
+        request = call.request
         # An inline call ends before any later request of its connection starts.
-        if call.must_run or not (adds_a_reply or self._has_inline):
+        waits = self._has_inline or (request.head.name in self.methods and not request.oneway)
+        # Over gRPC, a client cancels a one-way call at its deadline, and does not tell its caller.
+        if not waits or (request.oneway and request.engine.features.oneway is Oneway.AWAITED_REPLY):
             return False
         if not call.add_end_hook(partial(self._drop, call.number)):
             return False  # it has ended, and its run only releases it
@@ -59,11 +57,11 @@ class Postponed:
         return True
 
     def take_all(self) -> list[ServerCall]:
-        """Return the calls, and keep no further ones."""
+        """Return the calls in the order of their requests, and keep no further ones."""
         with self._lock:
             calls = self._calls or {}
             self._calls = None
-        return list(calls.values())
+        return [calls[number] for number in sorted(calls)]
 
     def _drop(self, number: int) -> None:
         with self._lock:
@@ -76,51 +74,3 @@ class Postponed:
         request = call.request
         self.request_bytes += change * (CALL_BYTES + len(request.payload) + len(request.attachment))
         self.oneway_calls += change * request.oneway
-
-
-class Resumed:
-    """Starts the calls that have waited, in the order of their requests. Loop thread.
-
-    They did not arrive at once, so they do not crowd each other out of a limiter: a call waits for
-    the places of the others. It is refused only if other calls have all places.
-    """
-
-    __slots__ = ("_calls", "_executors", "_loop", "_places", "_policy")
-
-    def __init__(self, policy: CallPolicy, executors: Executors, loop: EventLoop) -> None:
-        self._policy = policy
-        self._executors = executors
-        self._loop = loop
-        self._calls: deque[ServerCall] = deque()
-        self._places: Counter[object] = Counter()  # how many the started calls have of each limiter
-
-    def add(self, calls: list[ServerCall]) -> None:
-        """Start these calls, each as soon as it has a place."""
-        self._calls = deque(sorted([*self._calls, *calls], key=attrgetter("number")))
-        self._start()
-
-    def _start(self) -> None:
-        while self._calls:
-            call = self._calls[0]
-            limiter = call.entry.limiter
-            error = None if limiter is None else self._policy.acquire(call.entry)
-            if error and self._places[limiter]:
-                return
-            self._calls.popleft()
-            if error:
-                call.owner.finish(call, error)
-                call.after_run(None)
-                continue
-            if limiter is not None:
-                self._places[limiter] += 1
-                call.on_release = self._release
-            self._executors.start(call)
-
-    def _release(self, call: ServerCall) -> None:
-        """Give back the place of a call. Any thread."""
-        self._policy.release(call)
-        self._loop.post(partial(self._after_release, call.entry.limiter))
-
-    def _after_release(self, limiter: object) -> None:
-        self._places[limiter] -= 1
-        self._start()

@@ -36,7 +36,7 @@ from libevrpc.server.calls.controller import EndHooks
 from libevrpc.server.calls.history import CallHistory, Ending, Stages
 from libevrpc.server.calls.internal import check_internal
 from libevrpc.server.calls.policy import CallPolicy
-from libevrpc.server.calls.postponed import Postponed, Resumed
+from libevrpc.server.calls.postponed import Postponed
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.executors import Executors, runs_inline
 from libevrpc.server.services.methods import MethodEntry, MethodTable
@@ -299,7 +299,6 @@ class CallTable(TableCore):
     __slots__ = (
         "_end_hooks",
         "_index",
-        "_resumed",
         "_timer",
         "abandoned",
         "credentials",
@@ -320,7 +319,6 @@ class CallTable(TableCore):
         self._timer: Timer | None = None
         self._index: _CallIndex | None = None
         self._end_hooks: EndHooks | None = None
-        self._resumed: Resumed | None = None
 
     # -- admission ----------------------------------------------------------------------
 
@@ -373,7 +371,7 @@ class CallTable(TableCore):
         return None
 
     def _count_exempt(self) -> int:
-        """Count the calls that wait for the loop, and so take no place on the connection."""
+        """Count the waiting calls that take no place: inline ones, and postponed one-way calls."""
         postponed = self.postponed
         oneway_calls = 0 if postponed is None else postponed.oneway_calls
         return oneway_calls + self.host.executors.count_waiting_inline(self)
@@ -569,11 +567,7 @@ class CallTable(TableCore):
         postponed = self.postponed
         if postponed is None or not postponed.add(call, self._free_place):
             return False
-        if call.request.oneway:
-            # It must not pass the inline calls. Nor may it wait with them: its caller would not
-            # learn that its deadline has ended it.
-            self.host.loop.post(partial(self._run_postponed, postponed))
-        elif postponed.request_bytes > self.settings.unsent_pause_bytes:
+        if postponed.request_bytes > self.settings.unsent_pause_bytes:
             self.host.loop.post(self.owner.limit_postponed)
         return True
 
@@ -586,23 +580,31 @@ class CallTable(TableCore):
         if on_release is not None:
             on_release(call)
 
-    def _run_postponed(self, postponed: Postponed) -> None:
-        if self.postponed is postponed:
-            self.resume()
-            self.owner.limit_postponed()
-
     def resume(self) -> None:
-        """Start the postponed calls. They wait again if the room fills, unless one is one-way."""
+        """Start the postponed calls. They are postponed again if their replies fill the room."""
         with self.lock:
             postponed = self.postponed
             self.postponed = None
-        if calls := postponed and postponed.take_all():
-            must_run = any(call.request.oneway for call in calls)
-            for call in calls:
-                call.must_run = must_run
-            host = self.host
-            self._resumed = self._resumed or Resumed(host.policy, host.executors, host.loop)
-            self._resumed.add(calls)
+        policy = self.host.policy
+        for call in postponed.take_all() if postponed else ():
+            if call.entry.limiter is not None:
+                if error := policy.acquire(call.entry):
+                    self.finish(call, error)
+                    call.after_run(None)
+                    continue
+                call.on_release = policy.release
+            if call.request.oneway:
+                self._renew_deadline(call)
+            self.host.executors.start(call)
+
+    def _renew_deadline(self, call: ServerCall) -> None:
+        """Let the time of a one-way call begin anew: its caller would not learn of its expiry."""
+        now_s = self.poller.now_s
+        call.deadline_s += now_s - call.arrived_s
+        call.arrived_s = now_s
+        self._index = None  # it has the earlier deadline
+        if call.deadline_s < self.next_deadline_s:
+            self.set_timer(call.deadline_s)
 
     # -- interruptions ------------------------------------------------------------------
 
@@ -676,7 +678,8 @@ class CallTable(TableCore):
         if self.in_flight:  # with rare calls, as at a center, the timer fires after each one
             deadlines = self._indexed().deadlines
             for call in deadlines.pop_due(self.poller.now_s):
-                self.finish(call, Interruption.from_errno(Errno.TIMED_OUT, EXPIRED))
+                if call.started_s or not (call.was_postponed and call.request.oneway):
+                    self.finish(call, Interruption.from_errno(Errno.TIMED_OUT, EXPIRED))
             if (earliest_s := deadlines.earliest_s()) < self.next_deadline_s:
                 self.set_timer(earliest_s)
         self.free_memory()
