@@ -223,6 +223,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
 
     def data_to_send(self) -> list[Frame]:
         """See `Engine`."""
+        if not (self.output_parts or self.sendable_streams):  # as after most reads
+            return []
         output = super().data_to_send()
         if output:
             self._bytes_out += len(output[0])

@@ -45,7 +45,6 @@ class FlowCall(Http2Stream):
     taken_bytes = 0
     size = 0
     reserved_bytes = 0
-    window: Window | None = None
     buffer: MessageBuffer | None = None
 
 
@@ -74,11 +73,9 @@ class GrpcFlow(Http2Engine[FlowT]):
         if round_trip_s is not None:
             self.windows.round_trip_s = round_trip_s
 
-    def forget_stream(self, stream: FlowT) -> None:
+    def release_window(self, window: Window) -> None:
         """See `Http2Sender`."""
-        super().forget_stream(stream)
-        if stream.window is not None:
-            self.windows.release(stream.window)
+        self.windows.release(window)
 
     def on_shut(self) -> None:
         """See `ServerEngine`."""

@@ -74,11 +74,11 @@ class HeaderDecoder:
         Raises:
             Http2Error: it is invalid, or too long.
         """
-        table, sizes = self._fields, self._sizes
+        table, sizes, bytes_max = self._fields, self._sizes, self._bytes_max
         fields: list[Field] = []
         position, end, total = 0, len(block), 0
         try:
-            while position < end and total <= self._bytes_max:
+            while position < end and total <= bytes_max:
                 first = block[position]
                 position += 1
                 if 0x80 < first < 0xFF:  # 6.1, with an index of one byte

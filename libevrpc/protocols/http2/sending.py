@@ -25,6 +25,7 @@ from libevrpc.protocols.http2.frames import (
     ErrorCode,
     frame,
 )
+from libevrpc.protocols.windows import Window
 
 SHORT_BYTES: Final = 4096
 """A message up to this length is written at once if the windows allow it; others take turns."""
@@ -41,6 +42,7 @@ class Http2Stream:
         is_whole: the outbox has the whole body, which counts as `unsent_call_bytes`.
         ending: what follows that: a header block, or only the end if empty; None: not yet known.
         sent_all, received_all: the stream has ended in that direction.
+        window: its window for receiving, once that follows its reader.
         body_bytes_left: by the peer's content-length; None without one.
     """
 
@@ -53,6 +55,7 @@ class Http2Stream:
     received_all = False
     outbox: deque[Part] | None = None
     ending: bytes | None = None
+    window: Window | None = None
     body_bytes_left: int | None = None
 
 
@@ -228,11 +231,16 @@ class Http2Sender(Engine, Generic[StreamT]):
         """Forget a stream; what still arrives for it is discarded (5.1, "closed")."""
         self.open_streams.pop(stream.id, None)
         stream.id = 0
+        if stream.window is not None:
+            self.release_window(stream.window)
         self.blocked_streams.pop(stream, None)
         if stream.unsent_bytes:
             self.sendable_streams.pop(stream, None)
             self._count(stream, -stream.unsent_bytes)
             stream.outbox = None
+
+    def release_window(self, window: Window) -> None:
+        """Give back what the window of a forgotten stream holds of its budgets."""
 
     @abstractmethod
     def on_room(self, stream: StreamT) -> None:

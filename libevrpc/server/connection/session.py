@@ -256,7 +256,7 @@ class Session(SessionCore):
         transport = self.transport
         binding = self._engines.current
         credentials = self.calls.credentials
-        is_partial = self._engines.partial
+        is_partial = self._engines.partial if binding is None else binding.engine.partial
         timers.message_received |= credentials.has_passed
         if credentials.ends_connection:
             transport.finish("its token is wrong")
