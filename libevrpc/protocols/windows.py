@@ -18,6 +18,11 @@ STEP_BYTES: Final = 64 * 1024
 GAIN: Final = 4
 """A window aims at so many times the consumption of a round trip. While the window limits its
 stream, it therefore grows by this factor in each round trip."""
+LOSS_GAIN: Final = 16
+LOSS_WINDOW_BYTES_MAX: Final = 4 * 2**20
+"""Up to this size, a window aims at `LOSS_GAIN` times that consumption instead. On a link with loss
+a window takes several round trips to arrive, and with `GAIN` alone a small one would never grow.
+The size is Linux's largest send buffer by default (tcp_wmem in tcp(7))."""
 PROBE_EVERY_S: Final = 1.0
 """How often the round trip is measured while a stream is read. Queues on the way change it."""
 CONNECTION_FACTOR: Final = 2
@@ -105,6 +110,10 @@ class Windows:
         now_s = self.clock()
         if window is None:
             window = Window(now_s, self._latest_wanted_bytes, first_bytes // 2)
+            # One long message is enough for growth. If the second one travelled alone too, TCP
+            # would leave its slow start with too low a rate.
+            if self.round_trip_s:
+                window.wanted_bytes = min(GAIN * consumed_bytes, LOSS_WINDOW_BYTES_MAX)
         else:
             self._measure(window, now_s, consumed_bytes)
         window.proof_bytes -= consumed_bytes
@@ -122,8 +131,10 @@ class Windows:
             window.wanted_bytes = max(window.wanted_bytes, GAIN * window.span_bytes)
         else:
             per_trip_bytes = window.span_bytes * self.round_trip_s / span_s if span_s else 0
+            lossy_bytes = min(LOSS_GAIN * per_trip_bytes, LOSS_WINDOW_BYTES_MAX)
+            aim_bytes = int(max(GAIN * per_trip_bytes, lossy_bytes))
             # One pause of the stream only halves its window.
-            window.wanted_bytes = max(window.wanted_bytes // 2, int(GAIN * per_trip_bytes))
+            window.wanted_bytes = max(window.wanted_bytes // 2, aim_bytes)
             window.since_s = now_s
             window.span_bytes = 0
         self._latest_wanted_bytes = min(window.wanted_bytes, self._bytes_max)

@@ -37,9 +37,20 @@ def connect(clock):
 
 def test_a_window_grows_and_shrinks_with_the_rate(connect, clock):
     reader = Reader(connect(), clock)
-    assert reader.read(MIB, 2) == MIB
+    assert reader.read(MIB / 2, 2) == MIB
     assert reader.read(40 * MIB, 1) == pytest.approx(GAIN * 4 * MIB, rel=0.05)
     assert reader.read(10 * MIB, 2) == pytest.approx(GAIN * MIB, rel=0.1)
+
+
+def test_a_window_grows_although_each_takes_many_round_trips(connect, clock):
+    reader = Reader(connect(), clock)
+    assert reader.read(MIB, 2) == pytest.approx(1.6 * MIB, rel=0.05)  # the first window in ten
+    assert reader.read(5 * MIB, 2) == 4 * MIB
+
+
+@pytest.mark.parametrize(("size", "grown"), [(MIB // 4, 0), (MIB // 2, MIB), (16 * MIB, 3 * MIB)])
+def test_a_first_long_message_makes_room_for_several(connect, size, grown):
+    assert connect().adapt(None, MIB, size).grown_bytes == grown
 
 
 def test_a_stream_alone_gets_the_largest_window_and_leaves_room_for_the_next(connect, clock):
