@@ -53,6 +53,7 @@ from libevrpc.protocols.http2.frames import (
     frame,
 )
 from libevrpc.protocols.http2.hpack import encode_fields
+from libevrpc.protocols.windows import GAIN
 from unit_test.support.http2 import EMPTY, HEAD, Wire, request_frames, settings
 
 MANY = {":path": "/a.B/Many"}
@@ -297,7 +298,8 @@ def test_a_window_opens_only_for_messages_that_the_program_has_taken(wire):
     assert len(wire.feed(request_frames(1, MANY, message * 2, False)).of(Message)) == 2
     assert not wire.sent + wire.step(wire.engine.consumed, 1, 40_000).sent
     updates = wire.step(wire.engine.consumed, 1, 40_000).of(WINDOW_UPDATE)
-    assert updates == [(1, (80_010).to_bytes(4))]
+    grown_bytes = GAIN * 80_010 - WINDOW_BYTES
+    assert updates == [(1, (80_010 + grown_bytes).to_bytes(4))]
 
 
 def upload(number, size=LIMITS.body_bytes_max, more=None):
