@@ -2,7 +2,7 @@
 
 A stream moves at most one window per round trip. So its receiver measures how much the program
 consumes in a round trip, and offers the sender a multiple of that, as Linux does for TCP
-(tcp_rcv_space_adjust). A reader that is slow, or never reads, keeps its protocol's first window.
+(tcp_rcv_space_adjust). A reader that is slow, or never reads, keeps the window that it began with.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class ServerBudget:
 
 @dataclass(slots=True)
 class Window:
-    """The window of one stream whose reader has consumed `STEP_BYTES`.
+    """The window of one stream that has taken one over, or whose reader has consumed `STEP_BYTES`.
 
     Attributes:
         wanted_bytes: the size that the measurements call for.
@@ -83,6 +83,7 @@ class Windows:
         "_bytes_max",
         "_grown_bytes",
         "_latest_wanted_bytes",
+        "_left_bytes",
         "_probe_at_s",
         "_server_budget",
         "clock",
@@ -98,7 +99,28 @@ class Windows:
         self._server_budget = server_budget
         self._grown_bytes = 0
         self._latest_wanted_bytes = 0
+        self._left_bytes = 0  # the growth of a stream that has ended; see `take_over`
         self._probe_at_s = -inf
+
+    def take_over(self, first_bytes: int) -> Window | None:
+        """Return a larger first window for a stream that opens, if an ended stream has left one.
+
+        TCP is at full speed by then, and each round trip of growth would be lost time. The new
+        stream may never be read. So it gets at most `LOSS_WINDOW_BYTES_MAX`, and only while each
+        budget has room for a largest window.
+        """
+        left_bytes = self._left_bytes
+        if not left_bytes:
+            return None
+        self._left_bytes = 0
+        budget = self._server_budget
+        is_server_short = budget is not None and budget.free_bytes < self._bytes_max
+        if is_server_short or self._free_bytes < self._bytes_max:
+            return None
+        window = Window(self.clock(), self._latest_wanted_bytes, first_bytes // 2)
+        window.wanted_bytes = min(first_bytes + left_bytes, LOSS_WINDOW_BYTES_MAX)
+        self._resize(window, 0, window.wanted_bytes - first_bytes)
+        return window
 
     def adapt(self, window: Window | None, first_bytes: int, consumed_bytes: int) -> Window:
         """Count what a stream's reader has consumed since the last call, and return its window.
@@ -149,6 +171,8 @@ class Windows:
 
     def release(self, window: Window) -> None:
         """Give back the part of the budgets that an ended stream holds. Repeatable."""
+        if window.proof_bytes <= 0:
+            self._left_bytes = max(self._left_bytes, window.grown_bytes)
         self._resize(window, 0, 0)
 
     def close(self) -> None:
@@ -160,10 +184,13 @@ class Windows:
             with budget.lock:
                 budget.free_bytes += self._grown_bytes
 
+    @property
+    def _free_bytes(self) -> int:
+        return CONNECTION_FACTOR * self._bytes_max - self._grown_bytes
+
     def _resize(self, window: Window, least_bytes: int, wanted_bytes: int) -> None:
         held_bytes = window.grown_bytes
-        free_bytes = CONNECTION_FACTOR * self._bytes_max - self._grown_bytes
-        share_bytes = (held_bytes + free_bytes) * 3 // 4
+        share_bytes = (held_bytes + self._free_bytes) * 3 // 4
         grown_bytes = max(least_bytes, min(wanted_bytes, share_bytes, self._bytes_max))
         if (budget := self._server_budget) is not None and (grown_bytes or held_bytes):
             with budget.lock:

@@ -137,6 +137,41 @@ def test_a_window_grows_until_the_link_is_the_limit(world, site, direction, bloc
             assert len(list(stub.Down(message()))) == len(messages)
 
 
+@pytest.mark.parametrize("direction", ["down", "up"])
+def test_a_stream_begins_with_the_window_of_an_ended_one(world, site, wire, direction):
+    def blocks():
+        for _ in range(80):
+            sent.append(world.now_s)
+            yield message(BLOCK)
+
+    class Late(Kinds):
+        def down(self, request, controller):
+            yield from blocks()
+
+        def up(self, requests, controller):
+            controller.wait_cancelled(pause_s)
+            return super().up(requests)
+
+    def count_unread():
+        """Return how many messages a sender makes while its reader waits, and then read all."""
+        sent.clear()
+        until_s = world.now_s + pause_s
+        if direction == "up":
+            assert int(stub.Up(blocks()).value) == 80 * len(BLOCK)
+        else:
+            with stub.Down(message()) as call:
+                world.advance(pause_s)
+                assert len(list(call)) == 80
+        return sum(each < until_s for each in sent)
+
+    sent, pause_s = [], 2
+    site.serve(Late())
+    world.link(site.served.address).delay_s = 0.1
+    stub = site.client().stub(KINDS)
+    assert count_unread() <= WINDOW_BLOCKS[wire] + UNSENT_BLOCKS + 2
+    assert 62 <= count_unread() <= 64 + UNSENT_BLOCKS + 2
+
+
 def test_stopped_readers_stay_within_the_budget_of_their_connection(world, site, wire):
     site.serve(handler := AsyncKinds())
     world.link(site.served.address).delay_s = 0.1

@@ -80,6 +80,35 @@ def test_a_new_stream_soon_gets_the_latest_measurement(connect, clock):
     assert reader.read(40 * MIB, 0.004) == size
 
 
+@pytest.mark.parametrize(("bytes_per_s", "size"), [(1.25 * MIB, 2 * MIB), (40 * MIB, 4 * MIB)])
+def test_one_new_stream_takes_over_the_window_of_an_ended_one(connect, clock, bytes_per_s, size):
+    windows = connect()
+    reader = Reader(windows, clock)
+    reader.read(bytes_per_s, 2)
+    assert windows.take_over(MIB) is None
+    windows.release(reader.window)
+    unread = windows.take_over(MIB)
+    assert MIB + unread.grown_bytes == pytest.approx(size, rel=0.05)
+    assert windows.take_over(MIB) is None
+    for each in reader.window, unread:
+        windows.release(each)
+    assert windows.take_over(MIB) is None
+
+
+@pytest.mark.parametrize("shared", [False, True], ids=["connection", "server"])
+def test_streams_that_are_never_read_leave_room_for_a_largest_window(connect, clock, shared):
+    budget = ServerBudget(16 * MIB if shared else 2**40)
+    one = connect(8 * MIB, budget)
+    taken_over = []
+    for _ in range(6):
+        windows = connect(8 * MIB, budget) if shared else one
+        reader = Reader(windows, clock)
+        reader.read(40 * MIB, 0.5)
+        windows.release(reader.window)
+        taken_over.append(windows.take_over(MIB) is not None)
+    assert taken_over == [True] * 3 + [False] * 3  # each holds 3 of the 16 MiB
+
+
 @pytest.mark.parametrize("shared", [False, True], ids=["connection", "server"])
 def test_streams_share_a_budget_equally(connect, clock, shared):
     budget = ServerBudget(10 * MIB if shared else 2**40)

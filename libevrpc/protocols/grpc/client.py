@@ -260,6 +260,8 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         self.last_stream_id = request.id
         self.open_streams[request.id] = request
         self.send_header_block(request, block)
+        if request.receives_many:
+            self.take_over_window(request)
         body = request.body
         request.body = None
         if body is not None:

@@ -87,6 +87,12 @@ class GrpcFlow(Http2Engine[FlowT]):
         self.refill_window()
         return True
 
+    def take_over_window(self, call: FlowT) -> None:
+        """Give a stream of messages that has just opened the window of an ended one, if any."""
+        call.window = self.windows.take_over(WINDOW_BYTES)
+        if call.window is not None:
+            self.grant(call)
+
     def note_taken(self, call: FlowT, size: int) -> None:
         """Give the peer room for so many bytes of a stream, which the program has taken."""
         call.unread_bytes -= size

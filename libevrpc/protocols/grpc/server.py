@@ -190,6 +190,7 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
             self.events.append(Handshake(request.token))
         elif call.receives_many:
             self.lower_window()
+            self.take_over_window(call)
             self._pass_on(call, request)
         else:
             self._arriving[call] = request

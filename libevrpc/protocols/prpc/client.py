@@ -312,6 +312,8 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
             return True
         stream.peer = accepted
         stream.connected = True
+        if stream.streams.responses:
+            self.take_over_window(stream)
         self.send_held(stream)
         if stream.sent_all and not stream.sends_early:
             self.emit(stream, DATA, half_close=True)

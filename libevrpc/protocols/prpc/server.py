@@ -274,6 +274,8 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
             self._offered.pop(stream.id, None)
             if stream.streams != UNARY:
                 self._connect(stream, encode_reply(request.correlation_id, b""))
+            if stream.streams.requests:
+                self.take_over_window(stream)
 
     def accepts_messages(self, request: Request) -> bool:
         """See `ServerEngine`."""

@@ -233,13 +233,22 @@ class PrpcEngine(PrpcSender, Generic[StateT]):
         # The peer of a raw stream may have any window, so it gets feedback before this end waits.
         due_bytes = stream.report_bytes if cost_bytes or stream.unread else 1
         if stream.taken - stream.reported >= due_bytes or grown_bytes > 0:
-            stream.reported = stream.taken
-            window_bytes = None
-            if stream.window is not None:
-                window_bytes = stream.own_window_bytes
-                stream.offered = max(stream.offered, stream.taken + window_bytes)
-            feedback = {"consumed_size": stream.taken}
-            self.emit(stream, FEEDBACK, feedback=feedback, window_bytes=window_bytes)
+            self._send_feedback(stream)
+
+    def take_over_window(self, stream: StateT) -> None:
+        """Give a stream that has just been accepted the window of an ended one, if any."""
+        stream.window = self.windows.take_over(WINDOW_BYTES)
+        if stream.window is not None:
+            self._send_feedback(stream)
+
+    def _send_feedback(self, stream: StateT) -> None:
+        stream.reported = stream.taken
+        window_bytes = None
+        if stream.window is not None:
+            window_bytes = stream.own_window_bytes
+            stream.offered = max(stream.offered, stream.taken + window_bytes)
+        feedback = {"consumed_size": stream.taken}
+        self.emit(stream, FEEDBACK, feedback=feedback, window_bytes=window_bytes)
 
     def _adapt_window(self, stream: StateT) -> int:
         """Adapt a stream's window to what its reader has consumed; return by how much it grew."""
