@@ -134,18 +134,25 @@ def about_link(given: Options) -> str:
 
 
 def rate_rounds(given: Options, pairs: Mapping[str, Pair], load: str) -> Rounds:
-    """Measure one load on new connections, after a turn that lets their windows grow."""
+    """Measure one load on new connections, after a turn that lets their windows grow.
+
+    With loss, the start of a connection can decide its rate for a long time. So between namespaces
+    each round has connections of its own.
+    """
+    load_order = *LOADS[load][1:], given.seconds
+    connected = set[str]()
 
     def turn(peer: str) -> Figures:
         pair = pairs[peer]
+        if given.namespaces or peer not in connected:
+            connected.add(peer)
+            pair.client.ask("connect", pair.address)
+            pair.client.ask(*load_order)
         began_s, spent_s = time.monotonic(), pair.carrier.processor_s()
-        rate = pair.client.ask(*LOADS[load][1:], given.seconds)
+        rate = pair.client.ask(*load_order)
         busy = (pair.carrier.processor_s() - spent_s) / (time.monotonic() - began_s)
         return {"rate": rate / MIB, "busy": busy}
 
-    for peer, pair in pairs.items():
-        pair.client.ask("connect", pair.address)
-        turn(peer)
     return Rounds(given.rounds, pairs, turn)
 
 
