@@ -118,7 +118,8 @@ class Site(contextlib.ExitStack):
             **settings,
         )
         self._settings = {"timeout_s": WAIT_S, "tls_ca_file": issuer if self.trust else ""}
-        self._settings |= settings
+        # One setup has the eager requests too, since a further one would lengthen the suite.
+        self._settings |= settings | {"eager_requests": setup == "tls"}
         self._clients = {}
         self.add_services()
         self.enter_context(self.server)
