@@ -201,6 +201,16 @@ def test_a_one_way_call_has_its_whole_time_after_the_wait(world, site, files, li
     assert files.started[-1] == pytest.approx(0.2, abs=0.01)
 
 
+@pytest.mark.parametrize("wire", ["prpc"])
+def test_a_resumed_one_way_call_expires_while_it_waits_for_a_worker(world, site, files, link):
+    client, _ = filled(world, site, "inline")
+    client.future("Files.wait")  # it has the only worker for 10 s
+    client.oneway("Files.worker", "one-way", timeout_s=0.2)
+    world.advance(20)
+    assert "one-way" not in files.started
+    assert site.served.server.statistics().expired == 1
+
+
 def test_a_one_way_call_adds_no_reply_and_does_not_wait(world, site, files, link):
     client, _ = filled(world, site, "worker")
     client.oneway("Files.worker", "one-way")

@@ -56,6 +56,11 @@ class Postponed:
             on_added(call)
         return True
 
+    def keeps(self, call: ServerCall) -> bool:
+        """Return True if a call waits here."""
+        with self._lock:
+            return call.number in (self._calls or ())
+
     def take_all(self) -> list[ServerCall]:
         """Return the calls in the order of their requests, and keep no further ones."""
         with self._lock:

@@ -678,8 +678,9 @@ class CallTable(TableCore):
         if self.in_flight:  # with rare calls, as at a center, the timer fires after each one
             deadlines = self._indexed().deadlines
             for call in deadlines.pop_due(self.poller.now_s):
-                if call.started_s or not (call.was_postponed and call.request.oneway):
-                    self.finish(call, Interruption.from_errno(Errno.TIMED_OUT, EXPIRED))
+                if call.request.oneway and self.postponed and self.postponed.keeps(call):
+                    continue  # `resume` renews its deadline
+                self.finish(call, Interruption.from_errno(Errno.TIMED_OUT, EXPIRED))
             if (earliest_s := deadlines.earliest_s()) < self.next_deadline_s:
                 self.set_timer(earliest_s)
         self.free_memory()
