@@ -79,7 +79,7 @@ class ChunkInfo(_message.Message):
     def __init__(self, stream_id: _Optional[int] = ..., chunk_id: _Optional[int] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
-    __slots__ = ("stream_id", "need_feedback", "writable", "extra_stream_ids", "streams_requests", "streams_responses", "sends_early")
+    __slots__ = ("stream_id", "need_feedback", "writable", "extra_stream_ids", "streams_requests", "streams_responses", "sends_early", "window_bytes")
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     NEED_FEEDBACK_FIELD_NUMBER: _ClassVar[int]
     WRITABLE_FIELD_NUMBER: _ClassVar[int]
@@ -87,6 +87,7 @@ class StreamSettings(_message.Message):
     STREAMS_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     STREAMS_RESPONSES_FIELD_NUMBER: _ClassVar[int]
     SENDS_EARLY_FIELD_NUMBER: _ClassVar[int]
+    WINDOW_BYTES_FIELD_NUMBER: _ClassVar[int]
     stream_id: int
     need_feedback: bool
     writable: bool
@@ -94,7 +95,8 @@ class StreamSettings(_message.Message):
     streams_requests: bool
     streams_responses: bool
     sends_early: bool
-    def __init__(self, stream_id: _Optional[int] = ..., need_feedback: _Optional[bool] = ..., writable: _Optional[bool] = ..., extra_stream_ids: _Optional[_Iterable[int]] = ..., streams_requests: _Optional[bool] = ..., streams_responses: _Optional[bool] = ..., sends_early: _Optional[bool] = ...) -> None: ...
+    window_bytes: int
+    def __init__(self, stream_id: _Optional[int] = ..., need_feedback: _Optional[bool] = ..., writable: _Optional[bool] = ..., extra_stream_ids: _Optional[_Iterable[int]] = ..., streams_requests: _Optional[bool] = ..., streams_responses: _Optional[bool] = ..., sends_early: _Optional[bool] = ..., window_bytes: _Optional[int] = ...) -> None: ...
 
 class StreamFrameMeta(_message.Message):
     __slots__ = ("stream_id", "source_stream_id", "frame_type", "has_continuation", "feedback", "half_close", "has_reply", "initial_fields", "window_bytes", "probe", "probe_answer")

@@ -2,7 +2,7 @@
 
 A stream moves at most one window per round trip. So its receiver measures how much the program
 consumes in a round trip, and offers the sender a multiple of that, as Linux does for TCP
-(tcp_rcv_space_adjust). A reader that is slow, or never reads, keeps the window that it began with.
+(tcp_rcv_space_adjust). A stream that is never read keeps the window that it began with.
 """
 
 from __future__ import annotations
@@ -133,8 +133,9 @@ class Windows:
         if window is None:
             window = Window(now_s, self._latest_wanted_bytes, first_bytes // 2)
             # One long message is enough for growth. If the second one travelled alone too, TCP
-            # would leave its slow start with too low a rate.
-            if self.round_trip_s:
+            # would leave its slow start with too low a rate. Only a link that is known to have no
+            # delay needs no growth.
+            if self.round_trip_s > 0.0:
                 window.wanted_bytes = min(GAIN * consumed_bytes, LOSS_WINDOW_BYTES_MAX)
         else:
             self._measure(window, now_s, consumed_bytes)

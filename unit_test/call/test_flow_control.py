@@ -172,6 +172,26 @@ def test_a_stream_begins_with_the_window_of_an_ended_one(world, site, wire, dire
     assert 62 <= count_unread() <= 64 + UNSENT_BLOCKS + 2
 
 
+def test_a_download_uses_the_window_of_an_ended_one_in_its_first_round_trip(world, site):
+    class Short(Kinds):
+        def down(self, request, controller):
+            yield from [message(BLOCK)] * int(request.value)
+
+    site.serve(Short())
+    world.link(site.served.address).delay_s = 0.1
+    stub = site.client(retries_max=0, stream_buffer_bytes_max=4 * MIB).stub(KINDS)
+    for _ in range(2):  # refused and cancelled streams must give their part of the budget back
+        assert len(list(stub.Down(message(b"80")))) == 80
+        site.served.faults.refuse(times=1)
+        with pytest.raises(RpcError):
+            list(stub.Down(message(b"1")))
+        assert len(list(stub.Down(message(b"80")))) == 80
+        stub.Down(message(b"0")).cancel()
+    assert len(list(stub.Down(message(b"80")))) == 80
+    with world.takes(0.2):
+        assert len(list(stub.Down(message(b"48")))) == 48
+
+
 def test_stopped_readers_stay_within_the_budget_of_their_connection(world, site, wire):
     site.serve(handler := AsyncKinds())
     world.link(site.served.address).delay_s = 0.1

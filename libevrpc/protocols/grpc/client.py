@@ -170,7 +170,7 @@ class GrpcClient(GrpcEngine[_Request], ClientEngine):
         origin: scheme and authority of the server.
         read_token: returns the token for a call, which the server checks each time; or nothing.
         clock: returns monotonic seconds.
-        window_bytes_max: by how much the windows of its streams may grow together.
+        window_bytes_max: by how much the window of one stream may grow; see `Windows`.
     """
 
     silence_hint = "; it has sent nothing: check that the port has gRPC, and whether it needs TLS"

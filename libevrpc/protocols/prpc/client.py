@@ -157,15 +157,18 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         stream_id = call.correlation_id
         stream = _Stream(stream_id, offer.streams)
         self.open_streams[stream_id] = stream
-        # A long offer may wait for its turn, and its messages would pass it.
-        is_short = len(offer.frame) < LONG_BYTES - META_ROOM_BYTES
-        if not (self.peer_reads_fragments and offer.streams.requests and is_short):
+        # A long offer may wait for its turn, so messages would pass it, and its meta may be full.
+        if not self.peer_reads_fragments or len(offer.frame) >= LONG_BYTES - META_ROOM_BYTES:
             return offer.frame
-        if not (self._eager or call.may_send_early):
+        settings = StreamSettings(stream_id=stream_id)
+        if offer.streams.responses:
+            self.take_over_window(stream, settings)
+        if offer.streams.requests and (self._eager or call.may_send_early):
+            stream.sends_early = True
+            stream.peer = StreamSettings(stream_id=-stream_id)
+            settings.sends_early = True
+        elif stream.window is None:
             return offer.frame
-        stream.sends_early = True
-        stream.peer = StreamSettings(stream_id=-stream_id)
-        settings = StreamSettings(stream_id=stream_id, sends_early=True)
         return with_fields(offer.frame, RpcMeta(stream_settings=settings))
 
     def ping(self, call: Sender | None) -> Frame:
@@ -310,10 +313,8 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
             return True
         if (accepted.streams_requests, accepted.streams_responses) != stream.streams:
             return True
-        stream.peer = accepted
+        stream.take_settings(accepted)
         stream.connected = True
-        if stream.streams.responses:
-            self.take_over_window(stream)
         self.send_held(stream)
         if stream.sent_all and not stream.sends_early:
             self.emit(stream, DATA, half_close=True)

@@ -135,7 +135,8 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
             self._last_stream_id += 1
             request.stream_id = self._last_stream_id
         request.streams = Streams(offer.streams_requests, offer.streams_responses)
-        request.state = _Stream(request.stream_id, request.streams, offer)
+        request.state = _Stream(request.stream_id, request.streams)
+        request.state.take_settings(offer)
         if offer.extra_stream_ids:
             # brpc reads an id for each from the reply, unchecked (HandleStreamConnection).
             text = "several streams are offered; offer one"
@@ -274,8 +275,6 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
             self._offered.pop(stream.id, None)
             if stream.streams != UNARY:
                 self._connect(stream, encode_reply(request.correlation_id, b""))
-            if stream.streams.requests:
-                self.take_over_window(stream)
 
     def accepts_messages(self, request: Request) -> bool:
         """See `ServerEngine`."""
@@ -292,8 +291,10 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         return False
 
     def _connect(self, stream: _Stream, reply: Frame) -> None:
-        settings = RpcMeta(stream_settings=stream_settings(stream.id, stream.streams))
-        self.emit(stream, DATA, bytes(with_fields(reply, settings)))
+        settings = stream_settings(stream.id, stream.streams)
+        if stream.streams.requests:
+            self.take_over_window(stream, settings)
+        self.emit(stream, DATA, bytes(with_fields(reply, RpcMeta(stream_settings=settings))))
         stream.connected = True
         self.send_held(stream)
         if stream.ended:

@@ -105,6 +105,11 @@ class StreamState:
     def __post_init__(self) -> None:
         self.cost_bytes = 0 if self.streams == UNARY else MESSAGE_COST_BYTES
 
+    def take_settings(self, peer: StreamSettings) -> None:
+        """Take the settings of the peer's offer or acceptance."""
+        self.peer = peer
+        self.window_bytes = max(self.window_bytes, peer.window_bytes)
+
     @property
     def own_window_bytes(self) -> int:
         """The window that this end gives to the peer."""
@@ -233,22 +238,19 @@ class PrpcEngine(PrpcSender, Generic[StateT]):
         # The peer of a raw stream may have any window, so it gets feedback before this end waits.
         due_bytes = stream.report_bytes if cost_bytes or stream.unread else 1
         if stream.taken - stream.reported >= due_bytes or grown_bytes > 0:
-            self._send_feedback(stream)
+            stream.reported = stream.taken
+            window_bytes = None
+            if stream.window is not None:
+                window_bytes = stream.own_window_bytes
+                stream.offered = max(stream.offered, stream.taken + window_bytes)
+            feedback = {"consumed_size": stream.taken}
+            self.emit(stream, FEEDBACK, feedback=feedback, window_bytes=window_bytes)
 
-    def take_over_window(self, stream: StateT) -> None:
-        """Give a stream that has just been accepted the window of an ended one, if any."""
+    def take_over_window(self, stream: StateT, settings: StreamSettings) -> None:
+        """Give a new stream the window of an ended one, if any, and state it in `settings`."""
         stream.window = self.windows.take_over(WINDOW_BYTES)
         if stream.window is not None:
-            self._send_feedback(stream)
-
-    def _send_feedback(self, stream: StateT) -> None:
-        stream.reported = stream.taken
-        window_bytes = None
-        if stream.window is not None:
-            window_bytes = stream.own_window_bytes
-            stream.offered = max(stream.offered, stream.taken + window_bytes)
-        feedback = {"consumed_size": stream.taken}
-        self.emit(stream, FEEDBACK, feedback=feedback, window_bytes=window_bytes)
+            settings.window_bytes = stream.own_window_bytes
 
     def _adapt_window(self, stream: StateT) -> int:
         """Adapt a stream's window to what its reader has consumed; return by how much it grew."""
