@@ -30,7 +30,8 @@ from libevrpc.errors import (
 
 if TYPE_CHECKING:
     from libevrpc.balancing.balancers import Balancer, EndpointState
-    from libevrpc.call.hooks import on_start, on_stop
+    from libevrpc.call.batched import batched
+    from libevrpc.call.hooks import lifespan, on_start, on_stop
     from libevrpc.call.interception import Call
     from libevrpc.call.scope import detached
     from libevrpc.call.service import service
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from libevrpc.server.calls.controller import Deferred, ServerController
     from libevrpc.server.http_registry import HttpRegistry
     from libevrpc.server.monitoring.statistics import ServerStatistics
+    from libevrpc.server.processes.index import process_index
     from libevrpc.server.server import RpcServer
     from libevrpc.server.services.handler_times import MethodStatistics
     from libevrpc.server.services.services import inline, service_base
@@ -94,11 +96,14 @@ __all__ = [
     "UsageError",
     "__version__",
     "as_blocking",
+    "batched",
     "current_controller",
     "detached",
     "inline",
+    "lifespan",
     "on_start",
     "on_stop",
+    "process_index",
     "register_type",
     "service",
     "service_base",
@@ -133,11 +138,14 @@ _MODULES = {
     "Stub": "client.stubs",
     "StubMethod": "client.stubs",
     "as_blocking": "client.proxy",
+    "batched": "call.batched",
     "current_controller": "server.calls.call",
     "detached": "call.scope",
     "inline": "server.services.services",
+    "lifespan": "call.hooks",
     "on_start": "call.hooks",
     "on_stop": "call.hooks",
+    "process_index": "server.processes.index",
     "register_type": "encoding.typed.own_types",
     "service": "call.service",
     "service_base": "server.services.services",

@@ -16,6 +16,7 @@ pytest_plugins = [
     "unit_test.support.rpc",
     "unit_test.support.channel",  # uses support.rpc
     "unit_test.support.services",
+    "unit_test.support.browser",  # uses support.services
     "unit_test.support.skips",
     "unit_test.support.speed",
     "unit_test.support.virtual.world",

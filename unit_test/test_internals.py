@@ -4,7 +4,7 @@ import contextvars
 import decimal
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from itertools import compress, starmap
 from typing import Protocol
 
@@ -131,3 +131,27 @@ def test_iterators_run_no_bytecode():
     finally:
         sys.setprofile(profile)
     assert (found, frames) == ([1], [])
+
+
+@pytest.mark.live
+def test_process_pool():
+    with ProcessPoolExecutor(1) as pool:
+        assert vars(pool)["_call_queue"] is not None
+    assert vars(pool)["_call_queue"] is None
+
+
+FORKED = """
+import multiprocessing.process, multiprocessing.util, os, threading, weakref
+assert type(multiprocessing.process._children) is set
+multiprocessing.util.Finalize(None, print, ["finalised"], exitpriority=0)
+made = weakref.finalize(os, print)
+assert made in weakref.finalize._registry and weakref.finalize._registered_with_atexit
+threading.Timer(0.05, print, ["joined"]).start()
+threading._shutdown()
+multiprocessing.util._exit_function()
+os._exit(0)
+"""
+
+
+def test_steps_of_an_exit():
+    assert subprocess.check_output([sys.executable, "-Suc", FORKED]) == b"joined\nfinalised\n"

@@ -409,6 +409,13 @@ class Balancer:
                 sound.append(state.endpoint)
         return sound
 
+    def usable(self, address: str) -> Endpoint | None:
+        """Return the endpoint at an address, if it is sound and below its limit. Not for users."""
+        state = self._states.get(address)
+        if state is None or state.full or not (state.breaker.closed and state.weight > 0.0):
+            return None
+        return state.endpoint if state.results.probe_s == NEVER_S else None
+
     def all_fail(self) -> bool:
         """Return whether the last call to every endpoint failed. Not for users."""
         return all(state.breaker.failing for state in self._states.values())

@@ -28,6 +28,15 @@ def on_stop(method: _Method) -> _Method:
     return _marked(method, "stop")
 
 
+def lifespan(method: _Method) -> _Method:
+    """Mark a service's method to be entered before each process serves, and left after that.
+
+    The method is a generator that yields once, or returns a context manager. It may be plain or
+    async, and clients cannot call it.
+    """
+    return _marked(method, "lifespan")
+
+
 def _marked(method: _Method, kind: str) -> _Method:
     if getattr(method, _MARK, kind) != kind:
         raise UsageError(
@@ -38,7 +47,7 @@ def _marked(method: _Method, kind: str) -> _Method:
 
 
 def hook_kind(owner: object, name: str) -> str:
-    """Return "start" or "stop" if an attribute is a hook, else an empty text.
+    """Return "start", "stop" or "lifespan" if an attribute is a hook, else an empty text.
 
     A method that overrides a hook is one too: otherwise it would be served to every caller.
     """

@@ -327,14 +327,15 @@ class ServerStream(Stream):
         room_bytes = engine.features.message_room_bytes
         super().__init__(request.streams, engine.limits.body_bytes_max - room_bytes)
         self._request = request
-        self._sent_all = not engine.accepts_messages(request)
+        self._engine: ServerEngine = request.engine  # That of the binding may only carry it.
+        self._sent_all = not self._engine.accepts_messages(request)
         self._join(binding, request.stream_id)
 
     def accept(self) -> None:
         """Let the client send: the handler begins."""
         with self._lock:
             if not self._ended:
-                self._binding.act(self._binding.engine.accept_stream, self._request)
+                self._binding.act(self._engine.accept_stream, self._request)
 
     def on_caller_left(self, hook: Callable[[RpcError, bool], object]) -> None:
         """Call `hook` when the client or its connection ends a raw stream; with True if it failed.
@@ -369,7 +370,7 @@ class ServerStream(Stream):
         self.next_uncompressed = False
         try:
             # The headers go first, or this message would decide for the later ones.
-            self._binding.act(self._binding.engine.send_headers, self._request, {}, compress_type)
+            self._binding.act(self._engine.send_headers, self._request, {}, compress_type)
             super()._put(data)
         finally:
             self.compress_type = compress_type

@@ -10,6 +10,7 @@ from libevrpc.channel.interface import (
     ClientConnection,
     ConnectionFactory,
     ConnectionOptions,
+    OnIdle,
     Recall,
 )
 from libevrpc.channel.pending import CallFailure, ClientCall
@@ -36,7 +37,7 @@ class Channel:
 
     Attributes:
         on_change: called on any thread when `ready` or `failure` may have changed.
-        on_late: see `ConnectionState`; set before the first call.
+        on_late, on_idle: see `ConnectionState`; set before the first call.
         failure: why the latest connection has ended, if its server had not answered on it.
     """
 
@@ -54,6 +55,7 @@ class Channel:
         self.endpoint = endpoint
         self.on_change: Callable[[], object] | None = None
         self.on_late: Callable[[Recall], object] | None = None
+        self.on_idle: OnIdle | None = None
         self.failure: CallFailure | None = None
         self._factory = factory
         self._on_down = on_down
@@ -134,6 +136,7 @@ class Channel:
         made = self._factory(self.endpoint, self._loop, self._options.renewed(), self._report_down)
         made.on_answer = self._report_change
         made.on_late = self.on_late
+        made.on_idle = self.on_idle
         return made
 
     def _report_change(self) -> None:

@@ -36,6 +36,7 @@ from libevrpc.protocols.events import (
     GoAway,
     Headers,
     Hello,
+    IdleProcess,
     LateCalls,
     MessagesLost,
     Reply,
@@ -328,6 +329,11 @@ class Connection(ConnectionState):
                 self._close_if_drained()
             case LateCalls() if self.on_late is not None:
                 self._loop.post(partial(self.on_late, partial(self._recall, event)))
+            case IdleProcess(call_id) if self.on_idle and self._binding:
+                call = self.pending.calls.get(call_id)
+                if call is not None and not (call.stays or call.pinned or call.hedged):
+                    move = partial(self._binding.act, self._engine.move, event)
+                    self._loop.post(partial(self.on_idle, event, move))
             case MessagesLost(reason):
                 self._unanswered.report_loss(reason)
             case Unauthenticated(text):

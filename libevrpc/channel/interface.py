@@ -12,10 +12,12 @@ from libevrpc.errors import RpcError
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions
 from libevrpc.net.eventloop import EventLoop
-from libevrpc.protocols.events import MessageLimits
+from libevrpc.protocols.events import IdleProcess, MessageLimits
 
 Recall = Callable[[], object]
 """Asks a stopping server for the calls that it has offered to return. Any thread."""
+OnIdle = Callable[[IdleProcess, Callable[[], object]], object]
+"""Gets the offer to move a call, and the function that takes it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +62,20 @@ class ConnectionState:
             proxy accepts one although its server is down.
         on_answer: called when `answered` is set, on any thread.
         on_late: called on the loop when a stopping server offers to return calls.
+        on_idle: called on the loop when a server offers to move a call that need not stay.
     """
 
-    __slots__ = ("answered", "down", "going_away", "next_id", "on_answer", "on_late", "open", "run")
+    __slots__ = (
+        "answered",
+        "down",
+        "going_away",
+        "next_id",
+        "on_answer",
+        "on_idle",
+        "on_late",
+        "open",
+        "run",
+    )
 
     run: Callable[[ClientCall, Any], None]
 
@@ -73,6 +86,7 @@ class ConnectionState:
         self.answered = False
         self.on_answer: Callable[[], object] | None = None
         self.on_late: Callable[[Recall], object] | None = None
+        self.on_idle: OnIdle | None = None
         self.next_id: Callable[[], int] = itertools.count(1).__next__
 
 
@@ -89,6 +103,7 @@ class ClientConnection(Protocol):
     answered: bool
     on_answer: Callable[[], object] | None
     on_late: Callable[[Recall], object] | None
+    on_idle: OnIdle | None
     next_id: Callable[[], int]
     run: Callable[[ClientCall, Any], None]
 

@@ -134,6 +134,7 @@ class ClientCall:
         pinned: it must stay with its server, like the calls of a broadcast.
         drain_ends_s: if it was recalled from a stopping server: when that server's drain ends.
         hedged: it is a try of a hedged call, which the background loop drives for any caller.
+        stays: it does not move to an idle process, because it has a key or has moved often enough.
     """
 
     correlation_id: int
@@ -158,6 +159,7 @@ class ClientCall:
     pinned: bool = False
     drain_ends_s: float = 0.0
     hedged: bool = False
+    stays: bool = False
 
     @property
     def is_blocking(self) -> bool:

@@ -17,6 +17,11 @@ if TYPE_CHECKING:
     from libevrpc import RpcClient
 
 
+EARLY_LOGGERS = ("libevrpc.config.loading", "libevrpc.server.slow_start")
+"""Their warnings are printed even without a log: those about a misspelled environment variable, a
+missing ini section or a slow import appear nowhere else."""
+
+
 class Parser(argparse.ArgumentParser):
     """Raises `UsageError` for a wrong command line instead of ending the program."""
 
@@ -32,8 +37,8 @@ class Parser(argparse.ArgumentParser):
 def start_logging(given: argparse.Namespace, form: str = logging.BASIC_FORMAT) -> None:
     """Log to standard error at the level of `--log-level`, for a command that keeps running."""
     logging.basicConfig(level=given.log_level.upper(), stream=sys.stderr, format=form)
-    # The handler that `main` has added would print each warning about settings a second time.
-    logging.getLogger("libevrpc.config.loading").handlers.clear()
+    for name in EARLY_LOGGERS:  # The handler of `main` would print each warning a second time.
+        logging.getLogger(name).handlers.clear()
 
 
 def add_client_arguments(parser: argparse.ArgumentParser) -> None:
@@ -58,13 +63,14 @@ def add_client_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def add_log_level(parser: argparse.ArgumentParser) -> None:
-    """Add the option of every command that serves."""
+def add_log_level(parser: argparse.ArgumentParser, is_shown: bool = True) -> None:
+    """Add the option of every command that serves; `is_shown` says whether the help has it."""
+    text = "least severe messages that are logged to standard error (default: %(default)s)"
     parser.add_argument(
         "--log-level",
         choices=("debug", "info", "warning", "error"),
         default="info",
-        help="least severe messages that are logged to standard error (default: %(default)s)",
+        help=text if is_shown else argparse.SUPPRESS,
     )
 
 

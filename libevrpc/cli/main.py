@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import Protocol
 
 from libevrpc import __version__, native
-from libevrpc.cli.arguments import Parser
+from libevrpc.cli.arguments import EARLY_LOGGERS, Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
 from libevrpc.config.rules import KEEP_FREED_BYTES
 from libevrpc.errors import ConfigError, EvrpcError
@@ -84,11 +84,11 @@ def parser(first_word: str = "") -> Parser:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command; return the exit status."""
     words = sys.argv[1:] if arguments is None else list(arguments)
-    # Errors are printed below, so the library's log stays silent; only the warnings about a
-    # misspelled environment variable or a missing ini section appear nowhere else.
+    # Errors are printed below, so the library's log stays silent.
     logging.getLogger("libevrpc").addHandler(logging.NullHandler())
     if logging.lastResort is not None:
-        logging.getLogger("libevrpc.config.loading").addHandler(logging.lastResort)
+        for name in EARLY_LOGGERS:
+            logging.getLogger(name).addHandler(logging.lastResort)
     replace_unencodable()
     try:
         result = _run(words, as_json="--json" in words)

@@ -32,10 +32,11 @@ from libevrpc.client.missing_service import reports_missing
 from libevrpc.client.options import CallOptions
 from libevrpc.encoding.compress import compress, decompress
 from libevrpc.errors import Errno, RpcError, StatusCode
-from libevrpc.net.addresses import Endpoint
+from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.observe.call_log import ClientCallLog
 from libevrpc.protocols.engine import NO_SERVICE_MARK, RequestExtras
 from libevrpc.protocols.events import Reply
+from libevrpc.protocols.prpc.extensions import MOVED_FIELD, read_idle
 
 _EARLY_S = 0.01
 """A call that ends this near its deadline ends because of it: peers round time-outs down."""
@@ -54,6 +55,8 @@ _READY_RETRY_S = 0.05
 """The pause of a call that waits for a ready server, after a try that no server has taken."""
 _RECALLED_RETRY_S = 0.2
 """The mean pause of a recalled call after a try that no server has taken."""
+_MOVES_MAX = 4
+"""How often a call goes to an idle process, which another call may reach first each time."""
 _SENT = Reply(0, 0, "", b"")
 """The end of a one-way call."""
 
@@ -113,6 +116,8 @@ class Attempts:
         self.oneway = oneway
         self._payload = payload
         self._status_retries = 0  # the free retries by the method's own policy
+        self._moves = 0
+        self._idle_process: Endpoint | None = None  # where the next try is to go
         self._tried: tuple[Endpoint, ...] = ()
         self._extras: RequestExtras | None = None
         self._log: ClientCallLog | None = None
@@ -163,6 +168,11 @@ class Attempts:
                 return step
         if self._status_retries and now_s >= self.deadline_s:
             return RpcError.from_errno(Errno.TIMED_OUT, "deadline reached before the next retry")
+        if self._idle_process is not None:
+            picked = router.pick_idle(self._idle_process, now_s)
+            self._idle_process = None
+            if picked is not None:
+                return picked
         try:
             if router.redirects:
                 service = self.options.spec.service
@@ -227,6 +237,7 @@ class Attempts:
             call.repeatable = self._has_retries_left()
             call.hedged = options.hedged and not self.oneway
         call.pinned = not options.router.retries_max
+        call.stays = options.key is not None or self._moves >= _MOVES_MAX
         if extras is not None:
             call.oneway = self.oneway
             call.stream = self.stream
@@ -281,6 +292,8 @@ class Attempts:
         failure = call.failure
         reply = call.reply
         if failure is None and reply is not None and reply.error_code:
+            if reply.error_code == Errno.LIMIT and (step := self._after_move(call, reply, now_s)):
+                return step
             error = RpcError.from_errno(reply.error_code, reply.error_text, reply.user_fields)
             stopping = error.errno == Errno.STOPPING
             if stopping or not self.oneway:
@@ -300,6 +313,19 @@ class Attempts:
             error.over_grpc(StatusCode.UNAVAILABLE)
         broken = error.code is StatusCode.UNAVAILABLE
         return self._after_error(call, error, failure.sent, broken, now_s)
+
+    def _after_move(self, call: ClientCall, reply: Reply, now_s: float) -> Retry | None:
+        """Return the next step if the server has returned the call for an idle process.
+
+        That is neither a failure nor a retry: the call has only waited in another queue so far.
+        """
+        offer = read_idle((reply.user_fields or {}).get(MOVED_FIELD, ""))
+        if offer is None or self._moves >= _MOVES_MAX:
+            return None
+        self.abandon(call, now_s)
+        self._moves += 1
+        self._idle_process = sibling_of(call.endpoint, offer.number, offer.port_offset)
+        return Retry(0.0)
 
     def _after_error(
         self, call: ClientCall, error: RpcError, sent: bool, broken: bool, now_s: float

@@ -69,6 +69,10 @@ _WOULD_BLOCK = (
     "a call that waits would stop the loop it is made on (an inline handler or a callback);"
     " use .future(...)"
 )
+_LISTS_OF_SHARED_PORTS = ("direct", "list", "dns", "file")
+"""With the other registries, each process registers its own port."""
+_DRAWING_BALANCERS = ("p2c", "vnode", "random")
+"""These choose by chance, so no program can rely on the server that they choose."""
 _DRAIN_S = 1.0
 """How long `close` waits until the servers have read the one-way requests that they received."""
 
@@ -365,6 +369,7 @@ class ClientBase:
                 self._resources = resources
             resolver = open_resolver(self._target, self._lookup_name(service), self.settings)
             router = self._make_router(service, resources.loop, resolver)
+            resolver = self._with_processes(resolver, resources.loop)
             resources.add(router, resolver)
             router.registry_error = resolver.error_state
             router.refresh = resolver.refresh
@@ -389,11 +394,18 @@ class ClientBase:
             return lookup
         return f"{named}/{method}" if method else named
 
-    def _make_router(self, service: str, loop: EventLoop, resolver: Resolver) -> Router:
+    def _with_processes(self, resolver: Resolver, loop: EventLoop) -> Resolver:
+        """Return a resolver that lists the processes of each server, if the client wants them."""
         settings = self.settings
-        policy = BreakerPolicy(
-            isolation_min_s=settings.set_aside_min_s, isolation_max_s=settings.set_aside_max_s
-        )
+        if not (settings.spread_processes and self._target.scheme in _LISTS_OF_SHARED_PORTS):
+            return resolver
+        from libevrpc.client.processes import ProcessResolver
+
+        dial_s = settings.resolve_timeout_s + settings.connect_timeout_s
+        return ProcessResolver(resolver, loop, self._channel_factory(loop), dial_s)
+
+    def _channel_factory(self, loop: EventLoop) -> Callable[[Endpoint], Channel]:
+        settings = self.settings
         options = ConnectionOptions(
             limits=MessageLimits(
                 settings.body_bytes_max, settings.header_bytes_max, settings.inflated_bytes_max
@@ -411,6 +423,13 @@ class ClientBase:
             settings.resolve_timeout_s, settings.connect_timeout_s, secure=self._secure
         )
         connections = self.client_protocol.connections
+        return lambda endpoint: Channel(endpoint, loop, options, times, factory=connections)
+
+    def _make_router(self, service: str, loop: EventLoop, resolver: Resolver) -> Router:
+        settings = self.settings
+        policy = BreakerPolicy(
+            isolation_min_s=settings.set_aside_min_s, isolation_max_s=settings.set_aside_max_s
+        )
         if isinstance(resolver, ChoosingResolver):
             balancer = resolver.make_balancer(self._rng, policy)
         elif self._balancer_class is not None:
@@ -423,16 +442,18 @@ class ClientBase:
             balancer.spread_keys_evenly()
         if self._target.scheme != "direct":  # a single server without tags is no mistake
             balancer.prefer_tags = settings.prefer_tags
-        return Router(
+        router = Router(
             service,
             balancer,
             RetryBudget(settings.retry_budget_percent / 100.0),
             RetryPolicy(settings.retries_max),
             self._rng,
             loop,
-            lambda endpoint: Channel(endpoint, loop, options, times, factory=connections),
+            self._channel_factory(loop),
             RetryBudget(settings.hedge_percent / 100.0, 0.1),
         )
+        router.moves_calls = not self._balancer_class and settings.balancer in _DRAWING_BALANCERS
+        return router
 
 
 class RpcClient(ClientBase):

@@ -22,11 +22,12 @@ from libevrpc.client.missing_service import AVOID_S
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.native import Lock, replaceable
-from libevrpc.net.addresses import Endpoint
+from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.observe.failures import get_logger
 from libevrpc.observe.oneline import one_line
 from libevrpc.observe.throttle import Throttle
+from libevrpc.protocols.events import IdleProcess
 
 log = get_logger(__name__)
 
@@ -48,6 +49,17 @@ def _do_nothing() -> None:
 def _log_balancer_error(balancer: str, exc: Exception) -> None:
     text = "balancer %s raised in refreshed: the servers are called all the same"
     log.error(text, balancer, exc_info=exc)
+
+
+def _after_ping(channel: Channel, then: Callable[[], object]) -> None:
+    """Call a function if the server of a channel answers a ping, and is not stopping."""
+    connection = channel.connection()
+
+    def on_done(ping: ClientCall) -> None:
+        if ping.reply is not None and not (ping.reply.error_code or connection.going_away):
+            then()
+
+    connection.probe(ClientCall(connection.next_id(), monotonic_s() + _PROBE_S, on_done))
 
 
 @replaceable
@@ -120,6 +132,7 @@ class Router(RouterCore):
         registry_error: returns why the registry has no endpoint; None: it reports no error.
         refresh: asks the registry for a new list.
         retries_max: how often a call may be tried again.
+        moves_calls: a call that waits may go to an idle process, whatever the balancer has chosen.
         redirects: a server lacks a service, so calls use `pick_for` instead of `pick`.
     """
 
@@ -177,6 +190,7 @@ class Router(RouterCore):
         # Until when a service avoids an address: all services of a fixed list share one router.
         self._lacking: dict[tuple[str, str], float] = {}
         self.redirects = False
+        self.moves_calls = False
 
     # -- endpoints ----------------------------------------------------------------------
 
@@ -352,6 +366,15 @@ class Router(RouterCore):
             self._budget.called(now_s)
             if self.only is None:
                 self._balancer.started(endpoint, now_s)
+            return endpoint, self._channel(endpoint)
+
+    def pick_idle(self, process: Endpoint, now_s: float) -> Picked:
+        """Count a call as started on an idle process; return None if that is no longer usable."""
+        with self._lock:
+            endpoint = None if self.closed else self._balancer.usable(process.address)
+            if endpoint is None or self.only is not None:
+                return None
+            self._balancer.started(endpoint, now_s)
             return endpoint, self._channel(endpoint)
 
     def report(
@@ -540,6 +563,7 @@ class Router(RouterCore):
             self._channels[endpoint.address] = channel
             channel.on_change = lambda: self.on_change()
             channel.on_late = partial(self._recall_if_served, endpoint)
+            channel.on_idle = partial(self._move_if_served, endpoint)
         return channel
 
     # -- probes: loop thread ------------------------------------------------------------
@@ -556,13 +580,20 @@ class Router(RouterCore):
             if self.closed or not (others and self.retries_max):
                 return
             channel = self._channel(self._rng.choice(others))
-        connection = channel.connection()
+        _after_ping(channel, recall)
 
-        def on_done(ping: ClientCall) -> None:
-            if ping.reply is not None and not (ping.reply.error_code or connection.going_away):
-                recall()
-
-        connection.probe(ClientCall(connection.next_id(), monotonic_s() + _PROBE_S, on_done))
+    def _move_if_served(self, busy: Endpoint, offer: IdleProcess, move: Recall) -> None:
+        """Take the offer to move a call, if the idle process is listed and answers a ping."""
+        process = sibling_of(busy, offer.number, offer.port_offset)
+        if process is None or not (self.moves_calls and self.retries_max):
+            return
+        with self._lock:
+            endpoint = None if self.closed else self._balancer.usable(process.address)
+            lacking = {address for _, address in self._lacking}
+            if endpoint is None or endpoint.address in lacking:
+                return
+            channel = self._channel(endpoint)
+        _after_ping(channel, move)
 
     def _schedule_probe(self) -> None:
         with self._lock:

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import ClassVar, Self
 
 from libevrpc.config import rules
+from libevrpc.config.origins import canonical_origin
 from libevrpc.config.rules import BODY_BYTES_LEAST, KIB, MIB, Rule, require
 from libevrpc.errors import ConfigError
 
@@ -306,14 +307,28 @@ class ServerSettings(Settings):
     )
     ping_interval_s: float = rules.span(
         0.0,
-        "time within which the server pings a quiet PRPC or gRPC connection. Set it below the idle"
+        "time within which the server pings a quiet connection of PRPC, gRPC or server-sent events."
+        " Set it below the idle"
         " timeout of your proxy, so that quiet streams survive. With `idle_timeout_s`, only"
         " connections with calls are pinged. 0 means no pings",
         0.0,
     )
+    probe_listen: str = rules.setting(
+        "",
+        "address of a further port, which serves only /health/live and /health/ready in plain"
+        " HTTP. It is open while the server starts and stops. If empty, there is no such port",
+    )
+    cors_origins: tuple[str, ...] = rules.setting(
+        (),
+        "origins whose web pages may call the server and read its replies, such as"
+        " `https://app.example.com`",
+    )
 
     def _check_together(self) -> None:
         require(bool(self.listen), "listen: at least one address", "listen")
+        for origin in self.cors_origins:
+            text = f"cors_origins: {origin!r} is no origin; write one as https://app.example.com"
+            require(bool(canonical_origin(origin)), f"{text}, without a path or *", "cors_origins")
         require(
             not 0.0 < self.process_timeout_s < 3.0,  # a process reports once a second
             f"process_timeout_s = {self.process_timeout_s:g}: must be 0, or at least 3",
@@ -489,6 +504,11 @@ class ClientSettings(Settings):
         "send requests over PRPC as early as gRPC does. Later calls then pass the long request of a"
         " future or an awaited call, and a stream takes messages before the server has accepted it",
     )
+    spread_processes: bool = rules.setting(
+        False,
+        "ask each listed server for its processes, and spread the calls over their own ports"
+        " (PRPC only). Otherwise, the shared port of a server leads to one process",
+    )
 
     def _check_together(self) -> None:
         for low, high in (
@@ -505,6 +525,8 @@ class ClientSettings(Settings):
             right = spelled_tags(tag)
             text = f"prefer_tags: {tag!r} is not one tag; write {right or 'zone=a'}"
             require(bool(tag) and tag == right, text, "prefer_tags")
+        text = f"spread_processes: only wire = prpc can ask for processes, not {self.wire}"
+        require(self.wire == "prpc" or not self.spread_processes, text, "spread_processes", "wire")
         plain = self.compress == "none" and not self.checksum
         text = f"wire = {self.wire}: only prpc has room for compress and checksum"
         if self.wire == "grpc":

@@ -5,12 +5,16 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import FunctionType, NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
+from libevrpc.errors import UsageError
+
 UNIONS = (Union, UnionType)
+BATCHED_MARK = "__evrpc_batched__"
+"""The attribute of a method that is written for lists and called for one item."""
 
 # From Python 3.14 on, reading annotations evaluates them (PEP 649). By default, one name that is
 # imported for a type checker only makes that fail for all annotations of the function or class.
@@ -45,6 +49,8 @@ def annotations_of(owner: Any) -> Mapping[str, Any]:
 def hint_of(owner: Any, name: str, missing: Any = None, variables: Iterable[Any] = ()) -> Any:
     """Return one annotation of a function or a class; another one may be unreadable.
 
+    For a batched method, this is the type of one item.
+
     Args:
         name: of a parameter or a field, or "return".
         missing: the result if there is no such annotation.
@@ -52,6 +58,7 @@ def hint_of(owner: Any, name: str, missing: Any = None, variables: Iterable[Any]
 
     Raises:
         UnreadableHintError: it is imported for a type checker only, for example.
+        UsageError: the annotation of a batched method is no list.
     """
     is_class = isinstance(owner, type)
     try:
@@ -68,10 +75,31 @@ def hint_of(owner: Any, name: str, missing: Any = None, variables: Iterable[Any]
                     each.__name__: each
                     for each in (*variables, *getattr(each, "__type_params__", ()))
                 }
-                return get_type_hints(alone, known, own, include_extras=True)[name]
+                hint = get_type_hints(alone, known, own, include_extras=True)[name]
+                return _item_of(hint, owner) if is_batched(owner) else hint
     except (NameError, AttributeError, TypeError, SyntaxError) as exc:
         raise UnreadableHintError(str(exc)) from None
     return missing
+
+
+def is_batched(function: object) -> bool:
+    """Return True for a method that `libevrpc.batched` has marked."""
+    return BATCHED_MARK in getattr(function, "__dict__", ())
+
+
+def _item_of(hint: Any, method: Any) -> Any:
+    """Return the type of a list's items, without the exceptions that may stand for a result."""
+    if (get_origin(bare(hint)) or bare(hint)) not in (list, Sequence, Any):
+        text = f"{method.__name__} is batched, so it takes and returns lists"
+        raise UsageError(f"{text}: write list[{shown(hint)}] for {shown(hint)}")
+    item = next(iter(get_args(bare(hint))), Any)
+    members = get_args(item) if get_origin(item) in UNIONS else (item,)
+    kept = [
+        each for each in members if not (isinstance(each, type) and issubclass(each, Exception))
+    ]
+    if not kept or len(kept) == len(members):
+        return item
+    return Union[tuple(kept)]  # noqa: UP007 - the members are only known now
 
 
 def hint_or(owner: Any, name: str, otherwise: Any) -> Any:

@@ -101,7 +101,11 @@ class ServerArguments(TypedDict, total=False):
     report_timeout_s: float | None
     """How long a center may take to answer a report before the server tries the next one. Connecting may take half of it. If you raise it, add as much to the centers' `expiry_s`."""
     ping_interval_s: float | None
-    """Time within which the server pings a quiet PRPC or gRPC connection. Set it below the idle timeout of your proxy, so that quiet streams survive. With `idle_timeout_s`, only connections with calls are pinged. 0 means no pings."""
+    """Time within which the server pings a quiet connection of PRPC, gRPC or server-sent events. Set it below the idle timeout of your proxy, so that quiet streams survive. With `idle_timeout_s`, only connections with calls are pinged. 0 means no pings."""
+    probe_listen: str | None
+    """Address of a further port, which serves only /health/live and /health/ready in plain HTTP. It is open while the server starts and stops. If empty, there is no such port."""
+    cors_origins: str | Sequence[str] | None
+    """Origins whose web pages may call the server and read its replies, such as `https://app.example.com`."""
 
 
 class ClientArguments(TypedDict, total=False):
@@ -183,3 +187,5 @@ class ClientArguments(TypedDict, total=False):
     """Spread the keys of calls evenly by weight where no center assigns them. It sends most keys to other servers, so all clients of a service need the same value."""
     eager_requests: bool | None
     """Send requests over PRPC as early as gRPC does. Later calls then pass the long request of a future or an awaited call, and a stream takes messages before the server has accepted it."""
+    spread_processes: bool | None
+    """Ask each listed server for its processes, and spread the calls over their own ports (PRPC only). Otherwise, the shared port of a server leads to one process."""

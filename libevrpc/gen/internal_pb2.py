@@ -26,12 +26,19 @@ DESCRIPTOR = descriptor_pool.Default().AddSerializedFile(
     b"\x08\x12\x18\x0a\x10streams_requests\x18\x06 \x01(\x08\x12\x19\x0a\x11streams_responses"
     b"\x18\x07 \x01(\x08\x12\x0b\x0a\x03doc\x18\x08 \x01(\x09\x12\x0f\x0a\x07example\x18\x09 "
     b"\x01(\x09\x12\x0d\x0a\x05types\x18\x0a \x03(\x0d\x22(\x0a\x0dRecallRequest\x12\x17\x0a\x0f"
-    b"correlation_ids\x18\x01 \x03(\x03\x22\x10\x0a\x0eRecallResponse2\x9a\x02\x0a\x08Internal"
-    b"\x12/\x0a\x04Ping\x12\x12.evrpc.PingRequest\x1a\x13.evrpc.PingResponse\x125\x0a\x06Cancel"
-    b"\x12\x14.evrpc.CancelRequest\x1a\x15.evrpc.CancelResponse\x12;\x0a\x08Describe\x12\x16.evr"
-    b"pc.DescribeRequest\x1a\x17.evrpc.DescribeResponse\x122\x0a\x05Steer\x12\x13.evrpc.SteerReq"
-    b"uest\x1a\x14.evrpc.SteerResponse\x125\x0a\x06Recall\x12\x14.evrpc.RecallRequest\x1a\x15.ev"
-    b"rpc.RecallResponseb\x06proto3"
+    b"correlation_ids\x18\x01 \x03(\x03\x22\x10\x0a\x0eRecallResponse\x225\x0a\x0bMoveRequest"
+    b"\x12\x16\x0a\x0ecorrelation_id\x18\x01 \x01(\x03\x12\x0e\x0a\x06number\x18\x02 \x01(\x0d"
+    b"\x22\x0e\x0a\x0cMoveResponse\x22\x12\x0a\x10ProcessesRequest\x22`\x0a\x11ProcessesResponse"
+    b"\x12\x11\x0a\x09server_id\x18\x01 \x01(\x04\x12\x0e\x0a\x06number\x18\x02 \x01(\x0d\x12("
+    b"\x0a\x09processes\x18\x03 \x03(\x0b2\x15.evrpc.ProcessAddress\x225\x0a\x0eProcessAddress"
+    b"\x12\x0e\x0a\x06number\x18\x01 \x01(\x0d\x12\x13\x0a\x0bport_offset\x18\x02 \x01(\x112\x8b"
+    b"\x03\x0a\x08Internal\x12/\x0a\x04Ping\x12\x12.evrpc.PingRequest\x1a\x13.evrpc.PingResponse"
+    b"\x125\x0a\x06Cancel\x12\x14.evrpc.CancelRequest\x1a\x15.evrpc.CancelResponse\x12;\x0a\x08D"
+    b"escribe\x12\x16.evrpc.DescribeRequest\x1a\x17.evrpc.DescribeResponse\x122\x0a\x05Steer\x12"
+    b"\x13.evrpc.SteerRequest\x1a\x14.evrpc.SteerResponse\x125\x0a\x06Recall\x12\x14.evrpc.Recal"
+    b"lRequest\x1a\x15.evrpc.RecallResponse\x12/\x0a\x04Move\x12\x12.evrpc.MoveRequest\x1a\x13.e"
+    b"vrpc.MoveResponse\x12>\x0a\x09Processes\x12\x17.evrpc.ProcessesRequest\x1a\x18.evrpc.Proce"
+    b"ssesResponseb\x06proto3"
 )
 
 _MESSAGES = DESCRIPTOR.message_types_by_name
@@ -48,3 +55,8 @@ TypeDescription = message_factory.GetMessageClass(_MESSAGES["TypeDescription"])
 MethodDescription = message_factory.GetMessageClass(_MESSAGES["MethodDescription"])
 RecallRequest = message_factory.GetMessageClass(_MESSAGES["RecallRequest"])
 RecallResponse = message_factory.GetMessageClass(_MESSAGES["RecallResponse"])
+MoveRequest = message_factory.GetMessageClass(_MESSAGES["MoveRequest"])
+MoveResponse = message_factory.GetMessageClass(_MESSAGES["MoveResponse"])
+ProcessesRequest = message_factory.GetMessageClass(_MESSAGES["ProcessesRequest"])
+ProcessesResponse = message_factory.GetMessageClass(_MESSAGES["ProcessesResponse"])
+ProcessAddress = message_factory.GetMessageClass(_MESSAGES["ProcessAddress"])

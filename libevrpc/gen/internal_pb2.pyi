@@ -133,3 +133,37 @@ class RecallRequest(_message.Message):
 class RecallResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
+
+class MoveRequest(_message.Message):
+    __slots__ = ("correlation_id", "number")
+    CORRELATION_ID_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    correlation_id: int
+    number: int
+    def __init__(self, correlation_id: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+
+class MoveResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ProcessesRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ProcessesResponse(_message.Message):
+    __slots__ = ("server_id", "number", "processes")
+    SERVER_ID_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    PROCESSES_FIELD_NUMBER: _ClassVar[int]
+    server_id: int
+    number: int
+    processes: _containers.RepeatedCompositeFieldContainer[ProcessAddress]
+    def __init__(self, server_id: _Optional[int] = ..., number: _Optional[int] = ..., processes: _Optional[_Iterable[_Union[ProcessAddress, _Mapping]]] = ...) -> None: ...
+
+class ProcessAddress(_message.Message):
+    __slots__ = ("number", "port_offset")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    PORT_OFFSET_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    port_offset: int
+    def __init__(self, number: _Optional[int] = ..., port_offset: _Optional[int] = ...) -> None: ...

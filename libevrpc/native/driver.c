@@ -65,6 +65,7 @@ static PyObject *connection_of(PyObject *channel) {
 /* As `Attempts.request`; NULL without an exception if the request cannot be sent. */
 static PyObject *request_of(PyObject *options, PyObject *payload, PyObject *call) {
   PyObject *metadata = GET(options, metadata);
+  if (GET(options, key) != Py_None) SET(call, stays, Py_True);
   if (IS(options, idempotent)) {
     PyObject *retries_max = ATTRIBUTE(GET(options, router), retries_max);
     if (retries_max && integer(retries_max) > 0) SET(call, repeatable, Py_True);

@@ -120,6 +120,22 @@ class Endpoint:
         return self.address
 
 
+def sibling_of(
+    endpoint: Endpoint, number: int, port_offset: int, *, is_shared: bool = False
+) -> Endpoint | None:
+    """Return the own address of another process of an endpoint's server; None if there can be none.
+
+    Args:
+        number: of that process. It ends the path of a Unix socket.
+        is_shared: the endpoint is the shared address, and not the own one of a process.
+    """
+    if endpoint.path:
+        shared = endpoint.path if is_shared else endpoint.path.rpartition(".")[0]
+        return replace(endpoint, path=f"{shared}.{number}")
+    port = endpoint.port + port_offset
+    return replace(endpoint, port=port) if 0 < port <= PORT_MAX else None
+
+
 def parse_endpoint(text: str, *, listening: bool = False) -> Endpoint:
     """Read ``host:port``, ``[v6]:port`` or ``unix:///path``. Any thread.
 

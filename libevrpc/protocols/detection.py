@@ -41,6 +41,7 @@ class AdapterContext:
         takes_http2_metadata: calls of plain HTTP may have metadata over HTTP/2 too.
         window_budget: what the windows of all connections share; None: there is no such limit.
         clock: returns monotonic seconds.
+        cors_origins: the setting, spelled as browsers send an origin.
     """
 
     limits: MessageLimits
@@ -59,6 +60,7 @@ class AdapterContext:
     takes_http2_metadata: bool = True
     window_budget: ServerBudget | None = None
     clock: Callable[[], float] = lambda: 0.0
+    cors_origins: frozenset[str] = frozenset()
 
 
 class NotAcceptingError(ProtocolError):

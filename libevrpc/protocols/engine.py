@@ -16,7 +16,7 @@ from libevrpc.encoding.compress import decompress
 from libevrpc.errors import Errno, RpcError
 from libevrpc.net.pieces import Frame
 from libevrpc.protocols.arrival import ArrivalLimit
-from libevrpc.protocols.events import Event, MessageLimits, Request, Streams
+from libevrpc.protocols.events import Event, IdleProcess, MessageLimits, Request, Streams
 
 if TYPE_CHECKING:
     from libevrpc.encoding.objects import ByteArguments
@@ -70,6 +70,7 @@ class Features:
         pings: a client has a request that is always harmless.
         repeats_refusals: clients repeat a call that a stopping server refuses.
         ordered: replies have the order of the requests.
+        closes_by_reply: only a reply can ask the peer to make no further request on a connection.
         resets: its peers take the end of the connection for an answer, so an error is a reset.
         slow_bodies: they may be JSON or gob, so long ones are not decoded on a loop.
         reply_room_bytes, message_room_bytes: the part of `body_bytes_max` that is kept for the
@@ -92,6 +93,7 @@ class Features:
     reply_room_bytes: int = 0
     message_room_bytes: int = 0
     call_buffer_bytes: int = 0
+    closes_by_reply: bool = False
 
 
 class PlainFrames(Protocol):
@@ -393,6 +395,9 @@ class ServerEngine(Engine):
     def offer_back(self, correlation_ids: Sequence[int], drain_s: float) -> None:
         """Send `LateCalls`, if the protocol has a way to."""
 
+    def offer_move(self, offer: IdleProcess) -> None:
+        """Send the offer, if the protocol has a way to."""
+
     def announce_close(self) -> None:
         """Tell the peer which requests were taken: the server closes the connection next."""
 
@@ -540,6 +545,9 @@ class ClientEngine(Engine):
 
     def recall(self, correlation_ids: Sequence[int]) -> None:
         """Ask the server to refuse these calls of one `LateCalls`, unless it has started them."""
+
+    def move(self, offer: IdleProcess) -> None:
+        """Ask the server to refuse the call of an offer, if it still waits beside that process."""
 
     def end_stream(self, stream_id: int) -> None:
         """Send no more messages, and go on receiving."""

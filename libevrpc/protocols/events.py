@@ -272,6 +272,20 @@ class LateCalls:
 
 
 @dataclass(frozen=True, slots=True)
+class IdleProcess:
+    """A server offers to return a call that waits, because another of its processes is idle.
+
+    Attributes:
+        number: of that process, from 1.
+        port_offset: its own port minus that of the process that has the call.
+    """
+
+    correlation_id: int
+    number: int
+    port_offset: int
+
+
+@dataclass(frozen=True, slots=True)
 class Unauthenticated:
     """The server refuses the token of the connection, and so all its calls."""
 
@@ -335,6 +349,7 @@ Event = (
     | Hello
     | GoAway
     | LateCalls
+    | IdleProcess
     | Unauthenticated
     | Dropped
     | Broken

@@ -7,7 +7,6 @@ through its pipe.
 from __future__ import annotations
 
 import logging
-import mmap
 import socket
 import threading
 from collections.abc import Sequence
@@ -19,6 +18,7 @@ from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import Listener
 from libevrpc.observe.throttle import Throttle
+from libevrpc.server.process_table import ProcessTable
 
 log = logging.getLogger(__name__)
 
@@ -41,38 +41,33 @@ class PoolMember(Protocol):
 
 
 class SharedPort:
-    """The listening sockets that all processes of a server share. Made before they are forked.
+    """The listening sockets that all processes of a server share.
 
-    The process with the fewest connections accepts the next one. Left to the kernel, the first to
-    wake would take a whole burst, and connections stay where they are.
+    Of the processes with a free worker, that with the fewest connections accepts the next one. Left
+    to the kernel, the first to wake would take a whole burst, and connections stay where they are.
+
+    Args:
+        table_fd: see `ProcessTable`.
 
     Attributes:
         sockets: bound and listening, with the endpoint of each.
-        index: of this process, from 0.
     """
 
-    def __init__(self, sockets: Sequence[tuple[socket.socket, Endpoint]], processes: int) -> None:
+    def __init__(
+        self, sockets: Sequence[tuple[socket.socket, Endpoint]], processes: int, table_fd: int = -1
+    ) -> None:
         self.sockets = sockets
-        self.index = 0
-        self._counts = memoryview(mmap.mmap(-1, 4 * processes)).cast("i")  # shared after a fork
+        self.table = ProcessTable(processes, table_fd)
         self._second = 0
         self._yields = 0
 
-    def publish(self, connections: int) -> None:
-        """Show the other processes how many connections this one has. Any thread."""
-        self._counts[self.index] = connections
-
-    def leave(self, index: int) -> None:
-        """Let no process wait for one that accepts no more. Any process."""
-        self._counts[index] = 2**31 - 1
-
     def may_accept(self, connections: int, now_s: float) -> bool:
         """Return False to leave a waiting connection to another process. Dispatch thread."""
-        self.publish(connections)
+        self.table.publish_connections(connections)
         if int(now_s) != self._second:
             self._second = int(now_s)
             self._yields = 0
-        if connections <= min(self._counts) or self._yields >= _YIELDS_PER_S_MAX:
+        if self.table.is_best_for_connection() or self._yields >= _YIELDS_PER_S_MAX:
             return True
         self._yields += 1
         return False
@@ -141,7 +136,7 @@ class DispatchThread:
             closed.wait(timeout_s)
         self._loop.stop(timeout_s)
         if self._common is not None:
-            self._common.leave(self._common.index)
+            self._common.table.leave(self._common.table.index)
 
     def abandon(self) -> None:
         """Leave the listening sockets to the parent process. In a forked child."""
@@ -165,7 +160,7 @@ class DispatchThread:
 
     def _publish(self, common: SharedPort) -> None:
         self._will_publish = False  # This precedes the count, so that no later end is missed.
-        common.publish(sum(self._loads()))
+        common.table.publish_connections(sum(self._loads()))
 
     def _distribute(self, sock: socket.socket, peer: str) -> None:
         loads = self._loads()
@@ -173,7 +168,7 @@ class DispatchThread:
             self._refuse(sock)
             return
         if self._common is not None:
-            self._common.publish(sum(loads) + 1)
+            self._common.table.publish_connections(sum(loads) + 1)
         index = loads.index(min(loads))
         if self._pool[index].add_connection(sock, peer):
             self._sent[index] += 1

@@ -8,20 +8,18 @@ import inspect
 import threading
 from collections.abc import Awaitable, Callable, Generator
 from functools import partial
-from typing import NamedTuple
 
-from libevrpc.call.hooks import hook_kind
-from libevrpc.encoding.hints import signature_of
 from libevrpc.errors import UsageError
 from libevrpc.observe.failures import get_logger
+from libevrpc.server.hook_owner import Hook, HookOwner
+from libevrpc.server.slow_start import warning_if_slow
 from libevrpc.server.waiting import InterruptibleEvent, wait_until
 
 log = get_logger(__name__)
 
-Hook = Callable[[], object]
-"""A function or a coroutine function without parameters."""
 WaitFor = Callable[[Awaitable[object], Callable[[], object]], object]
 """See `ServerThreads.wait_for`."""
+_Steps = Generator[Awaitable[object], None, None]
 _LATE_START_S = 5.0
 """How long a stop waits for a start hook that runs on another thread, to stop its object too."""
 
@@ -31,14 +29,6 @@ IN_STOP_HOOK: contextvars.ContextVar[object] = contextvars.ContextVar("libevrpc_
 
 class StartInterrupted(KeyboardInterrupt):
     """Ends the start hooks after the signal that stops the server; asyncio passes it on."""
-
-
-class HookOwner(NamedTuple):
-    """The server or a served object, with its hooks."""
-
-    target: object
-    starts: list[Hook]
-    stops: list[Hook]
 
 
 class Hooks:
@@ -51,14 +41,10 @@ class Hooks:
         have_run: a start hook was called, or a stop hook is due.
         interrupted: `interrupt` was called.
         abandoned: once it is set, no stop hook is begun or waited for.
-
-    Raises:
-        UsageError: a hook is no function without parameters.
     """
 
-    def __init__(self, on_start: Hook | None, on_stop: Hook | None) -> None:
-        starts, stops = ([each] if each is not None else [] for each in (on_start, on_stop))
-        self._waiting = [_checked(HookOwner(None, starts, stops))]
+    def __init__(self, owners: list[HookOwner]) -> None:
+        self._waiting = owners
         self._started: list[HookOwner] = []
         self._running: list[HookOwner] = []  # their start hooks
         self._changed = threading.Condition()
@@ -68,63 +54,69 @@ class Hooks:
         self.have_run = False
         self.abandoned = InterruptibleEvent()
 
-    @staticmethod
-    def of(target: object) -> HookOwner | None:
-        """Return the hooks of an object; None if it has none."""
-        classes = reversed(type(target).__mro__)
-        spaces = [getattr(each, "__dict__", {}) for each in (*classes, target)]
-        names = dict.fromkeys(name for each in spaces for name in each)
-        kinds = {name: kind for name in names if (kind := hook_kind(target, name))}
-        starts = [getattr(target, name) for name, kind in kinds.items() if kind == "start"]
-        stops = [getattr(target, name) for name, kind in kinds.items() if kind == "stop"]
-        return _checked(HookOwner(target, starts, stops)) if kinds else None
-
     @property
     def has_stop_hooks(self) -> bool:
         """True if an owner that waits for the start has one."""
         return any(each.stops for each in self._waiting)
 
-    def add(self, owner: HookOwner) -> None:
-        """Add what `of` has returned; the next `start` starts it."""
-        self._waiting.append(owner)
+    def add(self, owners: list[HookOwner]) -> None:
+        """Add the owners of an object's hooks; the next `start` starts them."""
+        self._waiting += owners
 
-    def start(self, wait_for: WaitFor, only: HookOwner | None = None) -> None:
-        """Run the start hooks that wait, or those of one owner; raise what one of them raises.
+    def start(self, wait_for: WaitFor, only: list[HookOwner] | None = None) -> None:
+        """Run the start hooks that wait, or `only` these; raise what one of them raises.
 
         Raises:
             UsageError: the server was stopped meanwhile.
         """
-        with contextlib.closing(self._starting(self._waiting if only is None else [only])) as steps:
+        owners = self._waiting if only is None else only
+        with contextlib.closing(self._starting(owners, on_this_loop=False)) as steps:
             for result in steps:
                 wait_for(result, self._check_interrupted if only is None else bool)
 
     async def start_async(self) -> None:
         """Do `start` on the running loop."""
-        with contextlib.closing(self._starting(self._waiting)) as steps:
+        with contextlib.closing(self._starting(self._waiting, on_this_loop=True)) as steps:
             for result in steps:
                 await result
 
-    def _starting(self, owners: list[HookOwner]) -> Generator[Awaitable[object], None, None]:
+    def _starting(self, owners: list[HookOwner], on_this_loop: bool) -> _Steps:
         while owners and not self._stopped:
             with self._changed:
                 owner = owners.pop(0)
-                if any(each.target is owner.target for each in (*self._running, *self._started)):
+                if any(each.key == owner.key for each in (*self._running, *self._started)):
                     continue  # it is served under several names
                 self._running.append(owner)
-                self.have_run |= bool(owner.starts or owner.stops)
+                self.have_run = True
             try:
+                owner.inherit_variables()
                 for hook in owner.starts:
-                    if inspect.isawaitable(
-                        result := self._call(hook) if owners is self._waiting else hook()
-                    ):
-                        yield result
+                    with warning_if_slow(f"the hook {owner.name_of(hook)} has not returned"):
+                        yield from self._steps(owner, hook, owners is self._waiting, on_this_loop)
                 self._started.append(owner)
             finally:
+                if not (owner.stops and owner in self._started):
+                    owner.close()
                 with self._changed:
-                    self._running = [each for each in self._running if each is not owner]
+                    self._running.remove(owner)
                     self._changed.notify_all()
         if self._stopped:
             raise UsageError("the server was stopped while its start hooks ran")
+
+    def _steps(
+        self, owner: HookOwner, hook: Hook, is_interruptible: bool, on_this_loop: bool
+    ) -> _Steps:
+        """Call a start hook, and yield what to await if it is async."""
+        with owner.sharing_variables():
+            result = owner.context.run(partial(self._call, hook) if is_interruptible else hook)
+        if inspect.isawaitable(result):
+            shares = on_this_loop or owner.shares_variables
+            with owner.sharing_variables() if shares else contextlib.nullcontext():
+                try:
+                    yield owner.in_task(result)
+                except GeneratorExit:  # It has failed, or could not be awaited.
+                    _close_unless_begun(result)
+                    raise
 
     def _call(self, hook: Hook) -> object:
         """Call a hook of the server's start; those of an object that is added later go on."""
@@ -155,23 +147,27 @@ class Hooks:
         with self._changed:
             self._stopped = True
             self._changed.wait_for(lambda: not self._running, _LATE_START_S)
-            left = [hook for each in self._started for hook in each.stops]
-            late = [hook for each in self._running for hook in each.stops]
+            left = [(each, hook) for each in self._started for hook in each.stops]
+            late = [(each, hook) for each in self._running for hook in each.stops]
 
         def run() -> None:
             IN_STOP_HOOK.set(self)
             while left and not self.abandoned.is_set():
+                owner, hook = left[-1]
                 try:
-                    if inspect.isawaitable(result := left[-1]()):
-                        wait_for(result, bool)
+                    owner.inherit_variables()
+                    if inspect.isawaitable(result := owner.context.run(hook)):
+                        wait_for(owner.in_task(result), bool)
                 except BaseException:  # the other hooks must run all the same
-                    log.exception("stop hook failed hook=%s", _name_of(left[-1]))
+                    log.exception("stop hook failed hook=%s", owner.name_of(hook))
                 left.pop()
 
         if left:
             self._run_aside(partial(contextvars.copy_context().run, run))
-        if left or late:
-            log.warning("stop hooks are not finished: %s", ", ".join(map(_name_of, left + late)))
+        for owner in self._started:
+            owner.close()
+        if names := [owner.name_of(hook) for owner, hook in left + late]:
+            log.warning("stop hooks are not finished: %s", ", ".join(names))
 
     def _run_aside(self, work: Callable[[], None]) -> None:
         """Do work on a thread of its own, so that the wait for it can be `abandoned`."""
@@ -194,19 +190,7 @@ class Hooks:
             thread.join()
 
 
-def _checked(owner: HookOwner) -> HookOwner:
-    for hook in (*owner.starts, *owner.stops):
-        try:
-            if inspect.isgeneratorfunction(hook) or inspect.isasyncgenfunction(hook):
-                raise TypeError("it yields; write a start hook and a stop hook")
-            signature_of(hook).bind()
-        except TypeError as exc:
-            text = f"the hook {_name_of(hook)} must be a function without parameters: {exc}"
-            raise UsageError(text) from None
-        except ValueError:  # a builtin that hides its signature
-            continue
-    return owner
-
-
-def _name_of(hook: Hook) -> str:
-    return str(getattr(hook, "__qualname__", hook))
+def _close_unless_begun(result: object) -> None:
+    """Close a coroutine that will never run, or Python would warn that it was never awaited."""
+    if inspect.iscoroutine(result) and inspect.getcoroutinestate(result) == inspect.CORO_CREATED:
+        result.close()

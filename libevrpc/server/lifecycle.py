@@ -10,6 +10,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from libevrpc.errors import UsageError
 from libevrpc.net.eventloop import on_any_loop
@@ -25,6 +26,9 @@ from libevrpc.server.service_table import ServiceTable
 from libevrpc.server.state import PublicServer, ServerState
 from libevrpc.server.threads import ServerThreads
 from libevrpc.server.waiting import InterruptibleEvent
+
+if TYPE_CHECKING:
+    from libevrpc.server.probe_port import ProbePort
 
 log = logging.getLogger("libevrpc.server.server")  # Programs configure the logger by this name.
 
@@ -47,6 +51,7 @@ class Lifecycle:
         stop_begun: set by the first `stop`.
         hurry: once it is set, a stop no longer waits for running calls.
         stopped: set when the stop is complete.
+        probes: the port of `probe_listen`, while it is open.
     """
 
     def __init__(
@@ -75,6 +80,7 @@ class Lifecycle:
         self.stop_begun = InterruptibleEvent()
         self.hurry = InterruptibleEvent()
         self.stopped = InterruptibleEvent()
+        self.probes: ProbePort | None = None
 
     # -- starting -----------------------------------------------------------------------
 
@@ -84,15 +90,47 @@ class Lifecycle:
             raise UsageError("start() is for a server that was never started")
         self._policy.check_services(self._services.entries())
 
+    @contextlib.contextmanager
+    def answering_probes(self) -> Iterator[None]:
+        """Open the port for probes, if there is to be one; close it if the block's start fails."""
+        settings = self._server.settings
+        if settings.probe_listen and self.probes is None:
+            from libevrpc.server.probe_port import ProbePort
+
+            with settings.located("probe_listen"):
+                self.probes = ProbePort(settings.probe_listen)
+        if self.probes is not None:
+            self.probes.why_not_ready = self._why_not_ready
+        try:
+            yield
+        except BaseException:
+            self._close_probes()
+            raise
+
+    def _why_not_ready(self) -> str:
+        state = self._state
+        if state.is_stopping:
+            return "stopping"
+        if state.group is not None:
+            return state.group.why_not_ready()
+        return self._membership.why_not_ready() if self._threads.pool else "starting"
+
+    def _close_probes(self) -> None:
+        probes = self.probes
+        self.probes = None
+        if probes is not None:
+            probes.close()
+
     def start(self) -> None:
         """Start a server of one process."""
         # The ports stay closed during the hooks: a refused connection sends clients elsewhere.
-        self.run_start_hooks()
-        with self._stopping_on_error():
-            sockets = self._ports.open(self._adapters)
-            self.prepare_registration(sockets, self._server.settings.advertise)
-            self._state.addresses = bound_addresses(sockets)
-            self.serve(sockets)
+        with self.answering_probes():
+            self.run_start_hooks()
+            with self._stopping_on_error():
+                sockets = self._ports.open(self._adapters)
+                self.prepare_registration(sockets, self._server.settings.advertise)
+                self._state.addresses = bound_addresses(sockets)
+                self.serve(sockets)
 
     async def start_on_loop(self) -> None:
         """Start, with the running asyncio loop for the async hooks and handlers."""
@@ -103,12 +141,17 @@ class Lifecycle:
         self.check_start()
         self._threads.start_runner(asyncio.get_running_loop())
         try:
-            await self._hooks.start_async()
+            await self.run_start_hooks_async()
             self._server.start()
         except BaseException:
             if self._hooks.have_run:
                 await self._server.stop_async(0.0)
             raise
+
+    async def run_start_hooks_async(self) -> None:
+        """Run the start hooks on the running loop."""
+        with self.answering_probes():
+            await self._hooks.start_async()
 
     def run_start_hooks(self) -> None:
         """Run the start hooks; if one raises, stop the server and pass the exception on."""
@@ -190,6 +233,7 @@ class Lifecycle:
             try:
                 shut_down(state.drain_s)
             finally:
+                self._close_probes()
                 self.stopped.set()
         elif another_thread_stops:
             self.stopped.wait()
@@ -197,6 +241,7 @@ class Lifecycle:
             start_has_failed = self._hooks.have_run and not self.stopped.is_set()
             if start_has_failed:
                 self._threads.stop(0.0, self.hurry, self._run_stop_hooks)
+            self._close_probes()
             self.stopped.set()
 
     def _shut_down(self, drain_s: float) -> None:

@@ -6,11 +6,12 @@ import threading
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.call.interception import Interceptor
 from libevrpc.clock import monotonic_s
 from libevrpc.config.credentials import Reloading, read_tokens
+from libevrpc.config.origins import canonical_origin
 from libevrpc.config.settings import ServerSettings, tls_mode
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.events import MessageLimits
@@ -65,6 +66,9 @@ class PartFactories:
 class ServerParts:
     """Holds the parts of one server. Each part uses only those that are made before it.
 
+    Attributes:
+        start_plan: see `processes.launch.StartPlan`.
+
     Raises:
         ConfigError: a setting is invalid, or names a file that cannot be used.
     """
@@ -81,6 +85,7 @@ class ServerParts:
         settings = server.settings
         self.server = server
         self.hooks = hooks
+        self.start_plan: Any = None
         self.state = ServerState()
         with settings.located("listen"):
             self._authenticator = _make_authenticator(settings.token_file)
@@ -141,6 +146,7 @@ class ServerParts:
                 SERVER_FACTOR * settings.stream_buffer_bytes_max, threading.Lock()
             ),
             clock=monotonic_s,
+            cors_origins=frozenset(map(canonical_origin, settings.cors_origins)),
         )
 
 

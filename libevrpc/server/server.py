@@ -14,7 +14,8 @@ from libevrpc.config.loading import adjusted, load_settings
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import UsageError
 from libevrpc.protocols.http.pages import Pages
-from libevrpc.server.hooks import Hook, Hooks
+from libevrpc.server.hook_owner import Hook, Lifespan, owners_of_server
+from libevrpc.server.hooks import Hooks
 from libevrpc.server.membership.readiness import ReadyCheck
 from libevrpc.server.monitoring.statistics import ServerStatistics
 from libevrpc.server.parts import PartFactories, ServerParts
@@ -58,6 +59,8 @@ class RpcServer:
         on_start: a plain or async function that each process calls before it serves, and before the
             start hooks of its services; see docs/howto/serving.md.
         on_stop: like `on_start`, but called after the last call and the services' stop hooks.
+        lifespan: a context manager that each process enters before `on_start` and leaves after
+            `on_stop`, or a function that returns one or yields once. It may be plain or async.
         **settings: any other server setting; see docs/reference/configuration.md.
 
     Attributes:
@@ -83,6 +86,7 @@ class RpcServer:
         ready_check: ReadyCheck | None = None,
         on_start: Hook | None = None,
         on_stop: Hook | None = None,
+        lifespan: Lifespan | None = None,
         **settings: Unpack[ServerArguments],
     ) -> None:
         given = {
@@ -98,7 +102,7 @@ class RpcServer:
         self.settings = load_settings(ServerSettings, config=config, arguments=given)
         if ssl_context is not None and self.settings.tls == "auto":
             self.settings = adjusted(self.settings, {"tls": "required"})
-        hooks = Hooks(on_start, on_stop)
+        hooks = Hooks(owners_of_server(lifespan, on_start, on_stop))
         self._parts = ServerParts(
             self, self.part_factories(), interceptors, ssl_context, ready_check, hooks
         )

@@ -14,6 +14,7 @@ from libevrpc.errors import UsageError
 from libevrpc.net.eventloop import on_any_loop
 from libevrpc.server.calls.internal import internal_entries
 from libevrpc.server.calls.policy import CallPolicy
+from libevrpc.server.hook_owner import owners_of
 from libevrpc.server.hooks import Hooks
 from libevrpc.server.membership.membership import Membership
 from libevrpc.server.membership.steering import wait_until_idle
@@ -115,7 +116,7 @@ class ServiceTable:
 
     def _add_with_hooks(self, target: object, services: Sequence[_Service]) -> None:
         """Serve the services of one object. A running server first calls its start hooks."""
-        hooks = self._hooks.of(target)
+        hooks = owners_of(target)
         # A name that is taken must be found before a hook runs or any of the services is served.
         for service in services:
             if service.name in self.offers:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import socket
 from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -14,6 +15,7 @@ from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.transport import Transport
 from libevrpc.protocols.arrival import PROGRESS_BYTES
 from libevrpc.protocols.detection import ProtocolAdapter
+from libevrpc.protocols.events import IdleProcess
 from libevrpc.server.calls.authentication import Authenticator
 from libevrpc.server.calls.call import CallOwner, ServerCall
 from libevrpc.server.calls.history import CallHistory
@@ -24,7 +26,9 @@ from libevrpc.server.connection.session import Session, SessionHost
 from libevrpc.server.connection.tls_check import TlsCheck
 from libevrpc.server.connection_timers import TimerLimits
 from libevrpc.server.executors.executors import Executors
+from libevrpc.server.executors.moves import Moves
 from libevrpc.server.executors.workers import WorkerPool
+from libevrpc.server.process_table import ProcessTable
 from libevrpc.server.services.methods import MethodTable
 from libevrpc.server.waiting import InterruptibleEvent
 
@@ -66,6 +70,7 @@ class PoolThread:
     Args:
         start_tasks: see `Executors`.
         full_bindings: see `SessionHost`.
+        processes: None unless this is one of several processes.
 
     Attributes:
         calls: what the calls of its connections share.
@@ -86,6 +91,7 @@ class PoolThread:
         policy: CallPolicy,
         tls: ServerTls | None,
         full_bindings: set[Binding[Any]],
+        processes: ProcessTable | None = None,
     ) -> None:
         self._settings = settings
         self._tls = tls
@@ -96,18 +102,21 @@ class PoolThread:
         self.closed = 0
         self.timed_out = 0
         self.on_closed: Callable[[], None] = lambda: None
+        after_turn = self._check_drained if processes is None else self._check_drained_or_moves
         self._executors = Executors(
-            self.loop, workers, start_tasks, self._check_drained, lambda: self.calls.calls
+            self.loop, workers, start_tasks, after_turn, lambda: self.calls.calls
         )
         self.calls: CallHost = CallHost(
             settings, methods, policy, self.loop, self._executors, CallHistory()
         )
-        limits = _timer_limits(settings)
+        if processes is not None:
+            self.calls.processes = processes
+            self.calls.moves = Moves(processes, workers, partial(self._offer_move, processes))
         self._host = SessionHost(
             self.calls,
             adapters,
             authenticator,
-            limits,
+            _timer_limits(settings),
             self._count_timed_out,
             self._remove,
             full_bindings,
@@ -145,6 +154,17 @@ class PoolThread:
     def session_of(self, call: ServerCall) -> Session | None:
         """Return the connection of a call if it is open and belongs to this loop. Thread-safe."""
         return self._sessions_by_table.get(call.owner)
+
+    def _check_drained_or_moves(self) -> float | None:
+        if self._drained is not None or self.calls.moves is None:
+            return self._check_drained()
+        return self.calls.moves.check(self.loop.now_s)
+
+    def _offer_move(self, processes: ProcessTable, call: ServerCall, offer: IdleProcess) -> bool:
+        session = self.session_of(call)
+        # A client of the shared port has no other process to go to.
+        is_own = session is not None and session.local_port in processes.own_ports
+        return session is not None and is_own and session.offer_move(call.request, offer)
 
     def _count_timed_out(self) -> None:
         self.timed_out += 1

@@ -83,6 +83,9 @@ class ServerThreads:
         if any(entry.is_async for entry in methods.by_name.values()):
             self.start_runner()
         full_bindings: set[Binding[Any]] = set()
+        processes = None if common is None else common.table
+        if processes is not None:
+            self._workers.on_busy = processes.publish_busy
         self.pool = tuple(
             PoolThread(
                 f"libevrpc-loop-{number}",
@@ -95,6 +98,7 @@ class ServerThreads:
                 self._policy,
                 self.tls,
                 full_bindings,
+                processes,
             )
             for number in range(settings.threads)
         )
@@ -243,6 +247,7 @@ class ServerThreads:
             worker_threads=self._workers.threads,
             worker_busy_s=self._workers.busy_s + sum(each.loop.poller.busy_s for each in pool),
             methods=methods.statistics(),
+            moved=sum(each["moved"] for each in endings),
         )
 
 

@@ -1,13 +1,16 @@
 """Long arrays travel without copies, and a program may still change them as soon as before."""
 
 import asyncio
+import json
 import threading
 import tracemalloc
 
 import numpy
 import pytest
+from numpy.typing import NDArray
 
-from libevrpc import RpcError, UsageError, service
+from libevrpc import ContentType, RpcError, UsageError, service
+from libevrpc.encoding.typed.codec import Codec
 
 pytestmark = pytest.mark.virtual
 
@@ -121,3 +124,38 @@ def test_a_result_may_change_once_its_handler_has_returned(world, site, arrays):
         return await asyncio.gather(proxy.next(), proxy.next())
 
     assert [set(each) for each in asyncio.run(main())] == [{2}, {3}]
+
+
+@pytest.mark.parametrize(
+    ("hint", "text", "expected"),
+    [
+        (numpy.ndarray, "[[1, 2], [3, 4]]", "int64"),
+        (numpy.ndarray, "[1, 2.5]", "float64"),
+        (numpy.ndarray, "[true]", "bool"),
+        (numpy.ndarray, "[[], []]", "float64"),
+        (NDArray[numpy.float32], "[[1, 2.5]]", "float32"),
+        (NDArray[numpy.floating], "[1]", "float64"),
+        (NDArray[numpy.float32 | numpy.uint8], "[255]", "uint8"),
+        (NDArray[numpy.uint8], "[256]", "in the range of uint8"),
+        (NDArray[numpy.uint8], "[-1]", "in the range of uint8"),
+        (NDArray[numpy.float32], "[1e39]", "in the range of float32"),
+        (NDArray[numpy.int32], "[1.5]", "an array of int32, got one of float64"),
+        (NDArray[numpy.int32], "[true]", "an array of int32, got one of bool"),
+        (numpy.ndarray[tuple[int, int], numpy.dtype[numpy.int8]], "[1]", "2 dimensions, got 1"),
+        (numpy.ndarray, "[[1], [2, 3]]", "lists of equal length"),
+        (numpy.ndarray, "[[1], 2]", "lists of one depth"),
+        (numpy.ndarray, '[1, "2"]', "only numbers"),
+        (numpy.ndarray, "[1, null]", "only numbers"),
+        (numpy.ndarray, "[1, true]", "only numbers"),
+        (numpy.ndarray, "[" * 65 + "]" * 65, "nested"),
+    ],
+)
+def test_json_may_have_nested_lists_for_an_array(hint, text, expected):
+    def read():
+        return Codec(hint).decode(text.encode(), ContentType.JSON)
+
+    if expected in ("int64", "float64", "bool", "float32", "uint8"):
+        assert (read().dtype, read().tolist()) == (expected, json.loads(text))
+    else:
+        with pytest.raises(RpcError, match=expected):
+            read()

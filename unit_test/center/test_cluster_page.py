@@ -1,7 +1,5 @@
 """The page and the metrics of a center, for programs and in a browser."""
 
-import os
-import shutil
 from contextlib import ExitStack
 
 import pytest
@@ -13,7 +11,6 @@ from libevrpc import RpcClient
 from unit_test.center.test_services import start_server
 from unit_test.support.pages import get, report, samples
 from unit_test.support.rpc import WAIT_S, wait_until
-from unit_test.support.services import require
 
 pytestmark = pytest.mark.live
 
@@ -60,22 +57,6 @@ def test_the_page_agrees_with_the_cluster(rpc_serve, tmp_path):
         assert any(each["keys_moved"] for each in page["map_history"])
         assert page["elections"][0]["this_center"] == "LEADING"
         first.server.stop()
-
-
-@pytest.fixture
-def browser(monkeypatch):
-    from selenium import webdriver
-
-    require("" if shutil.which("chromedriver") else "chromium-driver")
-    monkeypatch.setenv("no_proxy", "*")
-    options = webdriver.ChromeOptions()
-    flags = "headless disable-gpu disable-quic disable-dev-shm-usage no-first-run no-proxy-server"
-    flags += " disable-background-networking disable-component-update disable-sync"
-    for flag in flags.split() + ["no-sandbox"] * (os.getuid() == 0):  # it has none for root
-        options.add_argument(f"--{flag}")
-    options.add_argument("--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.*")
-    with webdriver.Chrome(options, webdriver.ChromeService(shutil.which("chromedriver"))) as driver:
-        yield driver
 
 
 def look(browser, tmp_path, name):

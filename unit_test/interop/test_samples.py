@@ -47,10 +47,17 @@ def test_there_are_samples_and_each_is_explained() -> None:
 
 
 @pytest.mark.parametrize("folder", SAMPLES, ids=lambda folder: folder.name)
+@pytest.mark.timeout(300)  # The first run of a sample with a model downloads it.
 def test_a_sample_runs_by_one_command(folder: Path) -> None:
+    if folder.name == "embeddings" and not os.environ.get("LIBEVRPC_TEST_MODEL"):
+        pytest.skip("it downloads a model, so only `make test-full` runs it")
     done = run(str(folder / "run.py"))
     assert done.returncode == 0, done.stderr
     assert "wrong call: " in done.stdout
+    if folder.name == "embeddings":
+        assert "60 vectors of 384 numbers\nprocesses: 2\n" in done.stdout
+        refunds, *others = map(float, re.findall(r"(?m)^ ?(-?\d\.\d\d) ", done.stdout))
+        assert refunds > 0.4 > 0.2 > max(others)
     if folder.name.startswith("tinyrpc_"):
         lines = done.stdout.splitlines()
         assert "call Foo.Sum: 4 + 16 = 20" in lines

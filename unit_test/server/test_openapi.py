@@ -118,7 +118,9 @@ def test_it_has_no_form_that_the_generators_of_clients_misread():
 def test_it_has_docstrings_fields_and_exceptions():
     document = document_of(Orders(), Plain(), monitor_pages=False)
     paths = {path.rpartition("/")[2]: each["post"] for path, each in document["paths"].items()}
-    assert list(paths) == ["place", "gr%C3%B6%C3%9Fe", "gr%C3%BC%C3%9Fe", "marked"]
+    assert list(paths) == ["place", "gr%C3%B6%C3%9Fe", "gr%C3%BC%C3%9Fe", "marked", "follow"]
+    events = paths.pop("follow")["responses"]["200"]["content"]["text/event-stream"]
+    assert events["x-data-schema"]["$ref"].endswith("Line")
     place, *alike, _ = paths.values()
     assert (place["summary"], document["tags"][0]["description"]) == (
         "Place an order.",

@@ -120,12 +120,12 @@ def test_children_share_the_port_and_the_parent_adds_up(start):
 
 def test_the_process_with_fewer_connections_accepts_unless_it_stays_away():
     port = SharedPort([], 2)
-    port.publish(3)
-    port.index = 1
+    port.table.publish_connections(3)
+    port.table.index = 1
     assert port.may_accept(3, 1.0)
     assert [port.may_accept(4, 1.0) for _ in range(51)] == [False] * 50 + [True]
     assert not port.may_accept(4, 2.0)
-    port.leave(0)
+    port.table.leave(0)
     assert port.may_accept(4, 2.0)
 
 
@@ -142,7 +142,8 @@ def test_a_burst_of_connections_is_shared_evenly(tmp_path, monkeypatch):
     monkeypatch.setattr(dispatch_thread, "_YIELDS_PER_S_MAX", 10**9)
     first = SharedPort(bind_endpoints([parse_endpoint(f"unix://{tmp_path}/s")], lambda *_: None), 2)
     second = copy.copy(first)
-    second.index, second.sockets = 1, [(sock.dup(), at) for sock, at in first.sockets]
+    second.table = copy.copy(first.table)
+    second.table.index, second.sockets = 1, [(sock.dup(), at) for sock, at in first.sockets]
     pools = [Pool(), Pool()]
     with contextlib.ExitStack() as stack:
         for _ in range(10):
@@ -338,7 +339,7 @@ def test_a_process_publishes_the_end_of_its_connections(monkeypatch):
         bind_endpoints([parse_endpoint("127.0.0.1:0", listening=True)], lambda *_: None), 1
     )
     published = []
-    port.publish = published.append
+    port.table.publish_connections = published.append
     server = RpcServer()
     parts_of(server).lifecycle.serve([], port)
     try:

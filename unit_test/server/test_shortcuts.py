@@ -83,7 +83,7 @@ ENDING = (CallTable.record, ServerCall.release, ServerCall.run_end_hooks)
 ENDING_EXEMPT = {
     "listed above": "release() run_end_hooks()",
     "`finish` checks the same": "within_limit() arrived_s returned_s slow_call_s",
-    "only for errors": "add_error() answered cancel() cancel_error() code on_ended()",
+    "only for errors": "add_error() add_move() answered cancel() cancel_error() code on_ended()",
     "only for slow calls": "add_slow() streams",
     "they decide nothing": "entry history lock peer request started_s",
 }
@@ -118,7 +118,7 @@ def test_a_step_that_may_be_skipped_gains_no_rule_unnoticed():
         "_equip": 11,
         "admit": 16,
         "acquire": 4,
-        "record": 28,
+        "record": 31,
         "release": 4,
         "run_end_hooks": 2,
     }

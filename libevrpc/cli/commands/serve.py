@@ -33,29 +33,44 @@ _RELOADER_FD = "--reloader-fd"
 _EXIT_S = 25.0
 """How long a server may take beyond `drain_s` to stop for a reload, until it is killed."""
 _CHECK_MS = 200
+_LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+_USUAL = {
+    "listen": "addresses to listen on (default: {})",
+    "workers": "handler threads in each process (default: {})",
+    "processes": "serving processes (default: {})",
+    "registry": "where to register, such as center://host:8899",
+    "token_file": "file with the tokens that callers must send",
+}
+"""The settings that the short help has, each with a text of one line."""
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the command's arguments."""
+def add_arguments(parser: argparse.ArgumentParser, shows_all: bool = False) -> None:
+    """Add the command's arguments; unless `shows_all`, its help has only the usual ones."""
     parser.allow_abbrev = False  # a later setting would make an abbreviation ambiguous
+    parser.usage = "%(prog)s MODULE:NAME [MODULE:NAME ...] [options]"
     parser.add_argument(
         "targets",
         nargs="+",
         metavar="MODULE:NAME",
-        help="a class, an object, or a function that returns one or a list of them; or an"
-        " RpcServer. MODULE is imported from the current folder, or is the path of a file",
+        help="a class, an object, a factory or an RpcServer, in a module or a file, such as"
+        " shop:Shop or app/shop.py:Shop",
     )
+    parser.add_argument("--help-all", action=_HelpAll, nargs=0, help="show all options and exit")
+    parser.add_argument("--reload", action="store_true", help="restart when a Python file changes")
+    parser.add_argument("--config", metavar="FILE", help="ini file with a section [server]")
     parser.add_argument(
-        "--reload",
-        action="store_true",
-        help="start again when a Python file below the current folder changes; for development",
+        "--start-method",
+        choices=("auto", "fork", "spawn"),
+        default="auto",
+        metavar="HOW",
+        help="fork, spawn, or auto (default), which forks if safe",
     )
-    parser.add_argument("--config", metavar="FILE", help="ini file with settings, section [server]")
     parser.add_argument(_RELOADER_FD, type=int, help=argparse.SUPPRESS)
-    add_log_level(parser)
-    group = parser.add_argument_group(
-        "settings", "They override LIBEVRPC_SERVER_* and --config. A list is written with commas."
-    )
+    add_log_level(parser, is_shown=shows_all)
+    add = parser.add_argument
+    if shows_all:
+        about = "They override LIBEVRPC_SERVER_* and --config. A list is written with commas."
+        add = parser.add_argument_group("settings", about).add_argument
     defaults = ServerSettings()
     for name, rule in rules_of(ServerSettings).items():
         default = getattr(defaults, name)
@@ -66,8 +81,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             kind = {"action": argparse.BooleanOptionalAction}
         else:
             kind["metavar"] = "{" + ",".join(rule.choices) + "}" if rule.choices else "VALUE"
-        text = f"{rule.about} (default: {shown or 'empty'})".replace("%", "%%")
-        group.add_argument(f"--{name.replace('_', '-')}", help=text, **kind)
+        text = argparse.SUPPRESS
+        if shows_all:
+            text = f"{rule.about} (default: {shown or 'empty'})".replace("%", "%%")
+        elif name in _USUAL:
+            text = _USUAL[name].format(shown)
+        add(f"--{name.replace('_', '-')}", help=text, **kind)
+
+
+class _HelpAll(argparse.Action):
+    """Prints the help with every setting, and exits."""
+
+    def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
+        whole = argparse.ArgumentParser(parser.prog, description=parser.description)
+        add_arguments(whole, shows_all=True)
+        whole.print_help()
+        parser.exit()
 
 
 def run(given: argparse.Namespace) -> ExitStatus:
@@ -76,21 +105,33 @@ def run(given: argparse.Namespace) -> ExitStatus:
     Raises:
         UsageError: a target or a setting is wrong.
     """
-    settings = _settings_in(given)
-    drain_s = load_settings(ServerSettings, config=given.config, arguments=settings).drain_s
-    if given.reload and given.reloader_fd is None:
-        return _keep_reloading(given, drain_s + _EXIT_S)
-    sys.path.insert(0, os.getcwd())
-    server: RpcServer | None = None
-    if given.reloader_fd is not None:
-        _end_with_pipe(given.reloader_fd, lambda: server is not None and server.stopping)
-    try:
+    from libevrpc.cli import serving
+    from libevrpc.server.processes.spawner import take_inheritance
+    from libevrpc.server.server import RpcServer
+
+    def load() -> RpcServer:
+        sys.path.insert(0, os.getcwd())
         found = [each for target in given.targets for each in _load(target)]
-        # Only now, so that a program's own set-up of logging counts.
-        form = "%(asctime)s %(levelname)s %(name)s: %(message)s"
-        start_logging(given, form)
-        server = _server_for(found, given.config, settings)
-        server.run(started=lambda: print(f"listening on {server.address}", flush=True))
+        start_logging(given, _LOG_FORMAT)  # only now, so that a program's own set-up counts
+        made.append(_server_for(found, given.config, arguments))
+        return made[0]
+
+    def make_empty() -> RpcServer:
+        start_logging(given, _LOG_FORMAT)
+        made.append(RpcServer(config=given.config, **arguments))
+        return made[0]
+
+    made: list[RpcServer] = []
+    arguments = _settings_in(given)
+    if (inheritance := take_inheritance()) is not None:
+        return ExitStatus.OK if serving.serve_as_child(load, inheritance) else ExitStatus.FAILED
+    settings = load_settings(ServerSettings, config=given.config, arguments=arguments)
+    if given.reload and given.reloader_fd is None:
+        return _keep_reloading(given, settings.drain_s + _EXIT_S)
+    if given.reloader_fd is not None:
+        _end_with_pipe(given.reloader_fd, lambda: any(server.stopping for server in made))
+    try:
+        serving.serve(load, make_empty, settings, given.start_method)
     except Exception as exc:
         if isinstance(exc, UsageError) or type(exc) is EvrpcError:
             raise

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from itertools import chain
 from typing import Any, get_args, get_origin
 
 import numpy
@@ -22,6 +23,7 @@ an object array are pointers, and those of a long double depend on the processor
 _DIMENSIONS_MAX = 64
 """As in numpy 2 (NPY_MAXDIMS)."""
 _CODE_POINT_MAX = 0x10FFFF
+_USUAL_ITEMS = {"b": "bool", "i": "int64", "u": "uint64", "f": "float64", "c": "complex128"}
 
 SCHEMA = {
     "description": "A numpy array. `data` has its items in C order.",
@@ -49,7 +51,7 @@ def write(array: Any) -> dict[str, Any]:
 
 
 def read(hint: Any, value: Any) -> Any:
-    """Return the array of a map, if it has the items and dimensions of `hint`.
+    """Return the array of a map or of nested lists, if it has the items and dimensions of `hint`.
 
     Raises:
         ValueError: it is no such array.
@@ -63,9 +65,11 @@ def read(hint: Any, value: Any) -> Any:
             pass
         case {"data": ExtType(code=code, data=data)} if code == ARRAY_DATA:  # in a call by name
             return read(hint, value | {"data": data})
+        case list():
+            return _of_lists(hint, value)
         case _:
             raise ValueError(
-                "Expected an array of numpy; in JSON, an object of dtype, shape and data"
+                "Expected an array of numpy: nested lists, or an object of dtype, shape and data"
             )
     if not re.fullmatch(_DTYPE, name):
         raise ValueError(f"Expected a dtype of numbers, times or texts, got {name[:40]!r}")
@@ -88,15 +92,58 @@ def read(hint: Any, value: Any) -> Any:
     return (array if is_usable else array.copy()).reshape(shape)
 
 
-def _check_hint(hint: Any, dtype: Any, dimensions: int) -> None:
-    """Compare an array with `ndarray[shape, dtype[item]]`, or with its alias `NDArray[item]`."""
-    *shape, item = map(bare, get_args(hint) or [Any])
+def _of_lists(hint: Any, lists: list[Any]) -> Any:
+    """Return the array of nested lists of numbers, with the first item type of `hint` that fits."""
+    shape: list[int] = []
+    items = [lists]
+    while (kinds := set(map(type, items))) == {list} and len(shape) < _DIMENSIONS_MAX:
+        if len(lengths := set(map(len, items))) > 1:
+            raise ValueError("Expected lists of equal length, since they are rows of an array")
+        shape.append(lengths.pop())
+        items = list(chain.from_iterable(items))
+    if not (kinds <= {int, float} or kinds == {bool}):
+        raise ValueError("Expected nested lists of one depth, with only numbers or only booleans")
+    # These are the kinds of dtype that hold the items, the best first (numpy.dtype.kind).
+    wanted = "b" if bool in kinds else "fc" if float in kinds else "iufc" if kinds else "fiubc"
+    usual = [numpy.dtype(_USUAL_ITEMS[each]) for each in wanted]
+    allowed = [dtype for each in _item_types(hint) for dtype in _dtypes_of(each, usual)]
+    fitting = [dtype for kind in wanted for dtype in allowed if dtype.kind == kind]
+    dtype = (fitting or usual)[0]
+    _check_hint(hint, dtype, len(shape))
+    try:
+        with numpy.errstate(over="raise"):
+            if dtype.kind in "iu" and items:  # NumPy 1 would wrap around
+                limits = numpy.iinfo(dtype)
+                if min(items) < limits.min or max(items) > limits.max:  # type: ignore[operator]
+                    raise OverflowError
+            return numpy.array(items, dtype).reshape(shape)
+    except (OverflowError, FloatingPointError):
+        raise ValueError(f"Expected numbers in the range of {dtype}") from None
+
+
+def _dtypes_of(item_type: type, usual: list[Any]) -> list[Any]:
+    """Return the dtype of an item type, or the usual ones of an abstract type like `floating`."""
+    if item_type in numpy.sctypeDict.values():
+        return [numpy.dtype(item_type)]
+    return [each for each in usual if numpy.issubdtype(each, item_type)]
+
+
+def _item_types(hint: Any) -> list[type]:
+    """Return the item types that a hint allows; none if it allows all."""
+    item = bare((get_args(hint) or [Any])[-1])
     item = next(iter(get_args(item)), item) if get_origin(item) is numpy.dtype else item
     items = [get_origin(each) or each for each in map(bare, _members(bare(item)))]
-    if all(isinstance(each, type) and issubclass(each, numpy.generic) for each in items):  # noqa: SIM102
-        if not any(numpy.issubdtype(dtype, each) for each in items):
-            names = " or ".join(each.__name__ for each in items)
-            raise ValueError(f"Expected an array of {names}, got one of {dtype}")
+    are_known = all(isinstance(each, type) and issubclass(each, numpy.generic) for each in items)
+    return items if are_known else []
+
+
+def _check_hint(hint: Any, dtype: Any, dimensions: int) -> None:
+    """Compare an array with `ndarray[shape, dtype[item]]`, or with its alias `NDArray[item]`."""
+    *shape, _ = map(bare, get_args(hint) or [Any])
+    items = _item_types(hint)
+    if items and not any(numpy.issubdtype(dtype, each) for each in items):
+        names = " or ".join(each.__name__ for each in items)
+        raise ValueError(f"Expected an array of {names}, got one of {dtype}")
     lengths = get_args(shape[0]) if shape and get_origin(shape[0]) is tuple else ()
     if lengths and ... not in lengths and len(lengths) != dimensions:
         raise ValueError(f"Expected an array of {len(lengths)} dimensions, got {dimensions}")

@@ -93,7 +93,6 @@ _for_json = partial(
 _for_checks = partial(msgspec.to_builtins, builtin_types=(*BYTES, Written), enc_hook=_other_type)
 _unwrapped = partial(msgspec.to_builtins, builtin_types=BYTES, enc_hook=_other_type)
 _pack = msgspec.msgpack.Encoder(enc_hook=_other_type).encode
-# msgspec's encoder would turn NaN and infinity into null.
 _dump = json.JSONEncoder(separators=(",", ":"), allow_nan=False, default=_other_type).encode
 
 
@@ -141,7 +140,16 @@ def to_plain(value: Any, *, keeps_written: bool = False) -> Any:
 
 
 def _json_of(value: Any) -> bytes:
-    return _dump(_for_json(value)).encode()
+    plain = _for_json(value)
+    # msgspec writes floats ten times as fast. Its text is used unless it may have a NaN, which has
+    # become null, or a character that is to be escaped. It raises for a `Written` and a surrogate.
+    try:
+        text = msgspec.json.encode(plain)
+    except (TypeError, ValueError):
+        text = b"null"
+    if b"null" in text or b"\x7f" in text or not text.isascii():
+        return _dump(plain).encode()
+    return text
 
 
 def _msgpack_of(value: Any) -> bytes:

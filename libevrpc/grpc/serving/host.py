@@ -153,7 +153,7 @@ class Host(RpcServer):
 
     async def start_hooks(self) -> None:
         """Run the start hooks of the added objects, on the loop of `use_loop`."""
-        await self.parts.hooks.start_async()
+        await self.parts.lifecycle.run_start_hooks_async()
 
     def start(self) -> None:
         """See `RpcServer.start`."""

@@ -113,8 +113,7 @@ class _Replies:
 
     def send_reply(self, stream_id: int, fields: list[Field], body: bytes) -> None:
         engine = self._engine
-        call = engine.open_streams.get(stream_id)
-        if call is None or call.ending is not None:
+        if (call := self._open_call(stream_id)) is None:
             return
         self._end_request(call)
         if body:
@@ -122,3 +121,22 @@ class _Replies:
             engine.send_data(call, b"", body, b"")
         else:
             engine.send_end(call, encode_fields(fields))
+
+    def expect_events(self, stream_id: int) -> None:
+        self._engine.open_streams[stream_id].streams = True
+
+    def begin_events(self, stream_id: int, fields: list[Field]) -> None:
+        if (call := self._open_call(stream_id)) is not None and not call.responded:
+            call.responded = True
+            self._engine.send_header_block(call, encode_fields(fields))
+
+    def end_events(self, stream_id: int, last_event: bytes) -> bool:
+        if (call := self._open_call(stream_id)) is None or not call.responded:
+            return False
+        self._end_request(call)
+        self._engine.send_data(call, b"", last_event, b"")
+        return True
+
+    def _open_call(self, stream_id: int) -> IncomingCall | None:
+        call = self._engine.open_streams.get(stream_id)
+        return call if call is not None and call.ending is None else None

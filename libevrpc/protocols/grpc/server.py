@@ -49,6 +49,7 @@ from libevrpc.protocols.grpc.incoming import (
 from libevrpc.protocols.grpc.messages import Compressed, GrpcEngine, exhausted, marked
 from libevrpc.protocols.grpc.routing import is_grpc, new_request, read_request, route
 from libevrpc.protocols.http.call_mapping import bearer_of
+from libevrpc.protocols.http.event_stream import message_event
 from libevrpc.protocols.http2.fields import Section, malformation
 from libevrpc.protocols.http2.frames import NUMBER_MAX, PING, ErrorCode, frame
 from libevrpc.protocols.http2.hpack import Field, encode_fields
@@ -418,8 +419,13 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
 
     def send_message(self, stream_id: int, data: bytes) -> None:
         """See `Engine`."""
-        if (call := self.open_streams.get(stream_id)) is not None and call.ending is None:
+        call = self.open_streams.get(stream_id)
+        if call is None or call.ending is not None:
+            return
+        if call.exchange is None:
             send_response(self, call, data, None)
+        else:
+            self.send_data(call, b"", message_event(data), None)
 
     def encoding_for(self, call: IncomingCall, compress_type: int) -> int:
         """See `GrpcEngine`."""

@@ -337,6 +337,33 @@ class HttpConnection:
         lines += b"", reply.sent_body(self.head.method if self.head else "")
         return b"\r\n".join(lines)
 
+    def begin_body(self, reply: HttpReply, *, close: bool) -> bytes:
+        """Return the head of an answer whose body follows in `part`s, up to `end_body`."""
+        self._goes_on = self._goes_on and not close
+        lines = [_STATUS_LINES[reply.status], *map(b": ".join, reply.sent_headers(False))]
+        if self._takes_chunks:
+            lines.append(b"Transfer-Encoding: chunked")
+        if not self._goes_on:
+            lines.append(b"Connection: close")
+        return b"\r\n".join([*lines, b"", b""])
+
+    def part(self, data: bytes) -> bytes:
+        """Return the bytes of a part of the body, which must not be empty."""
+        return b"%x\r\n%b\r\n" % (len(data), data) if self._takes_chunks else data
+
+    def end_body(self) -> bytes:
+        """Return the end of the body; then go on as after `respond`.
+
+        The connection ends only if the head has said so, or the next request would be lost.
+        """
+        self.closing = not self._goes_on
+        return b"0\r\n\r\n" if self._takes_chunks else b""
+
+    @property
+    def _takes_chunks(self) -> bool:
+        """False for HTTP/1.0, where the end of the connection ends the body."""
+        return self.head is not None and self.head.version != "1.0"
+
     def rest(self) -> bytes:
         """Return what came behind the answered request, and expect the next one."""
         data = self._reader.unread

@@ -21,6 +21,7 @@ from libevrpc.protocols.engine import (
     ServerEngine,
 )
 from libevrpc.protocols.events import Handshake, Rejected, Request
+from libevrpc.protocols.http.event_stream import EVENTS_REPLY
 from libevrpc.protocols.http.messages import (
     HttpHead,
     HttpReply,
@@ -33,6 +34,7 @@ from libevrpc.protocols.http.routes import (
     HttpCall,
     HttpRoutes,
     Target,
+    last_event_of,
     page_token_of,
     refusal,
     reply_of_outcome,
@@ -55,6 +57,15 @@ class ReplyWriter(Protocol):
 
     def send_reply(self, stream_id: int, fields: list[Field], body: bytes) -> None:
         """Send the whole answer to a request, unless its stream has ended."""
+
+    def expect_events(self, stream_id: int) -> None:
+        """Report the room and the end of a stream from now on: its call sends messages."""
+
+    def begin_events(self, stream_id: int, fields: list[Field]) -> None:
+        """Send the head of an answer whose body follows in parts, unless that is done or over."""
+
+    def end_events(self, stream_id: int, last_event: bytes) -> bool:
+        """End such an answer; return False if it has not begun."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +148,11 @@ class Http2Pages(ServerEngine):
         # `begin` has answered the first kind, and a CONNECT of HTTP/2 has no path for the second.
         assert not isinstance(target, HttpReply | Upgrade)
         if isinstance(target, HttpCall):
-            self.carrier.events.append(request_of(self, http, target, exchange.stream_id))
+            request = request_of(self, http, target, exchange.stream_id)
+            self._routes.offer_stream(request, exchange.stream_id)
+            if request.streams is not None:
+                self._replies.expect_events(exchange.stream_id)
+            self.carrier.events.append(request)
         elif isinstance(target, MonitorPage):
             answer = partial(self._answer_page, exchange, page_token_of(exchange.head))
             self.carrier.events.append(self._routes.page_request(target, http, answer))
@@ -166,11 +181,20 @@ class Http2Pages(ServerEngine):
         self._send(exchange.stream_id, exchange.head, reply)
 
     def _send(self, stream_id: int, head: HttpHead, reply: HttpReply) -> None:
+        fields = self._fields_of(head, reply, has_length=True)
+        self._replies.send_reply(stream_id, fields, reply.sent_body(head.method))
+
+    def _fields_of(self, head: HttpHead, reply: HttpReply, has_length: bool) -> list[Field]:
         fields = [(":status", str(reply.status))]
-        for raw_name, value in reply.sent_headers():
+        for raw_name, value in self._routes.as_sent(head, reply).sent_headers(has_length):
             if (name := raw_name.decode().lower()) not in CONNECTION_HEADERS and name != "te":
                 fields.append((name, value.decode("latin-1")))
-        self._replies.send_reply(stream_id, fields, reply.sent_body(head.method))
+        return fields
+
+    def accept_stream(self, request: Request) -> None:
+        """See `ServerEngine`."""
+        fields = self._fields_of(request.state[1].head, EVENTS_REPLY, has_length=False)
+        self._replies.begin_events(request.stream_id, fields)
 
     def decode(self, entry: Callee, request: Request) -> Any:
         """See `ServerEngine`."""
@@ -181,12 +205,17 @@ class Http2Pages(ServerEngine):
     ) -> Response:
         """See `ServerEngine`."""
         response = self._routes.encode(entry, request, result, extras)
-        if extras is not None:
+        if extras is not None and request.streams is None:
             warn_of_lost_metadata("http", altered_headers(response.data))
         return response
 
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`."""
+        if request.streams is not None:
+            if not isinstance(outcome, RpcError):
+                self.accept_stream(request)
+            if self._replies.end_events(request.stream_id, last_event_of(outcome)):
+                return
         self._send(request.correlation_id, request.state[1].head, reply_of_outcome(outcome))
 
 

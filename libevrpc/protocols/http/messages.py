@@ -105,7 +105,7 @@ class HttpReply:
         if not (200 <= self.status <= 599 and isinstance(body, bytes) and texts):
             raise ValueError(f"no HTTP reply: status {self.status!r}, headers {self.headers!r}")
 
-    def sent_headers(self) -> list[tuple[bytes, bytes]]:
+    def sent_headers(self, has_length: bool = True) -> list[tuple[bytes, bytes]]:
         """Return the headers that HTTP allows, each value in one line, and Content-Length.
 
         Not for users.
@@ -113,7 +113,7 @@ class HttpReply:
         headers = [
             (name.encode(), _one_line(value)) for name, value in self.headers if _is_allowed(name)
         ]
-        if self.status not in BARE_STATUSES:
+        if has_length and self.status not in BARE_STATUSES:
             headers.append((b"Content-Length", b"%d" % len(self.body)))
         return headers
 

@@ -27,7 +27,7 @@ from libevrpc.protocols.engine import (
     Response,
     ServerEngine,
 )
-from libevrpc.protocols.events import Head, PageRequest, Rejected, Request
+from libevrpc.protocols.events import RESPONSE_STREAM, Head, PageRequest, Rejected, Request
 from libevrpc.protocols.http.call_mapping import (
     ERROR_HEADER,
     META_PREFIX,
@@ -44,6 +44,8 @@ from libevrpc.protocols.http.call_mapping import (
     timeout_ms_of,
     utf8_json,
 )
+from libevrpc.protocols.http.cors import preflight_reply, with_cors_headers
+from libevrpc.protocols.http.event_stream import status_event
 from libevrpc.protocols.http.messages import HttpHead, HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
 
@@ -111,6 +113,8 @@ class HttpRoutes:
 
     def find(self, head: HttpHead) -> Target:
         """Return what a request asks for, or the reply that refuses it."""
+        if (origins := self._context.cors_origins) and (reply := preflight_reply(origins, head)):
+            return reply
         pages = self._context.pages
         upgrade = pages.upgrades.get(head.path)
         if upgrade is not None and head.method != "CONNECT":
@@ -190,6 +194,23 @@ class HttpRoutes:
             return self._token_error(head)
         return target if isinstance(target, HttpReply) else None
 
+    def as_sent(self, head: HttpHead | None, reply: HttpReply) -> HttpReply:
+        """Add the headers that all replies get; `head` is None for an unreadable request."""
+        origins = self._context.cors_origins
+        return with_cors_headers(origins, head, reply) if origins and head is not None else reply
+
+    def offer_stream(self, request: Request, stream_id: int) -> None:
+        """Let the request of a call offer a stream, if its responses can be sent as events."""
+        call: HttpCall = request.state[0]
+        if call.page is not None or call.content_type != ContentType.JSON:
+            return
+        entry = self._context.find_method(call.service, call.method)
+        if not isinstance(entry, MissingMethod) and entry.streams == RESPONSE_STREAM:
+            request.streams = RESPONSE_STREAM
+            request.stream_id = stream_id
+            # The messages of a stream are encoded by this type. `decode` has that of the request.
+            request.head.content_type = self._reply_type(entry, request)
+
     def rejected(self, engine: ServerEngine, reply: HttpReply, path: str) -> Rejected | None:
         """Return the event that counts the refusal of a call; None: `reply` is no such refusal."""
         if not isinstance(reply, _ErrorReply) or path in self._context.pages.routes:
@@ -225,12 +246,11 @@ class HttpRoutes:
         http: HttpRequest = request.state[1]
         if call.page is not None:  # `body_bytes_max` does not limit a page
             return Response(0, call.page.reply(http, result))
-        content_type = call.content_type
-        if entry.shape is None and content_type == ContentType.JSON:  # a protobuf service
-            content_type = json_type_of(http.head.headers, self._context.json_names)
-        elif entry.shape and entry.shape.checked and content_type == ContentType.JSON:
-            content_type = JSON_FOR_HTTP
-        body = entry.encode(result, content_type)
+        if request.streams is not None:
+            fields = {} if extras is None else extras.response_fields
+            status = status_event(None, {key: str(value) for key, value in fields.items()})
+            return Response(len(status), status)
+        body = entry.encode(result, self._reply_type(entry, request))
         headers = [("Content-Type", media_type_of(call.content_type))]
         if extras is not None:
             headers += [
@@ -242,6 +262,14 @@ class HttpRoutes:
                 headers.append(("Content-Encoding", "gzip"))
                 body = compress(CompressType.GZIP, body)
         return Response(len(body), HttpReply(200, body, tuple(headers)))
+
+    def _reply_type(self, entry: Callee, request: Request) -> int:
+        call, http = request.state
+        if call.content_type != ContentType.JSON:
+            return int(call.content_type)
+        if entry.shape is None:  # a protobuf service
+            return json_type_of(http.head.headers, self._context.json_names)
+        return JSON_FOR_HTTP if entry.shape.checked else ContentType.JSON
 
 
 def request_of(
@@ -264,6 +292,13 @@ def reply_of_outcome(outcome: Outcome) -> HttpReply:
     assert not isinstance(outcome, bytes)
     reply: HttpReply = error_reply(outcome) if isinstance(outcome, RpcError) else outcome.data
     return reply
+
+
+def last_event_of(outcome: Outcome) -> bytes:
+    """Return the status of a streaming call that has ended."""
+    assert not isinstance(outcome, bytes)
+    event: bytes = status_event(outcome, {}) if isinstance(outcome, RpcError) else outcome.data
+    return event
 
 
 def page_token_of(head: HttpHead) -> bytes | None:

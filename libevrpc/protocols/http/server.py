@@ -8,12 +8,22 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Final
 
-from libevrpc.errors import Errno
+from libevrpc.errors import Errno, RpcError, StatusCode
+from libevrpc.net.pieces import Frame
 from libevrpc.observe.lost_metadata import warn_of_lost_metadata
 from libevrpc.protocols.detection import AdapterContext, ProtocolAdapter
 from libevrpc.protocols.engine import Callee, Features, Outcome, ReplyExtras, Response, ServerEngine
-from libevrpc.protocols.events import Close, Handshake, Later, Request, Switch
+from libevrpc.protocols.events import (
+    Close,
+    Handshake,
+    Later,
+    Request,
+    StreamClosed,
+    Switch,
+    Writable,
+)
 from libevrpc.protocols.http.call_mapping import bearer_of, is_from_brpc
+from libevrpc.protocols.http.event_stream import COMMENT, EVENTS_REPLY, message_event
 from libevrpc.protocols.http.http1 import CONTINUE, HttpConnection, probe_http
 from libevrpc.protocols.http.messages import (
     HttpFault,
@@ -28,6 +38,7 @@ from libevrpc.protocols.http.routes import (
     HttpCall,
     HttpRoutes,
     Target,
+    last_event_of,
     page_token_of,
     refusal,
     reply_of_outcome,
@@ -52,9 +63,19 @@ class HttpServer(ServerEngine):
     what follows is kept.
     """
 
-    __slots__ = ("_connection", "_context", "_going_away", "_held", "_routes", "_target")
+    __slots__ = (
+        "_awaits_room",
+        "_connection",
+        "_context",
+        "_going_away",
+        "_held",
+        "_last_stream_id",
+        "_routes",
+        "_stream_id",
+        "_target",
+    )
 
-    features = Features(metadata=True, compression=True, ordered=True)
+    features = Features(metadata=True, compression=True, ordered=True, closes_by_reply=True)
 
     def __init__(self, context: AdapterContext, routes: HttpRoutes) -> None:
         super().__init__(limits := context.limits)
@@ -66,6 +87,9 @@ class HttpServer(ServerEngine):
         self._target: Target | None = None  # of the request read now
         self._going_away = False
         self._held: bytearray | None = None  # what has arrived since a call began to run
+        self._last_stream_id = 0
+        self._stream_id = 0  # of the stream whose events are being sent
+        self._awaits_room = False
 
     # -- requests ---------------------------------------------------------------------------
 
@@ -135,7 +159,11 @@ class HttpServer(ServerEngine):
         assert target is not None
         if isinstance(target, HttpCall):
             self._held = bytearray(self._connection.behind)
-            self.events.append(request_of(self, request, target))
+            self._last_stream_id += 1
+            self._routes.offer_stream(
+                made := request_of(self, request, target), self._last_stream_id
+            )
+            self.events.append(made)
         elif isinstance(target, MonitorPage):
             self._held = bytearray(self._connection.behind)
             answer = partial(self._answer_page, head)
@@ -165,7 +193,12 @@ class HttpServer(ServerEngine):
         """Send the one answer to the request, and go on with what came behind it."""
         connection = self._connection
         close = close or self._is_last(connection.head)
+        reply = self._routes.as_sent(connection.head, reply)
         self.output.append(connection.respond(reply, close=close))
+        self._go_on()
+
+    def _go_on(self) -> None:
+        connection = self._connection
         if connection.closing:
             self._held = None
             self.events.append(Close())
@@ -207,10 +240,57 @@ class HttpServer(ServerEngine):
     ) -> Response:
         """See `ServerEngine`."""
         response = self._routes.encode(entry, request, result, extras)
-        if extras is not None:
+        if extras is not None and request.streams is None:
             warn_of_lost_metadata("http", altered_headers(response.data))
         return response
 
     def respond(self, request: Request, outcome: Outcome) -> None:
         """See `ServerEngine`."""
-        self._answer(reply_of_outcome(outcome))
+        connection = self._connection
+        if request.streams is not None:
+            ended = RpcError(StatusCode.CANCELLED, "the call has ended")
+            self.events.append(StreamClosed(request.stream_id, ended, drop=True))
+            if not isinstance(outcome, RpcError):
+                self.accept_stream(request)
+        self._last_stream_id += 1  # No stream of this request can be accepted any more.
+        if not self._stream_id:
+            self._answer(reply_of_outcome(outcome))
+            return
+        self._stream_id = 0
+        self.output.append(connection.part(last_event_of(outcome)) + connection.end_body())
+        self._go_on()
+
+    # -- server-sent events -----------------------------------------------------------------
+
+    def accept_stream(self, request: Request) -> None:
+        """See `ServerEngine`."""
+        if request.stream_id == self._last_stream_id and not self._stream_id:
+            self._stream_id = request.stream_id
+            head = self._connection.head
+            reply = self._routes.as_sent(head, EVENTS_REPLY)
+            self.output.append(self._connection.begin_body(reply, close=self._is_last(head)))
+
+    def has_room(self, stream_id: int) -> bool:
+        """See `Engine`. There is no window, so only the transport can be full."""
+        if not self.round_bytes:
+            self._awaits_room = True  # before `round_bytes` is read again, or no event might follow
+        return bool(self.round_bytes)
+
+    def data_to_send(self) -> list[Frame]:
+        """See `Engine`."""
+        if self._awaits_room and self.round_bytes:
+            self._awaits_room = False
+            self.events.append(Writable(self._stream_id))
+        output = self.output
+        self.output = []
+        return output
+
+    def send_message(self, stream_id: int, data: bytes) -> None:
+        """See `Engine`."""
+        if stream_id == self._stream_id:
+            self.output.append(self._connection.part(message_event(data)))
+
+    def keep_alive(self) -> None:
+        """See `ServerEngine`."""
+        if self._stream_id:
+            self.output.append(self._connection.part(COMMENT))

@@ -16,6 +16,7 @@ from libevrpc.protocols.events import (
     GoAway,
     Headers,
     Hello,
+    IdleProcess,
     Later,
     MessageLimits,
     Reply,
@@ -37,6 +38,7 @@ from libevrpc.protocols.prpc.codec import (
 from libevrpc.protocols.prpc.extensions import (
     GOAWAY_FIELD,
     HELLO_FIELD,
+    IDLE_FIELD,
     INQUIRY_ID,
     INTERNAL_SERVICE,
     LATE_FIELD,
@@ -44,6 +46,7 @@ from libevrpc.protocols.prpc.extensions import (
     hello_field,
     read_fragments_id,
     read_hello,
+    read_idle,
     read_late,
 )
 from libevrpc.protocols.prpc.streams import DATA, RAW_KEY, RST, PrpcEngine, StreamState
@@ -129,10 +132,10 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
     def _inquire(self) -> None:
         """Hold long requests back until it is known whether the server reads fragments."""
         if not self._hello_sent:
-            ping = _internal("Ping", _HELLO_PING_ID, b"")
+            ping = internal_request("Ping", _HELLO_PING_ID, b"")
             self.output.append(self._with_hello(_HELLO_PING_ID, ping))
         # Only a reply with a negative id is certain to reach `on_event`; see `FrameCutter`.
-        self.output.append(_internal("Ping", INQUIRY_ID, b""))
+        self.output.append(internal_request("Ping", INQUIRY_ID, b""))
         self._has_inquired = True
         self.awaits_peer = True
 
@@ -174,8 +177,8 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
     def ping(self, call: Sender | None) -> Frame:
         """See `ClientEngine`. A probe carries the hello too, so it learns of a stop."""
         if call is None:
-            return _internal("Ping", PING_ID, b"")
-        frame = self.request(call, _internal("Ping", call.correlation_id, b""))
+            return internal_request("Ping", PING_ID, b"")
+        frame = self.request(call, internal_request("Ping", call.correlation_id, b""))
         if not self.queued_bytes(RAW_KEY):
             return frame
         self.send_in_order(RAW_KEY, frame, False)
@@ -197,14 +200,21 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
             from libevrpc.gen.internal_pb2 import CancelRequest  # few programs cancel calls
 
             body = CancelRequest(correlation_id=self._cancelled.pop(0)).SerializeToString()
-            self.output.append(_internal("Cancel", PING_ID, body))
+            self.output.append(internal_request("Cancel", PING_ID, body))
 
     def recall(self, correlation_ids: Sequence[int]) -> None:
         """See `ClientEngine`."""
         from libevrpc.gen.internal_pb2 import RecallRequest
 
         body = RecallRequest(correlation_ids=correlation_ids).SerializeToString()
-        self.output.append(_internal("Recall", PING_ID, body))
+        self.output.append(internal_request("Recall", PING_ID, body))
+
+    def move(self, offer: IdleProcess) -> None:
+        """See `ClientEngine`."""
+        from libevrpc.gen.internal_pb2 import MoveRequest
+
+        body = MoveRequest(correlation_id=offer.correlation_id, number=offer.number)
+        self.output.append(internal_request("Move", PING_ID, body.SerializeToString()))
 
     # -- replies ------------------------------------------------------------------------
 
@@ -227,6 +237,8 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
                 self.events.append(GoAway(stale=fields[GOAWAY_FIELD] == IDLE))
             if late := read_late(fields.get(LATE_FIELD, "")):
                 self.events.append(late)
+            if idle := read_idle(fields.get(IDLE_FIELD, "")):
+                self.events.append(idle)
 
     # -- streams ------------------------------------------------------------------------
 
@@ -322,5 +334,6 @@ class PrpcClient(PrpcEngine[_Stream], ClientEngine):
         return stream.streams == UNARY
 
 
-def _internal(method: str, call_id: int, body: bytes) -> Frame:
+def internal_request(method: str, call_id: int, body: bytes) -> Frame:
+    """Return a request to the internal service."""
     return encode_request(INTERNAL_SERVICE, method, call_id, body, timeout_ms=_INTERNAL_TIMEOUT_MS)

@@ -4,7 +4,8 @@ A client sends a *hello* in the user_fields of the first request of a connection
 supports it answers with a notice: a reply to `NOTICE_ID`, a correlation id that no call has. Other
 peers ignore both. Only after that answer does the client use the other extensions: heartbeats
 and cancels. The server announces with a GOAWAY notice that it takes no more calls. While it
-stops, further notices offer the calls that it may not finish, which the client can recall.
+stops, further notices offer the calls that it may not finish, which the client can recall. A
+process also offers a call that waits while another process of its server is idle.
 
 If both hellos have the key `fragments`, both ends also use the extensions of transfers: fragments,
 windows that grow, and messages before a stream is accepted.
@@ -18,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from libevrpc.protocols.engine import NO_DEADLINE_S, Features, Oneway, TokenPlace
-from libevrpc.protocols.events import LateCalls, Request
+from libevrpc.protocols.events import IdleProcess, LateCalls, Request
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES, ONEWAY_FIELD
 
 FEATURES = Features(
@@ -44,6 +45,9 @@ GOAWAY_FIELD = "evrpc-goaway"
 LATE_FIELD = "evrpc-late"
 LATE_IDS_MAX = 400
 """Calls in one such notice. Their recall fits into a request of the internal service."""
+IDLE_FIELD = "evrpc-idle"
+MOVED_FIELD = "evrpc-moved"
+"""Marks the refusal of a call whose client has taken an offer; it has the value of that offer."""
 INTERNAL_SERVICE = "evrpc.Internal"
 
 NOTICE_ID = -1
@@ -109,6 +113,21 @@ def read_late(text: str) -> LateCalls | None:
         return LateCalls(tuple(correlation_ids), drain_ms / 1000.0)
     except (ValueError, OverflowError):
         return None
+
+
+def idle_field(offer: IdleProcess) -> str:
+    """Return the value of a notice of an `IdleProcess`."""
+    return f"{offer.correlation_id} {offer.number} {offer.port_offset}"
+
+
+def read_idle(text: str) -> IdleProcess | None:
+    """Read the value of `idle_field`; None: it is invalid."""
+    try:
+        correlation_id, number, port_offset = map(int, text.split())
+    except ValueError:
+        return None
+    is_valid = 0 < correlation_id < _OWN_IDS_END and 0 < number < 2**16 and abs(port_offset) < 2**16
+    return IdleProcess(correlation_id, number, port_offset) if is_valid else None
 
 
 def is_oneway(request: Request) -> bool:

@@ -22,7 +22,17 @@ from libevrpc.protocols.engine import (
     Response,
     ServerEngine,
 )
-from libevrpc.protocols.events import UNARY, Broken, Event, Hello, Later, Rejected, Request, Streams
+from libevrpc.protocols.events import (
+    UNARY,
+    Broken,
+    Event,
+    Hello,
+    IdleProcess,
+    Later,
+    Rejected,
+    Request,
+    Streams,
+)
 from libevrpc.protocols.prpc.codec import (
     MAGICS,
     META_BYTES_MAX,
@@ -36,12 +46,14 @@ from libevrpc.protocols.prpc.codec import (
 from libevrpc.protocols.prpc.extensions import (
     GOAWAY_FIELD,
     HELLO_FIELD,
+    IDLE_FIELD,
     LATE_FIELD,
     LATE_IDS_MAX,
     NOTICE_ID,
     OWN_PREFIX,
     PING_ID,
     hello_field,
+    idle_field,
     is_from_our_client,
     is_oneway,
     late_field,
@@ -193,6 +205,10 @@ class PrpcServer(PrpcEngine[_Stream], ServerEngine):
         for first in range(0, len(correlation_ids), LATE_IDS_MAX):
             some = correlation_ids[first : first + LATE_IDS_MAX]
             self._notify({LATE_FIELD: late_field(some, drain_s)})
+
+    def offer_move(self, offer: IdleProcess) -> None:
+        """See `ServerEngine`."""
+        self._notify({IDLE_FIELD: idle_field(offer)})
 
     def keep_alive(self) -> None:
         """See `ServerEngine`. brpc ignores a reply to no call too (ProcessRpcResponse)."""

@@ -275,6 +275,7 @@ class ServerCall(CallCore):
     Attributes:
         failure_replaced: an interceptor has replaced the controller's failure by a response.
         was_postponed: it has waited for its own caller to read, which is no load of the server.
+        offered_s, offer_pause_s: see `Moves`.
         token_name: the name of the request's own token.
         on_release: called once when the call has ended and its handler is done.
         on_cancel: cancels its task.
@@ -289,6 +290,8 @@ class ServerCall(CallCore):
     failure_replaced = False
     run_over = False
     was_postponed = False
+    offered_s = 0.0
+    offer_pause_s = 0.0
     token_name = ""
     stream: ServerStream | None = None
     call_log: ServerCallLog | None = None

@@ -29,8 +29,10 @@ def compose(entry: MethodEntry, chain: Chain) -> Callable[[ServerCall, Any], Any
         points = CheckPoints(chain.interceptors)
         if entry.is_async:
             return partial(_intercept_async, chain, points)
+        if entry.batcher is not None:
+            return partial(_intercept_async, _OnWorker(chain), points)
         return partial(_intercept, chain, points)
-    if entry.is_async:
+    if entry.suspends:
         return _serve_async
     if any(entry.streams):
         return _serve
@@ -57,8 +59,23 @@ def _intercept(chain: Chain, points: CheckPoints, call: ServerCall, arguments: o
     return seen.conclude()
 
 
+class _OnWorker:
+    """Runs the interceptors as those of a plain handler, within the coroutine of a batched call."""
+
+    def __init__(self, chain: Chain) -> None:
+        self._chain = chain
+
+    async def enter_async(self, seen: Call) -> None:
+        self._chain.enter(seen)
+
+    async def leave_async(
+        self, seen: Call, error: BaseException | None, check: Callable[[], None]
+    ) -> None:
+        self._chain.leave(seen, error, check)
+
+
 async def _intercept_async(
-    chain: Chain, points: CheckPoints, call: ServerCall, arguments: object
+    chain: Chain | _OnWorker, points: CheckPoints, call: ServerCall, arguments: object
 ) -> object:
     seen = InterceptedCall(call, arguments, points)
     try:

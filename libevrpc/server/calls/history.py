@@ -13,7 +13,7 @@ from libevrpc.server.services.methods import MethodEntry
 KEPT = 50
 TEXT_CHARS_MAX = 300
 
-Ending = Literal["failed", "refused", "expired", "cancelled"]
+Ending = Literal["failed", "refused", "expired", "cancelled", "moved"]
 """The counters of `ServerStatistics` for calls without a result."""
 
 
@@ -89,6 +89,11 @@ class CallHistory:
             self.faults += fault
             if ending == "refused":
                 self.refusals[service] += 1
+
+    def add_move(self) -> None:
+        """Count a call that has gone to another process, which is no error."""
+        with self._lock:
+            self.endings["moved"] += 1
 
     def after_fork(self) -> None:
         """Replace the lock in a forked child: its holder may be in the parent."""

@@ -30,11 +30,22 @@ Steer = Callable[[internal_pb2.SteerRequest, str], internal_pb2.SteerResponse]
 """Carries out the command of a named operator; see `Steering.steer`."""
 
 
+class Connection(Protocol):
+    """What the internal service needs of a session."""
+
+    def describe_processes(self) -> internal_pb2.ProcessesResponse:
+        """Return the processes of the server, as the peer can reach them."""
+
+
 class Peer(Protocol):
     """The connection that an internal request has come on."""
 
     peer: str
     credentials: PeerCredentials
+
+    @property
+    def owner(self) -> Connection:
+        """Its session."""
 
     def expect_heartbeats(self) -> None:
         """Note that it has sent a heartbeat."""
@@ -44,6 +55,32 @@ class Peer(Protocol):
 
     def recall(self, correlation_ids: Collection[int]) -> None:
         """Refuse those of its calls with these ids that still wait for a worker."""
+
+    def move(self, correlation_id: int, number: int) -> None:
+        """Refuse one of its calls that waits while the process with this number is idle."""
+
+
+def _ping(request: internal_pb2.PingRequest, peer: Peer) -> internal_pb2.PingResponse:
+    peer.expect_heartbeats()
+    return internal_pb2.PingResponse()
+
+
+def _cancel(request: internal_pb2.CancelRequest, peer: Peer) -> internal_pb2.CancelResponse:
+    return internal_pb2.CancelResponse(found=peer.cancel(request.correlation_id))
+
+
+def _recall(request: internal_pb2.RecallRequest, peer: Peer) -> internal_pb2.RecallResponse:
+    peer.recall(set(request.correlation_ids))
+    return internal_pb2.RecallResponse()
+
+
+def _move(request: internal_pb2.MoveRequest, peer: Peer) -> internal_pb2.MoveResponse:
+    peer.move(request.correlation_id, request.number)
+    return internal_pb2.MoveResponse()
+
+
+def _processes(request: object, peer: Peer) -> internal_pb2.ProcessesResponse:
+    return peer.owner.describe_processes()
 
 
 def internal_entries(
@@ -62,17 +99,6 @@ def internal_entries(
     """
     commands = SerialThread("libevrpc-commands")
 
-    def ping(request: internal_pb2.PingRequest, peer: Peer) -> internal_pb2.PingResponse:
-        peer.expect_heartbeats()
-        return internal_pb2.PingResponse()
-
-    def cancel(request: internal_pb2.CancelRequest, peer: Peer) -> internal_pb2.CancelResponse:
-        return internal_pb2.CancelResponse(found=peer.cancel(request.correlation_id))
-
-    def recall(request: internal_pb2.RecallRequest, peer: Peer) -> internal_pb2.RecallResponse:
-        peer.recall(set(request.correlation_ids))
-        return internal_pb2.RecallResponse()
-
     def describe(
         request: internal_pb2.DescribeRequest, peer: Peer
     ) -> internal_pb2.DescribeResponse:
@@ -89,11 +115,13 @@ def internal_entries(
     descriptor = internal_pb2.DESCRIPTOR.services_by_name["Internal"]
     assert descriptor.full_name == INTERNAL_SERVICE
     handlers = {
-        "Ping": ping,
-        "Cancel": cancel,
+        "Ping": _ping,
+        "Cancel": _cancel,
         "Describe": describe,
         "Steer": command,
-        "Recall": recall,
+        "Recall": _recall,
+        "Move": _move,
+        "Processes": _processes,
     }
     entries = service_entries(descriptor, handlers, inline=True)
     for entry in entries:

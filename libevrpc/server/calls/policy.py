@@ -249,6 +249,8 @@ def _mismatch_error(request: Request, entry: MethodEntry) -> RpcError:
     text = f"{entry.label} has {_KINDS[entry.streams]}, but was called with {_KINDS[offered]}"
     if not request.engine.features.streams:
         text += "; only PRPC and gRPC carry streams"
+        if entry.streams == RESPONSE_STREAM:
+            text += ", and HTTP for a request in JSON"
     elif entry.shape:
         text += "; use client.stream() for a generator"
     return RpcError.from_errno(Errno.BAD_REQUEST, text)

@@ -29,16 +29,19 @@ from libevrpc.observe.call_log import ServerCallLog
 from libevrpc.observe.failures import get_logger, log_failure
 from libevrpc.protocols.engine import EXPIRED, NO_DEADLINE_S, MissingMethod, Outcome
 from libevrpc.protocols.events import Request
+from libevrpc.protocols.prpc.extensions import MOVED_FIELD, idle_field
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.authentication import PeerCredentials
 from libevrpc.server.calls.call import ServerCall
 from libevrpc.server.calls.controller import EndHooks
 from libevrpc.server.calls.history import CallHistory, Ending, Stages
-from libevrpc.server.calls.internal import check_internal
+from libevrpc.server.calls.internal import Connection, check_internal
 from libevrpc.server.calls.policy import CallPolicy
 from libevrpc.server.calls.postponed import Postponed
 from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.executors.executors import Executors, runs_inline
+from libevrpc.server.executors.moves import Moves
+from libevrpc.server.process_table import ProcessTable
 from libevrpc.server.services.methods import MethodEntry, MethodTable
 
 log = get_logger(__name__)
@@ -50,7 +53,7 @@ _REPLY_ROOM_BYTES_MAX = 4096
 """No protocol's `reply_room_bytes` is larger."""
 
 
-class TableOwner(Protocol):
+class TableOwner(Connection, Protocol):
     """The connection of a table."""
 
     def respond(self, request: Request, outcome: Outcome, /) -> bool:
@@ -104,6 +107,7 @@ class CallHost:
 
     Attributes:
         methods: the current table, which the server replaces as a whole.
+        processes, moves: None unless this is one of several processes.
         stopping: new calls are refused.
         calls: how many were admitted so far.
         inline_s: the time that slow inline handlers have blocked the loop.
@@ -115,6 +119,8 @@ class CallHost:
     loop: EventLoop
     executors: Executors
     history: CallHistory
+    processes: ProcessTable | None = None
+    moves: Moves | None = None
     stopping: bool = False
     calls: int = 0
     inline_s: float = 0.0
@@ -147,6 +153,10 @@ class Interruption(RpcError):  # noqa: N818 - it is never raised
         made = cls(StatusCode.CANCELLED, reason)
         made.answered = False
         return made
+
+
+class _Moved(Interruption):
+    """Ends a call that its client repeats at another process."""
 
 
 @replaceable
@@ -455,7 +465,10 @@ class CallTable(TableCore):
         returned_s = call.returned_s or now_s
         stages_s = Stages(started_s - call.arrived_s, returned_s - started_s, now_s - returned_s)
         outcome = call.within_limit(outcome)
-        if isinstance(outcome, Interruption):
+        if isinstance(outcome, _Moved):
+            history.add_move()
+            call.failed = True  # so that a limiter does not take its time for that of a run
+        elif isinstance(outcome, Interruption):
             outcome.on_ended()
             reason = call.cancel_error()
             expired = reason.code is StatusCode.DEADLINE_EXCEEDED
@@ -615,7 +628,7 @@ class CallTable(TableCore):
     def cancel(self, correlation_id: int) -> bool:
         """End the calls with this id for their caller; return False if there are none."""
         ended = Interruption.silent("cancelled by the caller")
-        calls = self._indexed().pop_id(correlation_id)
+        calls = self._indexed().find_id(correlation_id, pop=True)
         if sum(self.finish(call, ended) for call in calls):
             return True
         self.owner.drop_reply(correlation_id)
@@ -629,6 +642,19 @@ class CallTable(TableCore):
             wanted = call.request.correlation_id in correlation_ids and call.returnable
             if wanted and self.host.executors.withdraw(call):
                 self.finish(call, Interruption.from_errno(Errno.STOPPING, STOPPING))
+                call.after_run(None)
+
+    def move(self, correlation_id: int, number: int) -> None:
+        """Refuse a call that was offered for another process, if that is still the better place."""
+        moves = self.host.moves
+        if moves is None:
+            return
+        for call in self._indexed().find_id(correlation_id):
+            if offer := moves.take(call, number, self.poller.now_s):
+                text = f"the call moves to process {number}, which is idle"
+                self.finish(
+                    call, _Moved.from_errno(Errno.LIMIT, text, {MOVED_FIELD: idle_field(offer)})
+                )
                 call.after_run(None)
 
     def interrupt(self, reason_for: Callable[[ServerCall], Interruption | None]) -> None:
@@ -757,7 +783,7 @@ class _CallIndex:
                 self._entries += 1
         self._last_number = last_number
 
-    def pop_id(self, correlation_id: int) -> list[ServerCall]:
-        """Return the calls with this id."""
-        numbers = self._by_id.pop(correlation_id, ())
+    def find_id(self, correlation_id: int, pop: bool = False) -> list[ServerCall]:
+        """Return the calls with this id; with `pop`, for the last time."""
+        numbers = (self._by_id.pop if pop else self._by_id.get)(correlation_id, ())
         return [call for number in numbers if (call := self._in_flight.get(number)) is not None]

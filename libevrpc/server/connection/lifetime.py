@@ -181,10 +181,21 @@ class Lifetime:
             return False
         timers = self.timers
         now_s = self._transport.loop.now_s
+        if self._awaits_last_request() and now_s - timers.last_read_s < STOP_NOTICE_S:
+            return False
         begun = timers.message_received and now_s - self.handshake_s >= _NEXT_BYTES_S
         if begun and not self._engines.partial:
             return True
         return now_s - timers.last_read_s >= _NEXT_BYTES_S
+
+    def _awaits_last_request(self) -> bool:
+        """Return True if a child stops whose peer can learn of that only from a further reply.
+
+        The other children go on serving, so a busy client should lose no request to the close.
+        """
+        host = self._calls.host
+        is_told_by_reply = any(e.engine.features.closes_by_reply for e in self._engines.bindings)
+        return host.stopping and host.processes is not None and is_told_by_reply
 
     def _replies_travel(self) -> bool:
         """Return True while the kernel still has replies for a slow link.

@@ -12,6 +12,7 @@ from libevrpc.call.binding import Binding
 from libevrpc.call.stream import ServerStream
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, ProtocolError, RpcError
+from libevrpc.gen.internal_pb2 import ProcessesResponse
 from libevrpc.native import replaceable
 from libevrpc.net.listener import port_of
 from libevrpc.net.pieces import LONG_BYTES
@@ -30,6 +31,7 @@ from libevrpc.protocols.events import (
     Handshake,
     Head,
     Hello,
+    IdleProcess,
     MessagesLost,
     PageRequest,
     Rejected,
@@ -145,6 +147,16 @@ class Session(SessionCore):
     def unsent_bytes(self) -> int:
         """What waits for the peer to read or to open a window. Thread-safe."""
         return self.transport.unsent_bytes + self._engines.unsent_bytes
+
+    @property
+    def local_port(self) -> int | str:
+        """The port or the path that the peer has connected to."""
+        return port_of(self.transport.sock)
+
+    def describe_processes(self) -> ProcessesResponse:
+        """See `TableOwner`."""
+        table = self._host.calls.processes
+        return ProcessesResponse() if table is None else table.describe(self.local_port)
 
     def describe(self) -> tuple[object, ...]:
         """Return its row of the page /connections. Thread-safe."""
@@ -317,7 +329,7 @@ class Session(SessionCore):
             self.timers.last_read_s = self.poller.now_s  # the connection is idle from here on
             binding.act(page.answer, made)
 
-        page.start(binding.poster(answer), port_of(self.transport.sock))
+        page.start(binding.poster(answer), self.local_port)
 
     def _break(self, error: ProtocolError, notified: bool = False) -> None:
         write = log.debug if isinstance(error, NotAcceptingError) else log.warning
@@ -375,6 +387,14 @@ class Session(SessionCore):
         and it sends no heartbeats.
         """
         self.timers.heartbeats = self._engines.greeted
+
+    def offer_move(self, request: Request, offer: IdleProcess) -> bool:
+        """Offer the client to move a call; return False if the offer would be of no use."""
+        # Offers are repeated, and must not fill the send buffer.
+        if not self._engines.greeted or self.transport.unsent_bytes:
+            return False
+        self._engines.binding_of(request.engine).act(request.engine.offer_move, offer)
+        return True
 
     def send_goaway(self) -> None:
         """See `TableOwner`."""

@@ -6,7 +6,9 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextvars import Context
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
+from typing import Any
 
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno, RpcError
@@ -24,12 +26,13 @@ CHECK_WAITING_S = 0.001
 """How often a loop checks for calls that wait although a worker is free; see `may_stall`."""
 TAKEOVER_S = 0.002
 """The pool thread takes its loop over from a worker whose handler runs for one or two of these."""
+_STOPPED = "the server's workers have stopped"
 _INLINE_BYTES_MAX = 64 * 1024
 """Longest payload that is decoded on the pool thread where it may be JSON, which is slow."""
 
 
 class Executors:
-    """Starts calls inline, on workers, on the asyncio loop, or on a worker that runs this loop.
+    """Starts calls inline, on workers, in batches, as tasks, or on a worker that runs this loop.
 
     Two thread switches cost more than a fast handler. So for such calls the pool thread hands its
     loop over to a worker, which then reads the requests and runs their handlers itself. The pool
@@ -58,14 +61,15 @@ class Executors:
         self._start_tasks = start_tasks
         self._after_turn = after_turn
         self._handover: _Handover | None = None
-        self._batch: list[ServerCall] = []  # these calls go to the workers after this turn
+        self._for_workers: list[ServerCall] = []  # these calls are submitted after this turn
         self._coroutines: list[ServerCall] = []
+        self._batched: list[ServerCall] = []
         # These inline calls wait until a worker gives the loop back.
         self._inline: dict[CallOwner, list[ServerCall]] = {}
 
     def has_room(self, entry: MethodEntry, request: Request) -> bool:
         """Return False if the call would have to wait for a worker, and too many do."""
-        if self._workers.has_room(len(self._batch)) or entry.is_async:
+        if self._workers.has_room(len(self._for_workers) + len(self._batched)) or entry.is_async:
             return True
         return runs_inline(entry, request) or (entry.fast and self._loop.poller.takes_jobs)
 
@@ -85,9 +89,11 @@ class Executors:
             return
         if entry.is_async:
             self._coroutines.append(call)
+        elif entry.batcher is not None:
+            self._batched.append(call)
         elif not runs_inline(entry, call.request):
             poller.takes_jobs = False  # later calls must not start before this one
-            self._batch.append(call)
+            self._for_workers.append(call)
         elif self._handover is None:
             call.run()
             return
@@ -114,13 +120,17 @@ class Executors:
             return 0.0
         if self._coroutines:
             _submit(self._start_tasks, self._coroutines, "the server's asyncio loop is closed")
-        if self._batch:
-            _submit(self._start_on_workers, self._batch, "the server's workers have stopped")
+        if self._batched:
+            self._start_batched()
+        if self._for_workers:
+            _submit(self._start_on_workers, self._for_workers, _STOPPED)
             self._loop.poller.takes_jobs = self._handover is not None
         else:
             self._workers.wake_if_stalled()
         again_s = self._after_turn()
-        if self._batch or self._coroutines:  # calls have come since this method began
+        if (
+            self._for_workers or self._coroutines or self._batched
+        ):  # calls have come since this method began
             return 0.0
         if self._workers.may_stall():
             return CHECK_WAITING_S
@@ -128,9 +138,19 @@ class Executors:
 
     def abandon(self) -> None:
         """Drop the calls that have not started. In a forked child."""
-        self._batch = []
+        self._for_workers = []
         self._coroutines = []
+        self._batched = []
         self._inline = {}
+
+    def _start_batched(self) -> None:
+        """Pass the calls of this turn to each batcher together, so that they share a batch."""
+        by_batcher: dict[Any, list[ServerCall]] = {}
+        for call in self._batched:
+            by_batcher.setdefault(call.entry.batcher, []).append(call)
+        self._batched.clear()
+        for batcher, calls in by_batcher.items():
+            _submit(partial(batcher.submit, workers=self._workers), calls, _STOPPED)
 
     def _start_on_workers(self, calls: list[ServerCall]) -> bool:
         may_hand_over = self._handover is None and all(call.entry.fast for call in calls)

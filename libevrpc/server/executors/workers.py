@@ -21,7 +21,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import Protocol
+from typing import Any, Protocol
 
 from libevrpc.clock import monotonic_s
 from libevrpc.native import Lock
@@ -70,6 +70,9 @@ class WorkerPool:
     Args:
         size: most threads; each is started when needed and then stays.
         queue_max: most calls that may wait; see `has_room`.
+
+    Attributes:
+        on_busy: gets the number of busy workers after each change, under the lock.
     """
 
     def __init__(self, size: int, queue_max: int) -> None:
@@ -78,6 +81,7 @@ class WorkerPool:
         # Not `threading.Lock`: its `__exit__` allocates, and leaves it locked if that fails.
         self._lock = Lock()
         self._jobs: deque[Job] = deque()
+        self._side_queues: tuple[deque[Any], ...] = ()
         self._idle: list[Callable[[], object]] = []  # each wakes a worker
         self._handovers: dict[Handover, None] = {}  # the jobs whose workers run a loop now
         self._threads: list[threading.Thread] = []
@@ -91,11 +95,22 @@ class WorkerPool:
         self._overlap_s = -inf  # when there last were two calls at once
         self._progressed = True  # a call was taken since the last `wake_if_stalled`
         self._stopping = False
+        self.on_busy: Callable[[int], object] | None = None
 
     @property
     def backlog(self) -> int:
         """Calls that wait for a worker."""
-        return len(self._jobs)
+        return len(self._jobs) + sum(map(len, self._side_queues))
+
+    @property
+    def has_jobs(self) -> bool:
+        """True if jobs wait that any worker could take."""
+        return bool(self._jobs)
+
+    def add_side_queue(self, calls: deque[Any]) -> None:
+        """Count the calls that wait for a batch as waiting here; their own job takes them."""
+        with self._lock:
+            self._side_queues += (calls,)
 
     @property
     def threads(self) -> int:
@@ -111,7 +126,9 @@ class WorkerPool:
 
     def has_room(self, announced: int) -> bool:
         """Return whether a call may wait behind `announced` others that are submitted with it."""
-        return len(self._jobs) + announced < self._queue_max
+        return (
+            self.backlog if self._side_queues else len(self._jobs)
+        ) + announced < self._queue_max
 
     def submit(self, jobs: Sequence[Job]) -> bool:
         """Queue `jobs`; return False once the pool has stopped."""
@@ -174,6 +191,8 @@ class WorkerPool:
         with self._lock:
             self._count_busy_time()
             self._handovers[handover] = None
+            if self.on_busy is not None:
+                self.on_busy(self._busy)
             if self._has_taker():
                 return
             wake = self._next_wakeup()
@@ -186,6 +205,8 @@ class WorkerPool:
             self._count_busy_time()
             if handover in self._handovers:
                 del self._handovers[handover]
+                if self.on_busy is not None:
+                    self.on_busy(self._busy)
                 self._last_slow = overdue or handover
                 self._searching = False
             with contextlib.suppress(ValueError):  # a worker has taken it
@@ -198,16 +219,18 @@ class WorkerPool:
         with self._lock:  # workers take jobs without it, so both are copied in one step each
             taken = self._taken.copy()
             waiting = self._jobs.copy()
+            for calls in self._side_queues:
+                waiting += calls.copy()
         return [job for job in taken.values() if job is not None], list(waiting)
 
     def withdraw(self, job: Job) -> bool:
         """Remove a job from the queue, so that it never runs; return False if it is not there."""
-        try:
-            with self._lock:
-                self._jobs.remove(job)  # atomic, like the `popleft` of a worker
-        except ValueError:
-            return False
-        return True
+        for jobs in (self._jobs, *self._side_queues):
+            # This is atomic, like the `popleft` of a worker.
+            with contextlib.suppress(ValueError), self._lock:
+                jobs.remove(job)
+                return True
+        return False
 
     def stop(self, timeout_s: float | None = None) -> None:
         """Run what is queued, then end the threads. May be called again.
@@ -232,7 +255,9 @@ class WorkerPool:
         except perhaps the one that forked.
         """
         self._lock = Lock()  # its holder may be in the parent
-        self._jobs.clear()
+        for jobs in (self._jobs, *self._side_queues):
+            jobs.clear()
+        self.on_busy = None
         self._stopping = True
 
     # -- inside: under the lock ---------------------------------------------------------
@@ -314,6 +339,8 @@ class WorkerPool:
                     self._taken[worker] = None
                     self._searching = False
                     self._running_fast.add(worker)
+                    if self.on_busy is not None:
+                        self.on_busy(self._busy)
                 while True:
                     self._run_queued(worker)
                     with self._lock:
@@ -322,6 +349,8 @@ class WorkerPool:
                         self._count_busy_time()
                         del self._taken[worker]
                         self._running_fast.discard(worker)
+                        if self.on_busy is not None:
+                            self.on_busy(self._busy)
                         if self._stopping:
                             return
                         self._idle.append(wake)

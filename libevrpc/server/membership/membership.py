@@ -34,6 +34,8 @@ class Membership:
         self._state = state
         self._ports = ports
         self._offers: Mapping[str, Offer] = {}
+        self._removed: set[str] = set()
+        self._publish: Callable[[bool], object] | None = None
         self._registration: Registration | None = None
         self._readiness = Readiness(ready_check, self._announce)
         self._set_ready_calls = 0  # Children notice a repeated `set_ready` by this count.
@@ -117,7 +119,8 @@ class Membership:
         if self._state.group is not None:  # Only the children run the readiness check.
             is_ready = self._readiness.wanted
         if self._state.has_started and is_ready:
-            return list(self._offers)
+            group = self._state.group  # A parent that has not imported the services has no offers.
+            return list(self._offers) or (group.services() if group else [])
         return []
 
     def _registered_addresses(self) -> set[str]:
@@ -140,6 +143,7 @@ class Membership:
 
     def set_offers(self, offers: Mapping[str, Offer]) -> None:
         """Announce these services from now on. The caller holds `change_lock`."""
+        self._removed = {*self._removed, *self._offers}.difference(offers)
         self._offers = offers
         self._announce_under_lock()
 
@@ -194,14 +198,22 @@ class Membership:
             self._registration.update(self._offers, self.standing())
         if self._state.group is not None:
             self._state.group.update(self.state_for_children())
+        if self._publish is not None:
+            self._publish(not self.why_not_ready())
 
     # -- several processes --------------------------------------------------------------
 
+    def publish_readiness(self, publish: Callable[[bool], object]) -> None:
+        """Call `publish` now and after each change, with whether the process is ready."""
+        with self._state.change_lock:
+            self._publish = publish
+            publish(not self.why_not_ready())
+
     def state_for_children(self) -> dict[str, Any]:
-        """Return what the parent process can change after the fork."""
+        """Return what the parent process can change after the start."""
         settings = self._server.settings
         return {
-            "services": list(self._offers),
+            "removed": list(self._removed),
             "announced": {
                 "weight": settings.weight,
                 "tags": settings.tags,
@@ -222,5 +234,5 @@ class Membership:
             self._server.announce(**state["announced"])
         else:  # The child keeps the values that it has announced itself.
             self._server.announce()
-        for name in set(self._offers) - set(state["services"]):
+        for name in self._offers.keys() & state["removed"]:
             self._server.remove_service(name)

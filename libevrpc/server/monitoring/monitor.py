@@ -193,6 +193,7 @@ class Monitor:
             "server_ready", "0: drained, not ready or stopping", figures.state == "SERVING"
         )
         yield single("server_calls_waiting", "Calls that wait for a worker", counts.waiting)
+        yield single("server_calls_moved_total", "Calls sent to an idle process", counts.moved)
         yield single("server_worker_threads", "Workers started", counts.worker_threads)
         yield single("server_worker_busy_seconds_total", "Time in calls", counts.worker_busy_s)
 

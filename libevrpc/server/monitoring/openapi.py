@@ -13,6 +13,7 @@ from libevrpc.encoding.typed.generators import COMPONENTS
 from libevrpc.encoding.typed.json_schemas import schemas_of
 from libevrpc.errors import StatusCode, errno_of
 from libevrpc.protocols.http.call_mapping import status_of_error
+from libevrpc.protocols.http.event_stream import EVENTS_MEDIA_TYPE
 from libevrpc.protocols.http.messages import HttpReply
 from libevrpc.server.services.offers import ObjectOffer, Offer
 
@@ -47,7 +48,7 @@ def openapi_page(offers: Iterable[Offer], needs_token: bool) -> HttpReply:
         (name, contract, method)
         for name, contract in services.items()
         for method in contract.methods.values()
-        if not any(method.streams)
+        if not method.streams.requests
     ]
     inputs = [each.arguments.hint for *_, each in methods]
     outputs = [each.result.hint for *_, each in methods]
@@ -83,6 +84,11 @@ def _operation(
         "200": {"description": "The result.", **body(schema_of[id(method.result.hint)])},
         "default": {"description": "The call has failed.", **body(error)},
     }
+    if method.streams.responses:
+        # OpenAPI 3.1 has no place for the schema of each event. 3.2 calls it `itemSchema`.
+        events = {"schema": {"type": "string"}, "x-data-schema": schema_of[id(method.result.hint)]}
+        about = "Server-sent events: one for each response, then one named `status`."
+        responses["200"] = {"description": about, "content": {EVENTS_MEDIA_TYPE: events}}
     for each in contract.errors.by_class.values():
         status = str(status_of_error(errno_of(each.code), each.code))
         found = responses.setdefault(status, {"description": "The call has failed.", **body(error)})

@@ -55,6 +55,7 @@ class ServerStatistics:
         worker_threads: worker threads started so far.
         worker_busy_s: seconds that all workers together have spent on calls.
         methods: the statistics of each method that has been called.
+        moved: calls that left the queue of one process for an idle one, where they count again.
     """
 
     connections: int
@@ -72,6 +73,7 @@ class ServerStatistics:
     worker_threads: int
     worker_busy_s: float
     methods: tuple[MethodStatistics, ...] = ()
+    moved: int = 0
 
     @property
     def advised_workers(self) -> int | None:
@@ -81,7 +83,8 @@ class ServerStatistics:
     @property
     def succeeded(self) -> int:
         """Calls answered with a result."""
-        return max(0, self.calls - self.in_flight - self.failed - self.expired - self.cancelled)
+        without_result = self.failed + self.expired + self.cancelled + self.moved
+        return max(0, self.calls - self.in_flight - without_result)
 
 
 def summed(parts: Sequence[ServerStatistics]) -> ServerStatistics:

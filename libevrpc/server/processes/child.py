@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import itertools
 import os
@@ -33,13 +34,17 @@ from libevrpc.observe.metrics import Family
 from libevrpc.server.hooks import StartInterrupted
 from libevrpc.server.membership.steering import Steering
 from libevrpc.server.monitoring.figures import Figures
+from libevrpc.server.processes.child_exit import limit_exit
 from libevrpc.server.processes.forks import reset_signals_in_children
+from libevrpc.server.processes.index import set_process_index
 from libevrpc.server.waiting import InterruptibleEvent, SignalPipe, waking
 
 log = get_logger(__name__)
 
 REPORT_S = 1.0
 """How often a child sends its figures unasked, and how long the parent waits for new ones."""
+_EXIT_MIN_S = 0.2
+"""A child whose time is over still waits this long for its threads; its parent waits 1 s."""
 _STEER_S, _GATHER_S = 60.0, 5.0
 """How long a child waits for the parent to carry out a command, and to ask all children."""
 
@@ -51,7 +56,7 @@ class ChildServer:
     Attributes:
         start_hooks, interrupt_hooks: see `Hooks`.
         start: begins to serve as the child with this number, from 1; returns its own address.
-        apply: takes over what the parent has changed since the fork.
+        apply: takes over what the parent has changed since its start.
         stop, wait: as those of `RpcServer`.
         figures, families: return those of this process; the latter are the program's own metrics.
         exit_s: how long a stop may take beyond `drain_s`.
@@ -138,12 +143,14 @@ def run_child(server: ChildServer, number: int, sock: socket.socket) -> None:
     os.register_at_fork(after_in_child=sock.close)
     os.register_at_fork(after_in_child=server.release)  # also for those that a start hook forks
     reset_signals_in_children(True)
+    set_process_index(number - 1)
     sock.settimeout(None)
+    child = _Child(server, number, sock)
     try:
         with owning_process(server.keep_freed_bytes):
-            _Child(server, number, sock).run()
+            child.run()
     finally:
-        flush_providers()
+        child.begin_exit()
 
 
 class _Child:
@@ -168,6 +175,14 @@ class _Child:
         stop_events = [self._server.stop_begun, self._server.stopped]
         with contextlib.closing(self._pipe), waking(stop_events, self._pipe.wake):
             self._serve_parent()
+
+    def begin_exit(self) -> None:
+        """Leave the rest of the time for the stop to the program's threads and exit functions."""
+        self._parent.send("exiting")
+        flush_providers()
+        atexit.register(flush_providers)  # for the spans of threads that are still running
+        left_s = self._abort_at_s - monotonic_s()
+        limit_exit(self._server.exit_s if left_s == inf else max(left_s, _EXIT_MIN_S))
 
     def _serve_parent(self) -> None:
         unpacker = msgpack.Unpacker()
@@ -224,6 +239,7 @@ class _Child:
             case "stop", drain_s:
                 self._stops.append(drain_s)
             case ["abort"]:
+                self._abort_at_s = monotonic_s()
                 self._server.abort()
         return True
 

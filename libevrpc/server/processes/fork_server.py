@@ -7,28 +7,23 @@ would need handlers that can be pickled.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import os
 import signal
 import socket
 import threading
-import warnings
 from collections.abc import Callable
 from functools import partial
-
-import psutil
+from typing import NoReturn
 
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import UsageError
-from libevrpc.observe import exporters
 from libevrpc.observe.failures import get_logger
-from libevrpc.server.processes.forks import exit_now, flush_output
+from libevrpc.server.processes import child_exit
+from libevrpc.server.processes.forks import exit_now, fork_quietly
+from libevrpc.server.processes.launcher import Launcher
 
 log = get_logger(__name__)
 
-_LOG_THREAD = "libevrpc-log"
-"""The thread of `libevrpc.logqueue`, which starts anew in a forked child."""
 _MESSAGE_BYTES = 64
 _ORPHANS_S = 0.1
 """How often the children of a parent that has ended are looked at."""
@@ -36,25 +31,8 @@ _ANSWER_S = 30.0
 """How long a fork, or the end of a killed child, may take: both grow with the memory in use."""
 
 
-def require_one_thread(processes: int) -> None:
-    """Raise UsageError if another thread runs: a child would lack it, but have its locks."""
-    others = [
-        each.name
-        for each in threading.enumerate()
-        if each is not threading.current_thread()
-        and each.name != _LOG_THREAD
-        and not each.name.startswith(exporters.THREAD_PREFIX)
-    ]
-    if others:
-        raise UsageError(
-            f"processes = {processes} forks, and other threads run ({', '.join(others[:3])}):"
-            " start the server before centers, clients and threads of your own, or start those in"
-            " a hook, on_start; a program can have one such server"
-        )
-
-
-class ForkServer:
-    """The parent's handle of the fork server. One thread at a time.
+class ForkServer(Launcher):
+    """The parent's handle of the fork server; see `Launcher`. It forks when it is made.
 
     Args:
         run_child: runs in each child, with the child's number and its socket to the parent.
@@ -68,59 +46,25 @@ class ForkServer:
         release: Callable[[], None],
         grace_s: float,
     ) -> None:
+        super().__init__()
         self._sock, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
         self._sock.settimeout(_ANSWER_S)
-        self._children: dict[int, psutil.Process] = {}
+        child_exit.before_fork()
         with theirs:
-            self._pid = _fork(partial(_serve, theirs, run_child, release, grace_s), self._sock)
+            serve = partial(_serve, theirs, run_child, release, grace_s)
+            self._pid = _fork(serve, self._sock, exit_now)
+        child_exit.after_fork_in_parent()
 
-    def fork(self, number: int) -> tuple[int, socket.socket]:
-        """Start a child; return its process id and the socket to it.
+    def create(self, number: int, link: socket.socket) -> int:
+        """See `Launcher`."""
+        pid = self._ask(b"fork %d" % number, link.fileno())
+        if pid < 0:
+            raise OSError(-pid, os.strerror(-pid))
+        return pid
 
-        Raises:
-            ConnectionError: the fork server has ended.
-            OSError: the system has no process or descriptor left.
-        """
-        ours, theirs = socket.socketpair()
-        try:
-            with theirs:
-                pid = self._ask(b"fork %d" % number, theirs.fileno())
-            if pid < 0:
-                raise OSError(-pid, os.strerror(-pid))
-        except OSError:
-            ours.close()
-            raise
-        with contextlib.suppress(psutil.Error):
-            self._children[pid] = psutil.Process(pid)
-        return pid, ours
-
-    def thread_times(self, pid: int) -> dict[int, float]:
-        """Return the processor time of each thread of a child, by its id, if that can be read."""
-        with contextlib.suppress(KeyError, psutil.Error):
-            return {
-                each.id: each.user_time + each.system_time for each in self._children[pid].threads()
-            }
-        return {}
-
-    def terminate(self, pid: int) -> None:
-        """Send SIGTERM to a child."""
-        with contextlib.suppress(KeyError, psutil.Error):
-            self._children[pid].terminate()
-
-    def end(self, pid: int) -> str:
-        """Kill a child unless it has exited; return how it ended. Once for each child.
-
-        Until then the child is not waited for, so no other process can have its id.
-        """
-        child = self._children.pop(pid, None)
-        try:
-            status = self._ask(b"end %d" % pid)
-        except ConnectionError:
-            if child is not None:
-                with contextlib.suppress(psutil.Error):  # also if its id is used again
-                    child.kill()
-            return "unknown status"
-        return f"signal {-status}" if status < 0 else f"exit status {status}"
+    def reap(self, pid: int) -> int:
+        """See `Launcher`."""
+        return self._ask(b"end %d" % pid)
 
     def release(self) -> None:
         """Let the fork server close what it holds for further children."""
@@ -171,7 +115,8 @@ def _serve(
                 with socket.socket(fileno=received[1][0]) as link:
                     link.set_inheritable(False)
                     try:
-                        answer = _fork(partial(run_child, int(number), link), sock)
+                        run = partial(run_child, int(number), link)
+                        answer = _fork(run, sock, child_exit.exit_forked)
                         children.add(answer)
                     except OSError as exc:
                         answer = -(exc.errno or 1)
@@ -191,23 +136,17 @@ def _serve(
         pause.wait(_ORPHANS_S)
 
 
-def _fork(run: Callable[[], None], unused: socket.socket) -> int:
-    """Call `run` in a new process, which never returns into the program; return its id."""
-    flush_output()  # or both processes would write what is buffered
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # about those threads, from 3.12 on
-        pid = os.fork()
-    if pid:
+def _fork(run: Callable[[], None], unused: socket.socket, end: Callable[[int], NoReturn]) -> int:
+    """Call `run` and then `end` in a new process, which never returns; return its id."""
+    if pid := fork_quietly():
         return pid
     status = 1
     try:
         unused.close()
-        # As `multiprocessing` does since 3.12.4: a child runs only its own exit functions.
-        atexit._clear()  # noqa: SLF001
+        child_exit.disown_parent()
         run()
-        atexit._run_exitfuncs()  # noqa: SLF001
         status = 0
     except BaseException:
         log.exception("server process failed pid=%d", os.getpid())
     finally:
-        exit_now(status)
+        end(status)

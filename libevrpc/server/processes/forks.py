@@ -8,6 +8,7 @@ import os
 import signal
 import sys
 import threading
+import warnings
 from typing import NoReturn
 
 from libevrpc.call.scope import current_scope
@@ -51,6 +52,14 @@ def _in_child() -> None:
 
 
 os.register_at_fork(before=_before_fork, after_in_parent=_restore_mask, after_in_child=_in_child)
+
+
+def fork_quietly() -> int:
+    """Call `os.fork` without its warning about other threads, which the caller has checked."""
+    flush_output()  # or both processes would write what is buffered
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # from Python 3.12 on
+        return os.fork()
 
 
 def end_child(outcome: object) -> NoReturn:

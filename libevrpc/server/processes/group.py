@@ -6,7 +6,7 @@ the other process.
     to the child:   state STATE (first, and at each change) | report NUMBER WITH_FAMILIES
                     | stop DRAIN_S | abort | answer NUMBER CODE BYTES_OR_TEXT
     to the parent:  hooks RUNNING | ready ADDRESS | error TEXT | figures NUMBER FIELDS
-                    | families NUMBER LIST
+                    | families NUMBER LIST | exiting
                     | stopping DRAIN_S | steer NUMBER REQUEST WHO | gather NUMBER WITH_FAMILIES
 """
 
@@ -30,8 +30,9 @@ from libevrpc.net.transport import Transport
 from libevrpc.observe.metrics import Family, joined_families
 from libevrpc.server.calls.internal import outcome_of
 from libevrpc.server.monitoring.figures import Figures, ProcessRow, added
-from libevrpc.server.processes.child import REPORT_S, ChildServer, run_child
-from libevrpc.server.processes.fork_server import ForkServer
+from libevrpc.server.processes.child import REPORT_S, ChildServer
+from libevrpc.server.processes.launcher import Launcher
+from libevrpc.server.processes.restart import ChildState, RollingRestart
 from libevrpc.server.waiting import InterruptibleEvent, wait_until
 
 log = logging.getLogger(__name__)
@@ -41,7 +42,7 @@ _START_S = 30.0
 _CHECK_S = 0.1
 """How often the parent looks for a signal while children are starting."""
 _TURN_S = 0.5
-"""How often the parent looks for frozen children."""
+"""How often the parent looks for frozen children, and goes on with a restart."""
 _SILENT_S = 2.0
 """A child that has been silent for this long has missed a report."""
 _REPLACE_S_MIN, _REPLACE_S_MAX = 0.05, 10.0
@@ -55,6 +56,9 @@ _BUSY_FACTOR = 6
 hold the GIL."""
 _UNSENT_BYTES_MAX = 16 * 1024 * 1024
 """A child that leaves this much unread is killed."""
+_SAME_CODE = (
+    "forked processes keep the code of their parent, so new code needs --start-method spawn"
+)
 
 
 def is_frozen(silent_s: float, busiest_s: float, timeout_s: float) -> bool:
@@ -77,10 +81,13 @@ class _Child:
         self.transport = transport
         self.started_s = monotonic_s()
         self.address = ""
+        self.ready_s = 0.0  # when it began to listen
         self.error = ""
         self.figures = Figures()
         self.families: Sequence[Family] = ()  # the last ones that it has sent
         self.in_hooks = False
+        self.is_leaving = False  # a restart has asked it to stop
+        self.is_exiting = False
         self.silent_s = 0.0
         self.times_when_silent: dict[int, float] = {}  # of its threads, after `_SILENT_S`
         self.families_reported = 0
@@ -94,6 +101,11 @@ class _Child:
 
     def has_answered(self, report: int, with_families: bool) -> bool:
         return self.reported >= report and (self.families_reported >= report or not with_families)
+
+    def state(self, now_s: float) -> ChildState:
+        listens = self.address and not (self.is_leaving or self.is_exiting)
+        listens_s = now_s - self.ready_s if listens else None
+        return ChildState(self.pid, listens_s, self.figures.state == "SERVING")
 
     def row(self, report: int) -> ProcessRow:
         """Return it for the table of processes, after it was asked for this `report`."""
@@ -126,11 +138,9 @@ class _Child:
 class ProcessGroup:
     """The children of a server, as their parent has them. Thread-safe.
 
-    It forks when it is made: no other thread may run then.
-
     Args:
         timeout_s: the setting `process_timeout_s`.
-        grace_s: see `ForkServer`.
+        grace_s: how long the stop of a child may take.
 
     Attributes:
         failure: why the group has stopped the server; empty: it has not.
@@ -140,13 +150,16 @@ class ProcessGroup:
         self,
         size: int,
         server: ChildServer,
+        launcher: Launcher,
         state: dict[str, Any],
         timeout_s: float,
         grace_s: float,
     ) -> None:
         self.failure = ""
-        self._forks = ForkServer(partial(run_child, server), server.release, grace_s)
-        server.release()
+        self._launcher = launcher
+        self._grace_s = grace_s
+        self._restart = RollingRestart()
+        self._wants_restart = False
         self._size = size
         self._timeout_s = timeout_s
         self._server = server
@@ -172,7 +185,7 @@ class ProcessGroup:
         self._loop.start()
         for number in range(1, self._size + 1):
             self._loop.post(partial(self._start_child, number))
-        self._loop.post(self._check_silence)
+        self._loop.post(self._check_children)
         with self._changed:
             while not (self.failure or len(self.addresses()) == self._size or interrupted()):
                 self._changed.wait(_CHECK_S)
@@ -185,6 +198,27 @@ class ProcessGroup:
         with self._changed:
             children = (self._children[number] for number in sorted(self._children))
             return tuple(child.address for child in children if child.address)
+
+    def services(self) -> list[str]:
+        """Return the services that the children have reported."""
+        with self._changed:
+            methods = (name for each in self._children.values() for name in each.figures.methods)
+            return list(dict.fromkeys(service for service, _ in methods))
+
+    def why_not_ready(self) -> str:
+        """Return why no child is ready, by their last reports; empty if one is."""
+        with self._changed:
+            heard = (each for each in self._children.values() if each.address)
+            states = {each.figures.state for each in heard if not each.is_exiting}
+            if not (self._started and states):
+                return "starting"
+        if "SERVING" in states:
+            return ""
+        return "drained" if "DRAINING" in states else "not ready"
+
+    def restart(self) -> None:
+        """Have the children replaced one by one. A signal handler may call it."""
+        self._wants_restart = True
 
     def update(self, state: dict[str, Any]) -> None:
         """Send a change to the present children, and keep it for their replacements."""
@@ -221,13 +255,13 @@ class ProcessGroup:
         """Drain all children together, until `abort` is set; kill those that do not end. Once."""
         with self._changed:
             self._stopping = True
-            self._loop.post(self._forks.release)
+            self._loop.post(self._launcher.release)
             self._send("stop", drain_s)
             until_s = monotonic_s() + drain_s + self._server.exit_s
             while self._has_starting_child() and not abort.is_set() and monotonic_s() < until_s:
                 for child in self._children.values():
                     if child.in_hooks:  # it reads no message before they return
-                        self._forks.terminate(child.pid)
+                        self._launcher.terminate(child.pid)
                 self._changed.wait(_CHECK_S)
         wait_until(
             lambda: abort.is_set() or not self._children, [abort, self._child_ended], until_s
@@ -239,7 +273,7 @@ class ProcessGroup:
                 log.warning("killing process %d pid=%d: it has not ended", child.number, child.pid)
                 child.transport.close("it has not ended")
         self._loop.stop()
-        self._forks.close()
+        self._launcher.close()
 
     def _has_starting_child(self) -> bool:
         return any(not child.address for child in self._children.values())
@@ -247,7 +281,7 @@ class ProcessGroup:
     def abandon(self) -> None:
         """Leave the children to the parent. In a process that the program has forked."""
         self._loop.abandon()
-        self._forks.abandon()
+        self._launcher.abandon()
         for child in self._children.values():
             child.transport.abandon()
 
@@ -262,7 +296,7 @@ class ProcessGroup:
             if self._stopping:
                 return
             try:
-                pid, sock = self._forks.fork(number)
+                pid, sock = self._launcher.start(number)
             except ConnectionError as exc:
                 self.failure = f"process {number} cannot be started: {exc}"
                 log.error("stopping: %s", self.failure)
@@ -293,11 +327,14 @@ class ProcessGroup:
             match message:
                 case "ready", address:
                     child.address = address
+                    child.ready_s = monotonic_s()
                     log.info("process %d pid=%d listens on %s", child.number, child.pid, address)
                 case "error", text:
                     child.error = text
                 case "hooks", running:
                     child.in_hooks = running
+                case ["exiting"]:
+                    child.is_exiting = True
                 case "figures", number, fields:
                     child.reported = max(child.reported, number)
                     child.figures = Figures.unpacked(fields)
@@ -329,35 +366,60 @@ class ProcessGroup:
             text = f"the figures of all processes have more than {_UNSENT_BYTES_MAX // 2} bytes"
             child.send("answer", number, int(StatusCode.RESOURCE_EXHAUSTED), text)
 
-    def _check_silence(self) -> None:
-        """Kill the children that are frozen.
-
-        Silence is counted in turns of this loop: if all processes were frozen, as by Ctrl-Z or the
-        pause of a container, the clock would show a long one for every child.
-        """
+    def _check_children(self) -> None:
         with self._changed:
             if self._stopping:
                 return
             for child in list(self._children.values()):
-                if child.in_hooks:  # a hook may load a model for minutes
-                    continue
-                child.silent_s += _TURN_S
-                if child.silent_s < _SILENT_S:
-                    continue
-                times = self._forks.thread_times(child.pid)
-                before = child.times_when_silent or times
-                child.times_when_silent = before
-                busiest_s = max((times[key] - before.get(key, 0.0) for key in times), default=0.0)
-                if is_frozen(
-                    child.silent_s, busiest_s, self._timeout_s if child.address else _START_S
-                ):
-                    child.error = f"pid={child.pid} is frozen: silent for {child.silent_s:.0f} s"
-                    child.transport.close("it is frozen")
-        self._loop.call_at(monotonic_s() + _TURN_S, self._check_silence)
+                self._check_silence(child)
+            if self._started:
+                self._advance_restart()
+        self._loop.call_at(monotonic_s() + _TURN_S, self._check_children)
+
+    def _check_silence(self, child: _Child) -> None:
+        """Kill a child that is frozen. Under the lock.
+
+        Silence is counted in turns of this loop: if all processes were frozen, as by Ctrl-Z or the
+        pause of a container, the clock would show a long one for every child.
+        """
+        if child.in_hooks and not child.is_exiting:  # a hook may load a model for minutes
+            return
+        child.silent_s += _TURN_S
+        if child.silent_s < _SILENT_S:
+            return
+        times = self._launcher.thread_times(child.pid)
+        before = child.times_when_silent or times
+        child.times_when_silent = before
+        busiest_s = max((times[key] - before.get(key, 0.0) for key in times), default=0.0)
+        timeout_s = self._timeout_s if child.address else _START_S
+        if child.is_exiting:
+            timeout_s = self._grace_s + _ABORT_S
+        if is_frozen(child.silent_s, busiest_s, timeout_s):
+            child.error = f"pid={child.pid} is frozen: silent for {child.silent_s:.0f} s"
+            child.transport.close("it is frozen")
+
+    def _advance_restart(self) -> None:
+        """Stop the next child of a restart, if the previous one is replaced. Under the lock."""
+        if not (self._wants_restart or self._restart.is_running):
+            return
+        now_s = monotonic_s()
+        states = {number: each.state(now_s) for number, each in self._children.items()}
+        if self._wants_restart:
+            self._wants_restart = False
+            self._restart.begin(states)
+            if self._launcher.loads_new_code:
+                log.info("replacing the processes one by one")
+            else:
+                log.warning("replacing the processes one by one; %s", _SAME_CODE)
+        if (number := self._restart.next_to_stop(states)) is not None:
+            self._children[number].is_leaving = True
+            self._children[number].send("stop", None)
+        elif not self._restart.is_running:
+            log.info("all processes are replaced")
 
     def on_end(self, child: _Child) -> None:
         """Keep the counters of a child that has ended, and replace it."""
-        how = self._forks.end(child.pid)
+        how = self._launcher.end(child.pid)
         self._server.ended(child.number)
         with self._changed:
             del self._children[child.number]
@@ -368,7 +430,9 @@ class ProcessGroup:
             if drained or monotonic_s() - child.started_s >= _REPLACE_S_MAX:
                 self._delays_s.pop(child.number, None)
             reason = child.error or f"pid={child.pid} has ended with {how}"
-            if not self._stopping:
+            if child.is_leaving and drained:
+                self._loop.post(partial(self._start_child, child.number))
+            elif not self._stopping:
                 self._replace(child.number, f"process {child.number}: {reason}")
 
     def _replace(self, number: int, reason: str) -> None:

@@ -2,53 +2,121 @@
 
 from __future__ import annotations
 
+import logging
+import os
+import socket
+from dataclasses import replace
 from functools import partial
+from typing import NoReturn
 
+from libevrpc.errors import ConfigError
 from libevrpc.net.listener import port_of, unbind
 from libevrpc.server.dispatch_thread import SharedPort
 from libevrpc.server.monitoring.own_pages import ChildPlace
 from libevrpc.server.parts import ServerParts
-from libevrpc.server.ports import bound_addresses
-from libevrpc.server.processes.child import ChildServer, Parent
-from libevrpc.server.processes.fork_server import require_one_thread
+from libevrpc.server.ports import Sockets, bound_addresses
+from libevrpc.server.process_table import new_table_memory
+from libevrpc.server.processes import fork_safety
+from libevrpc.server.processes.child import ChildServer, Parent, run_child
+from libevrpc.server.processes.fork_server import ForkServer
 from libevrpc.server.processes.group import ProcessGroup
+from libevrpc.server.processes.launcher import Launcher
+from libevrpc.server.processes.libraries import Libraries
+from libevrpc.server.processes.spawner import Command, Inheritance, Spawner
+
+log = logging.getLogger(__name__)
 
 _EXIT_S = 10.0
 """How long a child may take beyond `drain_s`, to leave its registry and end its threads."""
 _STOP_HOOKS_S = 11.0
-"""The further time for a child that has stop hooks."""
+"""The further time for a child that has stop hooks, or may have them."""
+_LOST_THREADS = (
+    "the forked processes lack the threads of a library (%s), and may hang in it; use the library"
+    " only from the start hooks on, or run libevrpc serve --start-method spawn"
+)
+
+StartPlan = Libraries | Command | Inheritance | None
+"""How `libevrpc serve` has the server start: by a fork after it has watched these libraries, by
+spawning this command, or as the child with this inheritance. None: another program forks."""
 
 
 def start_processes(parts: ServerParts) -> None:
-    """Open the common sockets, and fork the processes that serve them."""
+    """Open the common sockets, and start the processes that serve them."""
+    plan: StartPlan = parts.start_plan
+    if isinstance(plan, Inheritance):
+        _run_spawned(parts, plan)
     settings = parts.server.settings
-    require_one_thread(settings.processes)
+    if not isinstance(plan, Command):
+        fork_safety.require_forkable(settings.processes)
     with settings.located("listen"):
         parts.ports.of_process(settings.processes)  # This fails if the last child has no address.
-    common = SharedPort(parts.ports.open(parts.adapters), settings.processes)
-    parts.state.addresses = bound_addresses(common.sockets)
-    child = _child_server(parts, common)
-    try:
+    with parts.lifecycle.answering_probes():
+        sockets = parts.ports.open(parts.adapters)
+        parts.state.addresses = bound_addresses(sockets)
         try:
-            parts.state.group = ProcessGroup(
-                settings.processes,
-                child,
-                parts.membership.state_for_children(),
-                timeout_s=settings.process_timeout_s,
-                grace_s=settings.drain_s + child.exit_s,
-            )
-        finally:
-            # This follows the fork, because the children's copy of the server has yet to start.
-            parts.lifecycle.mark_serving(partial(_stop_processes, parts, common))
-        parts.state.group.start(lambda: parts.hooks.interrupted)
-    except BaseException:
-        parts.server.stop(0.0)
-        raise
+            try:
+                parts.state.group = _make_group(parts, sockets, plan)
+            finally:
+                # This follows the fork, because the children's copy of the server has yet to start.
+                parts.lifecycle.mark_serving(partial(_stop_processes, parts, sockets))
+            parts.state.group.start(lambda: parts.hooks.interrupted)
+        except BaseException:
+            parts.server.stop(0.0)
+            raise
 
 
-def _child_server(parts: ServerParts, common: SharedPort) -> ChildServer:
+def _make_group(
+    parts: ServerParts, sockets: Sockets, plan: Libraries | Command | None
+) -> ProcessGroup:
+    settings = parts.server.settings
+    table_fd = new_table_memory(settings.processes) if isinstance(plan, Command) else -1
+    common = SharedPort(sockets, settings.processes, table_fd)
+    for index in range(settings.processes):  # Clients learn of a child before it has started.
+        common.table.ports[index] = parts.ports.of_process(index + 1)[0].port
+    child = _child_server(parts, common, is_spawned=isinstance(plan, Command))
+    grace_s = settings.drain_s + child.exit_s
+    launcher: Launcher
+    if isinstance(plan, Command):
+        shared = [(sock.fileno(), endpoint.address) for sock, endpoint in sockets]
+        listen = list(settings.listen)
+        inheritance = Inheritance(listen, settings.processes, shared, table_fd, grace_s)
+        launcher = Spawner(plan, inheritance, common)
+        os.close(table_fd)
+    else:
+        launcher = _fork_server(child, plan, grace_s)
+    common.close()
+    state = parts.membership.state_for_children()
+    timeout_s = settings.process_timeout_s
+    return ProcessGroup(settings.processes, child, launcher, state, timeout_s, grace_s)
+
+
+def _fork_server(child: ChildServer, libraries: Libraries | None, grace_s: float) -> ForkServer:
+    def run(number: int, link: socket.socket) -> None:
+        if libraries is not None:
+            libraries.reseed()
+        run_child(child, number, link)
+
+    for pool in fork_safety.process_pools():
+        fork_safety.reserve_for_one_process(pool)
+    threads = fork_safety.native_threads().difference(libraries.idle_threads if libraries else ())
+    made = ForkServer(run, child.release, grace_s)
+    if names := fork_safety.outliving_fork(threads):
+        log.warning(_LOST_THREADS, names)
+    return made
+
+
+def _run_spawned(parts: ServerParts, inheritance: Inheritance) -> NoReturn:
+    """Serve as a spawned child, and exit."""
+    common = inheritance.shared_port()
+    parts.state.addresses = bound_addresses(common.sockets)
+    with inheritance.link() as link:
+        run_child(_child_server(parts, common, is_spawned=True), inheritance.number, link)
+    raise SystemExit(0)
+
+
+def _child_server(parts: ServerParts, common: SharedPort, is_spawned: bool) -> ChildServer:
     exit_s = _EXIT_S
-    if parts.hooks.has_stop_hooks:
+    if parts.hooks.has_stop_hooks or is_spawned:
         exit_s += _STOP_HOOKS_S
     return ChildServer(
         start_hooks=parts.lifecycle.run_start_hooks,
@@ -62,7 +130,7 @@ def _child_server(parts: ServerParts, common: SharedPort) -> ChildServer:
         exit_s=exit_s,
         abort=parts.lifecycle.abort,
         stop_drain_s=lambda: parts.state.drain_s,
-        ended=lambda number: common.leave(number - 1),
+        ended=lambda number: common.table.leave(number - 1),
         release=common.close,
         steering=parts.membership.steering,
         stop_begun=parts.lifecycle.stop_begun,
@@ -73,19 +141,35 @@ def _child_server(parts: ServerParts, common: SharedPort) -> ChildServer:
 
 def _start_child(parts: ServerParts, common: SharedPort, number: int, parent: Parent) -> str:
     """Serve the common sockets and the child's own socket; return its address. In a child."""
-    endpoint, advertise = parts.ports.of_process(number)
-    sockets = parts.ports.bind([endpoint], parts.adapters, own=True)
+    table = common.table
+    table.index = number - 1
+    table.workers = parts.server.settings.workers
+    sockets, advertise = _bind_own(parts, number, table.ports[table.index])
     parts.lifecycle.prepare_registration(sockets, advertise)
-    common.index = number - 1
     address = bound_addresses(sockets)[0]
     ports = [port_of(sock) for sock, _ in sockets]
+    table.own_ports = ports
+    table.ports[table.index] = ports[0] if isinstance(ports[0], int) else 0
     parts.own_pages.child = ChildPlace(number, address, ports, parent.gather)
     parts.lifecycle.serve(sockets, common)
+    parts.membership.publish_readiness(table.publish_open)
     return address
 
 
-def _stop_processes(parts: ServerParts, common: SharedPort, drain_s: float) -> None:
-    for sock, endpoint in common.sockets:
+def _bind_own(parts: ServerParts, number: int, earlier_port: int) -> tuple[Sockets, str]:
+    """Open a child's own socket. For port 0, clients still know the port of its predecessor."""
+    endpoint, advertise = parts.ports.of_process(number)
+    if earlier_port and not endpoint.port:
+        try:
+            same = replace(endpoint, port=earlier_port)
+            return parts.ports.bind([same], parts.adapters, own=True), advertise
+        except ConfigError as exc:
+            log.info("process %d takes another port: %s", number, exc)
+    return parts.ports.bind([endpoint], parts.adapters, own=True), advertise
+
+
+def _stop_processes(parts: ServerParts, sockets: Sockets, drain_s: float) -> None:
+    for sock, endpoint in sockets:
         unbind(sock, endpoint)
     if parts.state.group is not None:
         parts.state.group.stop(drain_s, parts.lifecycle.hurry)

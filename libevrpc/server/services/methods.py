@@ -44,6 +44,7 @@ class MethodEntry:
         around: runs the handler within interceptors, streams or a task; see `chain.compose`.
         declared: returns the error for an exception that its service declares; see `sent_for`.
         is_async, streams: the kind of its handler.
+        batcher: the `WorkerBatcher` of a plain handler that is batched.
         callers: identities that may call it; None: all.
         limiter: of its calls at once.
         needs_admission_checks: its requests cannot skip `CallTable.screen`; see `shortcuts`.
@@ -62,6 +63,7 @@ class MethodEntry:
         "_mean_s",
         "admits_certificates",
         "around",
+        "batcher",
         "callers",
         "calls",
         "declared",
@@ -98,7 +100,10 @@ class MethodEntry:
         shape: ObjectShape | None = None,
         is_async: bool = False,
         streams: Streams = UNARY,
+        batcher: Any = None,
     ) -> None:
+        if inline and batcher is not None:
+            raise UsageError(f"{service}.{method} is batched, so it cannot be inline")
         if inline and (is_async or any(streams)):
             kind = "is async" if is_async else "streams"
             raise UsageError(f"{service}.{method} {kind}, so it cannot be inline")
@@ -110,16 +115,22 @@ class MethodEntry:
             self.encode = lambda each, kind: b"" if each is END_OF_STREAM else encode(each, kind)
         self.around: Callable[[Any, Any], Any] | None = None
         self.declared: Callable[[BaseException], BaseException] | None = None
+        self.batcher = batcher
         self.callers: frozenset[str] | None = None
         self.limiter: Limiter | None = None
         self.needs_admission_checks = True  # until `CallPolicy.update_shortcut` finds no rule
         self.internal = self.fast = self.admits_certificates = False
         self.times, self.latency, self.warnings = HandlerTimes(handler), Histogram(), Throttle()
-        if is_async:  # calling it only makes a coroutine, so there is nothing to measure
+        if self.suspends:  # calling it only makes an awaitable, so there is nothing to measure
             self.times.due_s = inf
         self.calls = 0
         self._mean_s = 1.0  # counts as slow until the first run is measured
-        self.unremarkable_s = FAST_HANDLER_S if inline else inf if is_async else 0.0
+        self.unremarkable_s = FAST_HANDLER_S if inline else inf if self.suspends else 0.0
+
+    @property
+    def suspends(self) -> bool:
+        """True if its calls run as coroutines: on the asyncio loop, or by their batcher."""
+        return self.is_async or self.batcher is not None
 
     def measured(self, seconds: float) -> None:
         """Add the duration of a run on a worker to the running mean."""

@@ -18,7 +18,14 @@ from libevrpc.call.scope import confined_to_thread
 from libevrpc.call.service import services_in
 from libevrpc.config.inifile import nearest
 from libevrpc.config.spelling import closest
-from libevrpc.encoding.hints import UnreadableHintError, hint_of, hint_or, is_record, signature_of
+from libevrpc.encoding.hints import (
+    UnreadableHintError,
+    hint_of,
+    hint_or,
+    is_batched,
+    is_record,
+    signature_of,
+)
 from libevrpc.encoding.protobufs import (
     JsonRules,
     format_text,
@@ -30,6 +37,7 @@ from libevrpc.errors import Errno, ProtocolError, RpcError, StatusCode, UsageErr
 from libevrpc.protocols.engine import ObjectShape
 from libevrpc.protocols.events import Streams
 from libevrpc.server.calls.chain import is_non_blocking, start_non_blocking
+from libevrpc.server.executors.batches import with_batcher
 from libevrpc.server.services.decorated import INLINE_MARK, is_inline
 from libevrpc.server.services.handlers import (
     protobuf_handler,
@@ -75,6 +83,9 @@ def service_entries(
     entries = []
     for method in descriptor.methods:
         handler = protobuf_handler(method, implementation)
+        if is_batched(handler) and (method.client_streaming or method.server_streaming):
+            raise UsageError(f"{method.full_name} streams, so it cannot be batched")
+        handler, batcher = with_batcher(handler)
         called, takes_controller = with_controller(handler, method)
         if method.server_streaming and is_non_blocking(handler):
             called, takes_controller = partial(_start_non_blocking, handler), True
@@ -91,6 +102,7 @@ def service_entries(
                 encode=_protobuf_encoder(method, json),
                 is_async=is_async(handler),
                 streams=Streams(method.client_streaming, method.server_streaming),
+                batcher=batcher,
             )
         )
     return entries
@@ -216,7 +228,8 @@ def _plain_service(
     functions = public_methods(target, name, methods)
     names = _inline_names(inline, functions, name)
     offer, entries = ObjectOffer.empty(name), []
-    for attribute, function in functions.items():
+    for attribute, served in functions.items():
+        function, batcher = with_batcher(served)
         handler, takes_controller = _object_handler(function, f"{name}.{attribute}")
         _warn_of_options(function, f"{name}.{attribute}")
         try:
@@ -235,6 +248,7 @@ def _plain_service(
                 shape=shape,
                 is_async=is_async(function),
                 streams=Streams(False, is_generator(function)),
+                batcher=batcher,
             )
         )
         described = offer.add_method(attribute, shown_signature(function), entries[-1].streams)
@@ -325,6 +339,11 @@ def shown_signature(function: Callable[..., Any]) -> str:
     except (NameError, AttributeError, TypeError, SyntaxError):  # imported for a type checker only
         signature = signature_of(function)
     parameters = [p for p in signature.parameters.values() if p.name != "controller"]
+    if is_batched(function):  # callers see the types of one item
+        parameters = [p.replace(annotation=hint_or(function, p.name, p.empty)) for p in parameters]
+        signature = signature.replace(
+            return_annotation=hint_or(function, "return", signature.empty)
+        )
     return str(signature.replace(parameters=parameters))
 
 

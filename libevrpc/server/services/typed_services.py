@@ -11,10 +11,11 @@ from typing import Any
 
 from libevrpc.call.contract import Arguments, Contract, MethodContract, stream_kind
 from libevrpc.call.interception import is_async, is_generator
-from libevrpc.encoding.hints import hint_or, shown, signature_of
+from libevrpc.encoding.hints import hint_or, is_batched, shown, signature_of
 from libevrpc.encoding.typed.definitions import definition, definitions_in, example_of
 from libevrpc.errors import Errno, RpcError, UsageError
 from libevrpc.protocols.engine import ObjectShape
+from libevrpc.server.executors.batches import with_batcher
 from libevrpc.server.services.decorated import Function, is_inline, served_method
 from libevrpc.server.services.handlers import has_no_body
 from libevrpc.server.services.methods import MethodEntry
@@ -97,6 +98,9 @@ def _entry(service: str, method: MethodContract, function: Function, inline: boo
     """Make one entry; raise TypeError if the function does not fit the method."""
     if is_generator(function) and not method.streams[1]:
         raise TypeError("it is a generator")
+    if is_batched(function) and any(method.streams):
+        raise TypeError("it is batched")
+    function, batcher = with_batcher(function, by_place=True)
     takes_controller = "controller" in signature_of(function).parameters
     runs_async = _runs_async(method, function)
     handler = _by_keywords(method, function, takes_controller)
@@ -116,6 +120,7 @@ def _entry(service: str, method: MethodContract, function: Function, inline: boo
         shape=ObjectShape(names, single, argument, method.result.hint, None, method.result.checked),
         is_async=runs_async,
         streams=method.streams,
+        batcher=batcher,
     )
 
 

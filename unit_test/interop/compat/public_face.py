@@ -329,7 +329,8 @@ def flags_of(program: str, parser: argparse.ArgumentParser) -> Iterator[tuple[st
         if isinstance(action, argparse._SubParsersAction):  # noqa: SLF001
             for name, each in action.choices.items():
                 yield from flags_of(f"{program} {name}", each)
-        elif argparse.SUPPRESS not in (action.help, action.default):  # `--help` is everywhere
+        # `--help` is everywhere, and the reloader's flag is not for users.
+        elif action.default is not argparse.SUPPRESS and action.dest != "reloader_fd":
             order += not action.option_strings
             for name in action.option_strings or [f"argument {order}"]:
                 yield (

@@ -68,7 +68,8 @@ def peer(served):
         (200, "POST", "/Foo/add", JSON, b"[1, 2]"),
         (200, "POST", "/kinds.Kinds/One", {**JSON, "x-meta-a": "b"}, b'"YQ=="'),
         (404, "POST", "/kinds.Kinds/One", JSON, b'"ZmFpbA=="'),
-        (400, "POST", "/kinds.Kinds/Down", JSON, b'"YQ=="'),
+        (200, "POST", "/kinds.Kinds/Down", JSON, b'"YQ=="'),
+        (400, "POST", "/kinds.Kinds/Up", JSON, b'"YQ=="'),
         (400, "POST", "/Foo/add", JSON, b"{"),
         (404, "POST", "/Foo/nothing", JSON, b"[]"),
         (404, "GET", "/nothing", {}, b""),
@@ -82,6 +83,7 @@ def peer(served):
 def test_both_versions_answer_alike(served, peer, status, method, path, headers, body):
     headers = {"authorization": f"Bearer {TOKEN}", **headers}
     expected = over_http1(served.address, method, path, headers, body)
+    expected[1].pop("transfer-encoding", None)  # HTTP/2 has no chunks
     once = served.server.statistics()
     peer.begin(method, path, headers, body)
     assert peer.answer() == expected

@@ -1,0 +1,12 @@
+"""Run the program as `python -m libevrpc`."""
+
+from __future__ import annotations
+
+import sys
+
+from libevrpc.cli.main import main
+
+__all__: list[str] = []
+
+if __name__ == "__main__":
+    sys.exit(main())

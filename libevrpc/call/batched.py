@@ -1,0 +1,139 @@
+"""`batched`: the mark of a handler that takes the items of several calls at once."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Awaitable, Callable, Coroutine, Hashable, Mapping, Sequence, Set
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar, overload
+
+from libevrpc.call.interception import is_async, is_generator
+from libevrpc.encoding.hints import BATCHED_MARK, signature_of
+from libevrpc.errors import UsageError, with_article
+
+_Self = TypeVar("_Self")
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+
+_SIZE_MAX = 65_536
+_WAIT_MAX_S = 60.0
+ONE_PARAMETER = "put further arguments into a dataclass, and read the controller in an interceptor"
+
+
+@dataclass(frozen=True, slots=True)
+class Batching:
+    """The arguments of `batched`, the `handler` of lists, and the `method` for one item."""
+
+    size_max: int
+    wait_s: float
+    key: Callable[[Any], Hashable] | None
+    handler: Callable[..., Any]
+    method: Callable[..., Any]
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(
+        self, handler: Callable[[_Self, list[_Item]], Awaitable[Sequence[_Result | Exception]]], /
+    ) -> Callable[[_Self, _Item], Coroutine[Any, Any, _Result]]: ...
+    @overload
+    def __call__(
+        self, handler: Callable[[_Self, list[_Item]], Sequence[_Result | Exception]], /
+    ) -> Callable[[_Self, _Item], _Result]: ...
+    @overload
+    def __call__(
+        self, handler: Callable[[list[_Item]], Awaitable[Sequence[_Result | Exception]]], /
+    ) -> Callable[[_Item], Coroutine[Any, Any, _Result]]: ...
+    @overload
+    def __call__(
+        self, handler: Callable[[list[_Item]], Sequence[_Result | Exception]], /
+    ) -> Callable[[_Item], _Result]: ...
+
+
+def batched(
+    size_max: int = 32, wait_s: float = 0.0, key: Callable[[Any], Hashable] | None = None
+) -> _Decorator:
+    """Let a handler take a list of items, one of each call, and return a list of their results.
+
+    Callers see a method for one item, with the item types of the two lists. Each process runs one
+    batch of the method at a time. The handler may be plain or async, and has no controller.
+
+    An exception in the place of a result fails only that call. If the handler raises for several
+    items, **each of them runs again alone**, so that one bad item fails no other call. A handler
+    that must not run twice for an item therefore catches its exceptions, and returns them.
+
+    Args:
+        size_max: the most items in a batch, up to 65,536.
+        wait_s: how long a call waits for further ones, up to 60 s. With 0, a batch has the calls
+            that arrived while the previous one ran.
+        key: a function of an item. Only items with equal keys share a batch.
+
+    Raises:
+        UsageError: an argument is out of range, or the handler does not take exactly one list.
+    """
+    if callable(size_max):
+        raise UsageError("write @libevrpc.batched(), with parentheses")
+    if type(size_max) is not int or not 1 <= size_max <= _SIZE_MAX:
+        raise UsageError(f"size_max = {size_max!r}: must be a whole number from 1 to {_SIZE_MAX}")
+    if type(wait_s) not in (int, float) or not 0.0 <= wait_s <= _WAIT_MAX_S:
+        raise UsageError(f"wait_s = {wait_s!r}: must be from 0 to {_WAIT_MAX_S:g} seconds")
+    if key is not None and not callable(key):
+        raise UsageError(f"key = {key!r}: pass a function of one item")
+
+    def decorate(handler: Callable[..., Any]) -> Any:
+        method = _for_one_item(handler)
+        setattr(method, BATCHED_MARK, Batching(size_max, wait_s, key, handler, method))
+        return method
+
+    return decorate
+
+
+def _for_one_item(handler: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the function that the program itself can call; it runs a batch of one."""
+    name = getattr(handler, "__qualname__", handler)
+    if isinstance(handler, staticmethod | classmethod):
+        raise UsageError(f"{name}: write @{type(handler).__name__} above @libevrpc.batched()")
+    signature = signature_of(handler)
+    parameters = signature.parameters.values()
+    are_plain = all(
+        each.kind <= each.POSITIONAL_OR_KEYWORD and each.default is each.empty
+        for each in parameters
+    )
+    if not (are_plain and len(parameters) in (1, 2)) or "controller" in signature.parameters:
+        raise UsageError(f"{name} is batched, so it takes one list; {ONE_PARAMETER}")
+    if is_generator(handler):
+        raise UsageError(f"{name} is batched, so it returns a list and cannot be a generator")
+
+    def begin(arguments: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+        *owner, item = signature.bind(*arguments, **keywords).args
+        return handler(*owner, [item])
+
+    def plain(*arguments: Any, **keywords: Any) -> Any:
+        return raised(results_of(begin(arguments, keywords), 1)[0])
+
+    async def awaited(*arguments: Any, **keywords: Any) -> Any:
+        return raised(results_of(await begin(arguments, keywords), 1)[0])
+
+    return functools.wraps(handler)(awaited if is_async(handler) else plain)
+
+
+def results_of(returned: Any, count: int) -> list[Any]:
+    """Return what a handler has returned for so many items as a list.
+
+    Raises:
+        TypeError: it is not one result for each of them.
+    """
+    if isinstance(returned, str | bytes | Mapping | Set) or not hasattr(returned, "__len__"):
+        kind = with_article(type(returned).__name__)
+        raise TypeError(f"a batched handler returns a list, not {kind}")
+    results = list(returned)
+    if len(results) != count:
+        raise TypeError(f"the handler has returned {len(results)} results for {count} items")
+    return results
+
+
+def raised(result: Any) -> Any:
+    """Return the result of one item, or raise it if it is an exception."""
+    if isinstance(result, BaseException):
+        raise result
+    return result

@@ -1,0 +1,150 @@
+"""`ProbePort`: answers the probes of a supervisor from before a server starts until it has stopped.
+
+The server's own ports cannot do that. They stay closed until it can serve, because a refused
+connection sends clients to other servers.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import weakref
+from collections.abc import Callable
+from functools import partial
+
+from libevrpc.errors import ConfigError
+from libevrpc.net.addresses import parse_endpoint
+from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.listener import Listener, bind_endpoints
+from libevrpc.net.transport import Transport
+from libevrpc.protocols.http.messages import HttpFault, HttpHead, HttpLimits, HttpReply
+from libevrpc.server.ports import bound_addresses
+
+log = logging.getLogger(__name__)
+
+THREAD_NAME = "libevrpc-probes"
+_LIMITS = HttpLimits(head_bytes_max=8192, body_bytes_max=0)
+_CONNECTIONS_MAX = 64
+"""A further connection replaces the oldest one, so silent peers cannot keep a probe out."""
+_CONNECTION_S = 5.0
+_JOIN_S = 5.0
+
+_open_ports: weakref.WeakSet[ProbePort] = weakref.WeakSet()
+
+
+def _in_child() -> None:
+    for port in list(_open_ports):
+        port.abandon()
+
+
+os.register_at_fork(after_in_child=_in_child)
+
+
+class ProbePort:
+    """Serves the pages under /health in plain HTTP, one request for each connection. Thread-safe.
+
+    Attributes:
+        address: the setting `probe_listen`.
+        why_not_ready: returns why the readiness probe fails, or an empty text. It must be quick.
+
+    Raises:
+        ConfigError: the address cannot be listened on, or httptools is missing.
+    """
+
+    def __init__(self, address: str) -> None:
+        try:
+            from libevrpc.protocols.http.http1 import HttpConnection
+        except ImportError as exc:
+            needed = "pip install 'libevrpc[http]'"
+            raise ConfigError(f"probe_listen = {address}: {exc.name} is missing: {needed}") from exc
+        self.address = address
+        self.why_not_ready: Callable[[], str] = lambda: "starting"
+        self.new_parser = partial(HttpConnection, _LIMITS)
+        self.transports: dict[Transport, None] = {}
+        sockets = bind_endpoints([parse_endpoint(address, listening=True)], lambda *_: None)
+        self._loop = EventLoop(THREAD_NAME)
+        self._listeners = [Listener(*each, self._loop, self._accept) for each in sockets]
+        self._loop.start()
+        for listener in self._listeners:
+            self._loop.post(listener.start)
+        _open_ports.add(self)
+        log.info("answering probes on %s", " ".join(bound_addresses(sockets)))
+
+    def close(self) -> None:
+        """Stop answering. Repeatable."""
+
+        def close_all() -> None:
+            for listener in self._listeners:
+                listener.close()
+            for transport in list(self.transports):
+                transport.close("the server has stopped")
+
+        if self in _open_ports:
+            _open_ports.discard(self)
+            self._loop.post(close_all)
+            self._loop.stop(_JOIN_S)
+
+    def abandon(self) -> None:
+        """Leave the port to the parent process. In a forked child."""
+        _open_ports.discard(self)
+        self._loop.abandon()
+        for listener in self._listeners:
+            listener.abandon()
+        for transport in self.transports:
+            transport.abandon()
+
+    def reply_to(self, head: HttpHead) -> HttpReply:
+        """Return the reply to a request."""
+        if head.path == "/health/live":
+            return HttpReply.text(200, "ok")
+        if head.path not in ("/health", "/health/ready"):
+            return HttpReply.text(404, "this port has only /health/live and /health/ready\n")
+        reason = self.why_not_ready()
+        return HttpReply.text(503 if reason else 200, reason or "ok")
+
+    def _accept(self, sock: socket.socket, peer: str) -> None:
+        if len(self.transports) >= _CONNECTIONS_MAX:
+            oldest = next(iter(self.transports))
+            del self.transports[oldest]
+            oldest.close("too many connections")
+        bytes_max = _LIMITS.head_bytes_max
+        transport = Transport(
+            sock, self._loop, peer=peer, unsent_bytes_max=bytes_max, unsent_pause_bytes=bytes_max
+        )
+        self.transports[transport] = None
+        transport.start(_Probe(self, transport))
+
+
+class _Probe:
+    """One connection; see `TransportOwner`."""
+
+    def __init__(self, port: ProbePort, transport: Transport) -> None:
+        self._port = port
+        self._transport = transport
+        self._parser = port.new_parser()
+        loop = transport.loop
+        self._timer = loop.call_at(loop.now_s + _CONNECTION_S, self.on_eof)
+
+    def on_bytes(self, data: bytes) -> None:
+        parser = self._parser
+        if parser.closing:
+            return
+        parser.receive(data)
+        found = parser.next()
+        if isinstance(found, HttpHead):
+            self._answer(self._port.reply_to(found))
+        elif isinstance(found, HttpFault):
+            self._answer(HttpReply.text(found.status, f"{found.text}\n"))
+
+    def _answer(self, reply: HttpReply) -> None:
+        self._transport.send(self._parser.respond(reply, close=True))
+        self._transport.finish("the probe is answered")
+
+    def on_eof(self) -> None:
+        self._transport.close("the probe is over")
+
+    def on_shut(self, reason: str) -> None:
+        self._port.transports.pop(self._transport, None)
+        self._transport.loop.cancel(self._timer)
+        self._transport.release()

@@ -1,0 +1,151 @@
+"""Finds what a fork of the program would lose, or would share by mistake."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+import weakref
+from collections.abc import Collection
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from libevrpc.clock import monotonic_s
+from libevrpc.errors import UsageError
+from libevrpc.observe import exporters
+from libevrpc.server.processes.forks import fork_quietly
+from libevrpc.server.processes.heap import instances
+from libevrpc.server.processes.index import was_asked_before_fork
+from libevrpc.server.processes.libraries import thread_ids
+
+_HARMLESS_THREADS = ("libevrpc-log", "libevrpc-probes", "libevrpc-starting")
+"""A forked child starts the first anew, and needs neither of the others."""
+_JEMALLOC_THREAD = "jemalloc_bg_thd"
+"""pyarrow and Polars have it. A child works without it (`background_thread_postfork_child`)."""
+_LEAVING_S = 0.2
+"""The kernel may list a thread for a moment after it was joined."""
+_NAMED_MAX = 3
+_SHARED_POOL = (
+    "this process pool was made before the server forked, and another process uses it; make it in"
+    " a start hook, or run libevrpc serve --start-method spawn"
+)
+
+
+def why_fork_is_unsafe(idle_threads: Collection[int]) -> str:
+    """Return why forked children could hang or give wrong results; empty if nothing shows that.
+
+    Args:
+        idle_threads: see `Libraries`.
+    """
+    if was_asked_before_fork():
+        return "the program calls process_index() while it is imported"
+    if names := _other_threads():
+        return f"a fork would lose the program's threads ({names})"
+    if process_pools():
+        return "forked processes would share the program's process pool"
+    if names := lost_native_threads(idle_threads):
+        return f"a fork would lose the threads of a library such as PyTorch or OpenMP ({names})"
+    return ""
+
+
+def require_forkable(processes: int) -> None:
+    """Raise UsageError if a fork is certain to be wrong.
+
+    A child would lack the other threads of Python, but have their locks.
+    """
+    if names := _other_threads():
+        raise UsageError(
+            f"processes = {processes} forks, and other threads run ({names}):"
+            " start the server before centers, clients and threads of your own, or start those in"
+            " a hook, on_start; a program can have one such server"
+        )
+    if was_asked_before_fork():
+        raise UsageError(
+            f"processes = {processes} forks, and process_index() was called before that, so all"
+            " processes would have its result: call it in a hook, on_start"
+        )
+
+
+def _other_threads() -> str:
+    others = [
+        each.name
+        for each in threading.enumerate()
+        if each is not threading.current_thread()
+        and not each.name.startswith((*_HARMLESS_THREADS, exporters.THREAD_PREFIX))
+    ]
+    return ", ".join(others[:_NAMED_MAX])
+
+
+def native_threads() -> set[int]:
+    """Return the ids of the threads that libraries have started, except for the harmless ones."""
+    found = thread_ids() - {each.native_id for each in threading.enumerate()}
+    return {each for each in found if _name_of(each) != _JEMALLOC_THREAD}
+
+
+def outliving_fork(threads: set[int]) -> str:
+    """Describe those native threads from before a fork that still run after it, if any do.
+
+    A library that is prepared for forks, as OpenBLAS and grpcio are, ends its threads in a handler
+    of pthread_atfork(3), and starts new ones later. Any other library still counts on its threads
+    in the child, which has none of them.
+    """
+    until_s = monotonic_s() + _LEAVING_S
+    while threads and (threads := threads & native_threads()) and monotonic_s() < until_s:
+        threading.Event().wait(_LEAVING_S / 20)
+    names = sorted(set(map(_name_of, threads)) - {"", _name_of(os.getpid())})[:_NAMED_MAX]
+    return ", ".join(names) or (f"{len(threads)} without a name" if threads else "")
+
+
+def lost_native_threads(idle_threads: Collection[int]) -> str:
+    """Make a trial fork if there are native threads; return the result of `outliving_fork`."""
+    if threads := native_threads().difference(idle_threads):
+        if not (pid := fork_quietly()):
+            os._exit(0)
+        with contextlib.suppress(ProcessLookupError, ChildProcessError):  # SIGCHLD is ignored
+            os.kill(pid, signal.SIGKILL)  # It may hang in a handler of the fork.
+            os.waitpid(pid, 0)
+    return outliving_fork(threads)
+
+
+def _name_of(thread_id: int) -> str:
+    with contextlib.suppress(OSError):  # It has ended.
+        return Path(f"/proc/self/task/{thread_id}/comm").read_text(errors="replace").strip()
+    return ""
+
+
+def process_pools() -> list[Any]:
+    """Return the open instances of `ProcessPoolExecutor`, and of its namesake in joblib.
+
+    Such a pool has its pipes before it has a thread. All processes that use it would read each
+    other's results from them.
+    """
+    if "multiprocessing.connection" not in sys.modules:
+        return []
+
+    def is_pool(kind: type) -> bool:
+        return any(each.__name__ == "ProcessPoolExecutor" for each in kind.__mro__)
+
+    return [each for each in instances(is_pool) if vars(each).get("_call_queue") is not None]
+
+
+def reserve_for_one_process(pool: Any) -> None:
+    """Let only the first process that submits to a pool use it; the others get an error."""
+    read_fd, write_fd = os.pipe()
+    os.write(write_fd, b"1")  # Only one process can read this byte.
+    os.close(write_fd)
+    lock = threading.Lock()
+    owners: set[int] = set()
+
+    def submit(original: Any, /, *arguments: Any, **keywords: Any) -> Any:
+        with lock:
+            if os.read(read_fd, 1):
+                owners.add(os.getpid())
+        if os.getpid() not in owners:
+            raise UsageError(_SHARED_POOL)
+        return original(*arguments, **keywords)
+
+    pool.submit = partial(submit, pool.submit)
+    weakref.finalize(pool.submit, os.close, read_fd)

@@ -1,0 +1,105 @@
+"""Calls that share a batch keep their own outcomes, over each protocol and with each setup."""
+
+import asyncio
+import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import libevrpc
+from libevrpc import RpcError, StatusCode, UsageError
+from unit_test.contract.ways import user
+from unit_test.support.rpc import WAIT_S, wait_until
+
+pytestmark = pytest.mark.live
+release = threading.Event()
+batches = []
+
+
+class EmptyError(Exception):
+    pass
+
+
+def run(texts):
+    batches.append((texts, user.get()))
+    user.set("an earlier batch")
+    with pytest.raises(UsageError):
+        libevrpc.current_controller()
+    if texts == ["hold"]:
+        release.wait(WAIT_S)
+    if "poison" in texts:
+        raise RpcError(StatusCode.OUT_OF_RANGE, "poison")
+    if "short" in texts:
+        return texts[1:]
+    return [7 if each == "number" else each.upper() or EmptyError() for each in texts]
+
+
+def key_of(text):
+    user.set("a caller")  # The key runs in the context of its call.
+
+
+@libevrpc.service(errors=[EmptyError])
+class Model:
+    @libevrpc.batched(key=key_of)
+    def plain(self, text: list[str]) -> list[str | EmptyError]:
+        return run(text)
+
+    @libevrpc.batched(key=key_of)
+    async def awaited(self, text: list[str]) -> list[str | EmptyError]:
+        return await asyncio.to_thread(run, text)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _service(shared_site):
+    shared_site.server.add_object(Model())
+
+
+def call(site, protocol, method, text):
+    """Return the result or the name of the status."""
+    if protocol.startswith("http"):
+        answer = json.loads(
+            site.exchange(protocol, f"/Model/{method}", json.dumps([text]).encode())
+        )
+        return answer["error"]["code"] if isinstance(answer, dict) else answer
+    try:
+        return site.client(protocol).call(f"Model.{method}", text)
+    except RpcError as error:
+        return error.code.name
+
+
+def in_one_batch(site, protocol, method, texts):
+    release.clear()
+    batches.clear()
+    site.client(protocol if "http" not in protocol else "prpc")  # before several threads need it
+    with ThreadPoolExecutor(len(texts) + 1) as callers:
+        futures = []
+        for text in ("hold", *texts):
+            before = site.server.statistics().calls
+            futures.append(callers.submit(call, site, protocol, method, text))
+            wait_until(lambda before=before: batches and site.server.statistics().calls > before)
+        threading.Event().wait(0.02)  # An async call is counted before its task begins.
+        release.set()
+        return [each.result() for each in futures[1:]]
+
+
+@pytest.mark.parametrize("method", ["plain", "awaited"])
+@pytest.mark.parametrize("protocol", ["prpc", "grpc", "http", "http2"])
+def test_each_call_has_its_own_outcome_and_context(site, protocol, method):
+    site.intercepted.clear()
+    outcomes = in_one_batch(site, protocol, method, ["a", "", 5, "number", "b"])
+    assert outcomes == ["A", "FAILED_PRECONDITION", "INVALID_ARGUMENT", "INTERNAL", "B"]
+    assert batches == [(["hold"], "nobody"), (["a", "", "number", "b"], "nobody")]
+    assert site.intercepted.count("server") in (0, 5)
+
+
+@pytest.mark.parametrize("method", ["plain", "awaited"])
+def test_an_item_that_fails_the_handler_fails_no_other_call(site, method):
+    assert in_one_batch(site, "prpc", method, ["a", "poison", "b"]) == ["A", "OUT_OF_RANGE", "B"]
+    assert [texts for texts, _ in batches[1:]] == [["a", "poison", "b"], ["a"], ["poison"], ["b"]]
+
+
+@pytest.mark.parametrize("method", ["plain", "awaited"])
+def test_too_few_results_reach_no_caller(site, method):
+    assert in_one_batch(site, "prpc", method, ["short", "a"]) == ["UNKNOWN"] * 2
+    assert call(site, "tinyrpc", method, "a") == "A"

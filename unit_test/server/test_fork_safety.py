@@ -1,0 +1,106 @@
+"""What makes a fork unsafe, and what `libevrpc serve` notes of libraries."""
+
+import gc
+import os
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from types import SimpleNamespace
+
+import numpy
+import pytest
+
+import libevrpc
+from libevrpc import RpcServer, UsageError
+from libevrpc.server.processes import fork_safety, heap, index, libraries
+
+pytestmark = pytest.mark.live
+
+TORCH = """
+seed_value = 12345
+def initial_seed(): return seed_value
+def manual_seed(value): globals().update(seed_value=value)
+def seed(): manual_seed("fresh")
+"""
+
+
+@pytest.fixture
+def imported(tmp_path, monkeypatch):
+    """Give a function that imports a made-up library while it is watched."""
+
+    def imported(name, text):
+        (tmp_path / f"{name}.py").write_text(text)
+        monkeypatch.syspath_prepend(tmp_path)
+        monkeypatch.setitem(sys.modules, name, None)  # so that the test's end restores it
+        del sys.modules[name]
+        with (watched := libraries.Libraries()).watching():
+            return __import__(name), watched
+
+    return imported
+
+
+@pytest.mark.parametrize("seed", [None, 0, 2**63])
+def test_only_generators_that_the_program_has_not_seeded_get_a_new_seed(imported, seed):
+    torch, watched = imported("torch", TORCH)
+    earlier = numpy.random.get_bit_generator()
+    numpy.random.set_bit_generator(numpy.random.MT19937())
+    if seed is not None:
+        torch.manual_seed(seed)
+        numpy.random.seed(seed % 2**32)
+    before = numpy.random.get_state()[1].tolist()
+    watched.reseed()
+    has_changed = numpy.random.get_state()[1].tolist() != before
+    numpy.random.set_bit_generator(earlier)
+    assert (torch.initial_seed(), has_changed) == (
+        ("fresh", True) if seed is None else (seed, False)
+    )
+    assert "exec_module" not in vars(torch.__spec__.loader)
+
+
+def test_a_native_thread_counts_unless_the_import_of_a_known_library_has_started_it(imported):
+    text = "import ctypes\nlibc, thread = ctypes.CDLL(None), ctypes.c_ulong()\n"
+    text += "semaphore = ctypes.create_string_buffer(64)\nlibc.sem_init(semaphore, 0, 0)\n"
+    text += "libc.pthread_create(ctypes.byref(thread), None, libc.sem_wait, semaphore)"
+    others = fork_safety.native_threads()
+    polars, watched = imported("polars", text)
+    try:
+        assert fork_safety.lost_native_threads(others) == "1 without a name"
+        assert fork_safety.lost_native_threads(others | watched.idle_threads) == ""
+    finally:
+        polars.libc.sem_post(polars.semaphore)
+        polars.libc.pthread_join(polars.thread, None)
+
+
+def test_an_open_process_pool_is_found_even_if_it_is_frozen(monkeypatch):
+    monkeypatch.setattr(fork_safety, "_other_threads", str)
+    with ProcessPoolExecutor(1) as pool:
+        gc.freeze()
+        try:
+            assert "process pool" in fork_safety.why_fork_is_unsafe(libraries.thread_ids())
+            assert pool not in heap.instances(lambda kind: kind is type(pool), heap.frozen_count())
+        finally:
+            gc.unfreeze()
+    assert pool not in fork_safety.process_pools()
+
+
+def test_only_one_process_can_use_a_pool_from_before_the_fork(monkeypatch):
+    before = set(os.listdir("/proc/self/fd"))
+    fork_safety.reserve_for_one_process(pool := SimpleNamespace(submit=abs))
+    assert (pool.submit(-1), pool.submit(-2)) == (1, 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: 1)
+        with pytest.raises(UsageError, match="another process uses it"):
+            pool.submit(-3)
+    del pool
+    assert set(os.listdir("/proc/self/fd")) == before
+
+
+def test_an_index_from_before_the_fork_is_refused(monkeypatch):
+    monkeypatch.setattr(fork_safety, "_other_threads", str)
+    monkeypatch.setattr(index, "_was_asked_early", False)
+    monkeypatch.setattr(index, "_index", None)
+    assert libevrpc.process_index() == 0
+    assert "process_index()" in fork_safety.why_fork_is_unsafe(())
+    with pytest.raises(UsageError, match="call it in a hook"):
+        RpcServer("127.0.0.1:0", processes=2).start()
+    index.set_process_index(3)
+    assert libevrpc.process_index() == 3
