@@ -15,6 +15,7 @@ OTHER_PYTHONS = $(or $(PYTHONS),$$($(BIN)/python tools/checks/find_pythons.py))
 EXTRAS       = cli,crc,http,metrics,otel,snappy,sql,zk
 TEST_EXTRAS  = dev,$(EXTRAS)
 BENCH_EXTRAS = bench,gen,http
+INFERENCE_EXTRAS = embeddings,inference
 
 BUILD      = setup.cfg setup.py pyproject.toml $(wildcard libevrpc/native/*.[ch])
 SUITE      = --ignore=unit_test/faults --ignore=unit_test/packages
@@ -37,12 +38,12 @@ export PYTHONPYCACHEPREFIX := $(CURDIR)/$(VENV)/pycache
 
 .DELETE_ON_ERROR:
 .PHONY: help demo test test-full test-plane test-faults test-dist test-all test-old test-released check fmt \
-	docs dist ladder network bench sim services install clean python
+	docs dist ladder network inference bench sim services install clean python
 
 help:
 	@echo 'make demo         run a cluster under load, and kill its centers and servers'
 	@echo 'make test         run the tests, except those marked slow; COVERAGE=1 runs both kinds, with the coverage gates'
-	@echo 'make test-full    run the slow tests too, most of which start whole clusters'
+	@echo 'make test-full    run the slow tests too, most of which start whole clusters, and the sample with a model'
 	@echo 'make test-plane   test the data plane in C, also with sanitizers'
 	@echo 'make test-faults  test centers that are cut off, frozen and flooded (as root)'
 	@echo 'make test-dist    install the wheel, the sdist and the last commit, and run the tutorial with each'
@@ -56,6 +57,7 @@ help:
 	@echo 'make ladder       measure the CPU time of a call with each feature, beside grpcio'
 	@echo 'make bench        the same, then calls per second under load beside other frameworks'
 	@echo 'make network      measure streams and long messages on links with delay and loss, beside grpcio'
+	@echo 'make inference    measure the waits and the CPU time of calls to a model, beside mosec'
 	@echo 'make sim          simulate SEEDS=$(SEEDS) clusters'
 	@echo 'make services     install the programs that further tests need (as root, on Debian)'
 	@echo 'make install      install the libevrpc program under PREFIX=$(PREFIX)'
@@ -79,9 +81,9 @@ $(STAMP): $(BUILD) | python
 	@$(call install,$(VENV),$(TEST_EXTRAS))
 	@touch $@
 
-# `make demo`, `make docs` and `make dist` install only the extra of their own name.
+# Installs only the extra of this name, as `make demo`, `make docs` and `make dist` need.
 $(VENV)/.for-%: $(BUILD) | python
-	@echo 'installing libevrpc and what make $* needs in $(VENV)' >&2
+	@echo 'installing libevrpc and the extra $* in $(VENV)' >&2
 	@$(call install,$(VENV),$*)
 	@touch $@
 
@@ -106,6 +108,8 @@ $(VENV)/.dataclasses: unit_test/support/compiled_dataclasses.py $(STAMP)
 test: SUITE += $(if $(COVERAGE),,-m 'not slow')
 test: MINUTES = $(if $(COVERAGE),twenty,ten)
 test-full: MINUTES = twenty
+test-full: export LIBEVRPC_TEST_MODEL := 1
+test-full: $(VENV)/.for-embeddings
 test test-full: export LIBEVRPC_TEST_COMPILED := $(CURDIR)/$(VENV)/dataclasses
 test test-full: $(VENV)/.dataclasses $(VENV)/.collected
 	@$(if $(ARGS),,echo 'running the tests: up to $(MINUTES) minutes on two quiet cores' >&2)
@@ -172,6 +176,13 @@ ladder: .venv-bench/.installed
 
 network: .venv-bench/.installed
 	@.venv-bench/bin/python tools/bench/network.py $(ARGS)
+
+.venv-bench/.for-inference: .venv-bench/.installed
+	@$(call install,.venv-bench,$(INFERENCE_EXTRAS))
+	@touch $@
+
+inference: .venv-bench/.for-inference
+	@.venv-bench/bin/python tools/bench/inference.py $(ARGS)
 
 # ARGS are for the comparison under load, which then runs alone.
 bench: .venv-bench/.installed $(if $(ARGS),,ladder)
