@@ -80,6 +80,7 @@ nav:
           - howto/interceptors.md
           - howto/logging.md
           - howto/testing.md
+          - howto/models.md
       - Write a client:
           - howto/calls.md
           - howto/errors.md
@@ -149,6 +150,7 @@ nav:
           - reference/glossary.md
       - Exact behaviour:
           - reference/server.md
+          - reference/processes.md
           - reference/handlers.md
           - reference/calls.md
           - reference/streams.md
