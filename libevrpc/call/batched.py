@@ -27,6 +27,7 @@ class Batching:
     size_max: int
     wait_s: float
     key: Callable[[Any], Hashable] | None
+    idempotent: bool
     handler: Callable[..., Any]
     method: Callable[..., Any]
 
@@ -51,22 +52,27 @@ class _Decorator(Protocol):
 
 
 def batched(
-    size_max: int = 32, wait_s: float = 0.0, key: Callable[[Any], Hashable] | None = None
+    size_max: int = 32,
+    wait_s: float = 0.0,
+    key: Callable[[Any], Hashable] | None = None,
+    *,
+    idempotent: bool = False,
 ) -> _Decorator:
     """Let a handler take a list of items, one of each call, and return a list of their results.
 
     Callers see a method for one item, with the item types of the two lists. Each process runs one
     batch of the method at a time. The handler may be plain or async, and has no controller.
 
-    An exception in the place of a result fails only that call. If the handler raises for several
-    items, **each of them runs again alone**, so that one bad item fails no other call. A handler
-    that must not run twice for an item therefore catches its exceptions, and returns them.
+    An exception in the place of a result fails only that call. One that the handler raises fails
+    all calls of its batch, unless the handler is `idempotent`.
 
     Args:
         size_max: the most items in a batch, up to 65,536.
         wait_s: how long a call waits for further ones, up to 60 s. With 0, a batch has the calls
             that arrived while the previous one ran.
         key: a function of an item. Only items with equal keys share a batch.
+        idempotent: it is safe to run the handler twice for an item. If it raises for several items,
+            each of them then runs again alone, so that a bad one fails no other call.
 
     Raises:
         UsageError: an argument is out of range, or the handler does not take exactly one list.
@@ -82,7 +88,7 @@ def batched(
 
     def decorate(handler: Callable[..., Any]) -> Any:
         method = _for_one_item(handler)
-        setattr(method, BATCHED_MARK, Batching(size_max, wait_s, key, handler, method))
+        setattr(method, BATCHED_MARK, Batching(size_max, wait_s, key, idempotent, handler, method))
         return method
 
     return decorate

@@ -7,35 +7,39 @@ import logging
 import os
 import signal
 import traceback
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError, EvrpcError, UsageError
 from libevrpc.server.hooks import StartInterrupted
 from libevrpc.server.processes import spawner
 from libevrpc.server.processes.child import Parent
+from libevrpc.server.processes.child_exit import limit_exit
 from libevrpc.server.processes.fork_safety import why_fork_is_unsafe
 from libevrpc.server.processes.index import set_process_index
+from libevrpc.server.processes.launch import Served
 from libevrpc.server.processes.libraries import Libraries
+from libevrpc.server.processes.parent_restart import restart_as_parent, take_handover
 from libevrpc.server.server import RpcServer, parts_of
-from libevrpc.server.slow_start import warning_if_slow
+from libevrpc.server.slow_start import StartWatch
 
 if TYPE_CHECKING:
     from libevrpc.server.probe_port import ProbePort
 
 log = logging.getLogger("libevrpc.server.processes")
 
-_IMPORT = "the service is being imported and made"
 _SPAWNING = (
     "spawning the processes, because %s. Each imports the service again; --start-method spawn"
-    " spares the parent its own copy"
+    " saves the time of this first import"
 )
+_FAILED_EXIT_S = 2.0
+"""How long a child that has not served waits for the threads that its import has started."""
 
 
 def serve(
     load: Callable[[], RpcServer],
-    make_empty: Callable[[], RpcServer],
+    make_empty: Callable[[dict[str, Any]], RpcServer],
     settings: ServerSettings,
     start_method: str,
 ) -> None:
@@ -43,43 +47,62 @@ def serve(
 
     Args:
         load: imports the services, and returns their server.
-        make_empty: returns a server without services, for a parent that does not import them.
+        make_empty: returns a server without services, with these further settings.
         settings: of the command line; the program may bring a server with others.
     """
+    handover = take_handover()
     command = spawner.Command()
     libraries = Libraries()
-    with _early_probes(settings) as probes:
-        if start_method == "spawn" and settings.processes > 1:
-            server = make_empty()
+    is_spawning = handover is not None or (start_method == "spawn" and settings.processes > 1)
+    with contextlib.ExitStack() as stack:
+        if is_spawning:
+            server = make_empty(handover.settings if handover else {})
+            probes = _open_probes(stack, server.settings, handover.probe_fds if handover else [])
         else:
-            with libraries.watching(), warning_if_slow(_IMPORT):
-                server = load()
+            # A service may load its model while it is imported.
+            probes = _open_probes(stack, settings, [])
+            with libraries.watching():
+                server = _watched(load)
+            if probes is not None and probes.address != server.settings.probe_listen:
+                probes.close()
+                probes = None
         parts = parts_of(server)
-        if probes is not None and probes.address == server.settings.probe_listen:
-            parts.lifecycle.probes = probes
-        elif probes is not None:
-            probes.close()
+        parts.lifecycle.probes = parts.lifecycle.probes or probes
         if server.settings.processes > 1 and not parts.state.has_started:
-            if start_method == "auto" and (reason := why_fork_is_unsafe(libraries.idle_threads)):
-                log.warning(_SPAWNING, reason)
-                start_method = "spawn"
-            parts.start_plan = command if start_method == "spawn" else libraries
+            if not is_spawning and _must_spawn(start_method, libraries):
+                restart_as_parent(command, server.settings, probes.descriptors if probes else [])
+            parts.start_plan = command if is_spawning else libraries
             _restart_on_sighup(server)
         server.run(started=lambda: print(f"listening on {server.address}", flush=True))
 
 
-@contextlib.contextmanager
-def _early_probes(settings: ServerSettings) -> Iterator[ProbePort | None]:
-    """Answer probes from before the import, in which a service may load its model."""
+def _watched(load: Callable[[], RpcServer]) -> RpcServer:
+    """Import the services as the first step of their server's start."""
+    watch = StartWatch()
+    with watch.step("the service is being imported and made"):
+        server = load()
+    parts_of(server).hooks.watch = watch
+    return server
+
+
+def _must_spawn(start_method: str, libraries: Libraries) -> bool:
+    if start_method == "auto" and (reason := why_fork_is_unsafe(libraries.idle_threads)):
+        log.warning(_SPAWNING, reason)
+        return True
+    return start_method == "spawn"
+
+
+def _open_probes(
+    stack: contextlib.ExitStack, settings: ServerSettings, descriptors: list[int]
+) -> ProbePort | None:
     if not settings.probe_listen:
-        yield None
-        return
+        return None
     from libevrpc.server.probe_port import ProbePort
 
     with settings.located("probe_listen"):
-        probes = ProbePort(settings.probe_listen)
-    with contextlib.closing(probes):
-        yield probes
+        probes = ProbePort(settings.probe_listen, descriptors)
+    stack.callback(probes.close)
+    return probes
 
 
 def _restart_on_sighup(server: RpcServer) -> None:
@@ -123,22 +146,28 @@ def serve_as_child(load: Callable[[], RpcServer], inheritance: spawner.Inheritan
         signal.signal(number, lambda *_: None)
     signal.signal(signal.SIGTERM, _interrupt_import)
     spawner.accept_signals()
+    was_stopped = False
     try:
         spawner.end_with_parent(inheritance)
         _send(inheritance, "hooks", True)
-        with warning_if_slow(_IMPORT):
-            server = load()
+        server = _watched(load)
         _check_settings(server.settings, inheritance)
         parts_of(server).start_plan = inheritance
-        server.start()
-    except StartInterrupted:
+        server.start()  # It serves, and then raises `Served`.
+    except Served:
         return True
+    except StartInterrupted:
+        was_stopped = True
+    except SystemExit as exc:
+        _send(inheritance, "error", f"the import has called sys.exit({exc.code!r})")
     except Exception as exc:  # noqa: BLE001 - the parent reports it
         is_ours = isinstance(exc, UsageError) or type(exc) is EvrpcError
         if not is_ours:
             traceback.print_exc()
         _send(inheritance, "error", str(exc) if is_ours else f"{type(exc).__name__}: {exc}")
-    return False
+    _send(inheritance, "exiting")
+    limit_exit(_FAILED_EXIT_S)
+    return was_stopped
 
 
 def _send(inheritance: spawner.Inheritance, *message: object) -> None:
@@ -152,8 +181,9 @@ def _interrupt_import(*_: object) -> None:
 
 
 def _check_settings(settings: ServerSettings, inheritance: spawner.Inheritance) -> None:
-    if (list(settings.listen), settings.processes) != (inheritance.listen, inheritance.processes):
-        raise ConfigError(
-            f"it has listen = {', '.join(settings.listen)} and processes = {settings.processes},"
-            " unlike its parent; a change of these needs a new start of the server"
-        )
+    for name, parents in inheritance.settings.items():
+        if (own := repr(getattr(settings, name))) != parents:
+            raise ConfigError(
+                f"it has {name} = {own}, and its parent has {parents}. Start the server anew to"
+                " change this setting; if the program sets it, leave out --start-method spawn"
+            )

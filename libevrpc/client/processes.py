@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import enum
+import errno
 import logging
 from collections.abc import Callable
 from dataclasses import replace
@@ -14,7 +16,7 @@ from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.channel.channel import Channel
 from libevrpc.channel.pending import ClientCall
 from libevrpc.clock import monotonic_s
-from libevrpc.errors import RpcError
+from libevrpc.errors import Errno, RpcError
 from libevrpc.gen.internal_pb2 import ProcessesResponse
 from libevrpc.net.addresses import Endpoint, sibling_of
 from libevrpc.net.eventloop import EventLoop
@@ -26,6 +28,8 @@ log = logging.getLogger(__name__)
 
 _ANSWER_S = 1.0
 """How long a question may take, beside the time for its connection."""
+_PATIENCE_S = 0.5
+"""How long calls wait for each of the two rounds of questions. Later answers change the list."""
 _AGAIN_MIN_S = 1.0
 _AGAIN_MAX_S = 30.0
 """The pause between two surveys doubles up to this, while they find nothing new."""
@@ -35,7 +39,15 @@ _UNREACHABLE = (
     " shared port"
 )
 
-_Answer = ProcessesResponse | None
+
+class _Failure(enum.Enum):
+    """Why an address has not answered."""
+
+    CLOSED = enum.auto()
+    SILENT = enum.auto()
+
+
+_Answer = ProcessesResponse | _Failure
 
 
 class _Found(NamedTuple):
@@ -51,8 +63,8 @@ class ProcessResolver:
 
     Behind a port mapping, the port of a process may be closed, or belong to another program. So the
     processes are listed only once one of them has confirmed the id of its server, and never one
-    that names another id. One that does not answer is listed too: it may be restarting, and will be
-    needed when the next one restarts. All state belongs to the background loop.
+    that names another id or is silent. One whose port is closed is listed too: it may be
+    restarting, and is needed when the next one restarts. All state belongs to the background loop.
 
     Args:
         open_channel: makes a channel of PRPC.
@@ -75,12 +87,13 @@ class ProcessResolver:
         self._passed: EndpointSet | None = None
         self._found: dict[Endpoint, _Found] = {}  # the servers that have answered or failed
         self._asking: set[Endpoint] = set()
+        self._waits: dict[Endpoint, Timer] = {}  # see `_after_patience`
         self._channels: set[Channel] = set()
         self._timer: Timer | None = None
         self._again_s = _AGAIN_MIN_S
 
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
-        """See `Resolver`. The first list waits for the first answer, so that no key moves later."""
+        """See `Resolver`. The first list waits for the answers, so that no key moves later."""
         self._on_update = on_update
         self._inner.start(lambda listed: self._loop.post(partial(self._take_list, listed)))
 
@@ -100,8 +113,8 @@ class ProcessResolver:
         self._loop.post(self._close)
 
     def _close(self) -> None:
-        if self._timer is not None:
-            self._loop.cancel(self._timer)
+        for timer in filter(None, [self._timer, *self._waits.values()]):
+            self._loop.cancel(timer)
         for channel in list(self._channels):
             channel.close("client is closed")
 
@@ -116,17 +129,31 @@ class ProcessResolver:
             return
         for server in set(self._listed.endpoints) - self._asking:
             self._asking.add(server)
+            self._after_patience(server, _Found)
             self._ask(server, partial(self._ask_processes, server))
         if self._timer is not None:
             self._loop.cancel(self._timer)
         self._timer = self._loop.call_at(monotonic_s() + self._again_s, self._survey)
         self._again_s = min(2.0 * self._again_s, _AGAIN_MAX_S)
 
+    def _after_patience(self, server: Endpoint, so_far: Callable[[], _Found]) -> None:
+        """List a new server with what is known of it, unless it is settled in time."""
+
+        def list_it() -> None:
+            if self._waits.pop(server, None) is not None and server not in self._found:
+                self._take(server, so_far())
+
+        if (earlier := self._waits.pop(server, None)) is not None:
+            self._loop.cancel(earlier)
+        if server not in self._found:
+            self._waits[server] = self._loop.call_at(monotonic_s() + _PATIENCE_S, list_it)
+
     def _ask_processes(self, server: Endpoint, answer: _Answer) -> None:
         """Ask the processes of a server that are not confirmed yet."""
         known = self._found.get(server, _Found())
-        if answer is None:  # A server that restarts may come back with the same ports.
-            self._settle(server, known)
+        if isinstance(answer, _Failure):  # A server that restarts may come back with these ports.
+            self._asking.discard(server)
+            self._take(server, known)
             return
         server_id = answer.server_id
         numbers = {
@@ -135,29 +162,38 @@ class ProcessResolver:
             if (endpoint := sibling_of(server, each.number, each.port_offset, is_shared=True))
         }
         confirmed = numbers.keys() & (known.confirmed if server_id == known.server_id else ())
+        closed: set[Endpoint] = set()
         asked = numbers.keys() - confirmed
+
+        def so_far() -> _Found:
+            usable = (each for each in numbers if each in confirmed or each in closed)
+            return _Found(server_id, tuple(usable) if confirmed else (), frozenset(confirmed))
 
         def take(process: Endpoint, own: _Answer) -> None:
             asked.remove(process)
-            if own is not None and (own.server_id, own.number) == (server_id, numbers[process]):
+            if own is _Failure.CLOSED:
+                closed.add(process)
+            elif own is not _Failure.SILENT and (own.server_id, own.number) == (
+                server_id,
+                numbers[process],
+            ):
                 confirmed.add(process)
-            elif own is not None:
-                del numbers[process]
-            if not (asked or confirmed) and server_id != known.server_id:
+            is_open = self._on_update is not None  # A close ends the questions without answers.
+            if is_open and not (asked or confirmed) and server_id != known.server_id:
                 log.warning(_UNREACHABLE, server, process)
             settle_if_done()
 
         def settle_if_done() -> None:
             if not asked:
-                processes = tuple(numbers) if confirmed else ()
-                self._settle(server, _Found(server_id, processes, frozenset(confirmed)))
+                self._asking.discard(server)
+                self._take(server, so_far())
 
+        self._after_patience(server, so_far)
         settle_if_done()
         for process in list(asked):
             self._ask(process, partial(take, process))
 
-    def _settle(self, server: Endpoint, found: _Found) -> None:
-        self._asking.discard(server)
+    def _take(self, server: Endpoint, found: _Found) -> None:
         if server in self._listed.endpoints:
             self._found[server] = found
             self._pass_on()
@@ -178,7 +214,7 @@ class ProcessResolver:
             on_update(made)
 
     def _ask(self, endpoint: Endpoint, on_answer: Callable[[_Answer], object]) -> None:
-        """Ask for the processes on a connection of its own; `on_answer` gets None without one."""
+        """Ask for the processes on a connection of their own."""
 
         def on_done(call: ClientCall) -> None:
             self._channels.discard(channel)
@@ -196,7 +232,8 @@ class ProcessResolver:
 
 def _answer_of(call: ClientCall) -> _Answer:
     if call.reply is None or call.failure is not None:
-        return None
+        is_silent = call.failure and call.failure.errno in (Errno.TIMED_OUT, errno.ETIMEDOUT)
+        return _Failure.SILENT if is_silent else _Failure.CLOSED
     try:  # An earlier server lacks the method, and counts as one process.
         return ProcessesResponse.FromString(b"" if call.reply.error_code else call.reply.payload)
     except DecodeError:

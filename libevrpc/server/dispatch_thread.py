@@ -43,8 +43,8 @@ class PoolMember(Protocol):
 class SharedPort:
     """The listening sockets that all processes of a server share.
 
-    Of the processes with a free worker, that with the fewest connections accepts the next one. Left
-    to the kernel, the first to wake would take a whole burst, and connections stay where they are.
+    The process with the fewest connections accepts the next one. Left to the kernel, the first to
+    wake would take a whole burst, and connections stay where they are.
 
     Args:
         table_fd: see `ProcessTable`.

@@ -12,7 +12,7 @@ from functools import partial
 from libevrpc.errors import UsageError
 from libevrpc.observe.failures import get_logger
 from libevrpc.server.hook_owner import Hook, HookOwner
-from libevrpc.server.slow_start import warning_if_slow
+from libevrpc.server.slow_start import StartWatch
 from libevrpc.server.waiting import InterruptibleEvent, wait_until
 
 log = get_logger(__name__)
@@ -41,6 +41,7 @@ class Hooks:
         have_run: a start hook was called, or a stop hook is due.
         interrupted: `interrupt` was called.
         abandoned: once it is set, no stop hook is begun or waited for.
+        watch: logs a slow start of the server.
     """
 
     def __init__(self, owners: list[HookOwner]) -> None:
@@ -53,6 +54,7 @@ class Hooks:
         self.interrupted = False
         self.have_run = False
         self.abandoned = InterruptibleEvent()
+        self.watch = StartWatch()
 
     @property
     def has_stop_hooks(self) -> bool:
@@ -81,6 +83,7 @@ class Hooks:
                 await result
 
     def _starting(self, owners: list[HookOwner], on_this_loop: bool) -> _Steps:
+        watch = self.watch if owners is self._waiting else StartWatch()
         while owners and not self._stopped:
             with self._changed:
                 owner = owners.pop(0)
@@ -91,7 +94,7 @@ class Hooks:
             try:
                 owner.inherit_variables()
                 for hook in owner.starts:
-                    with warning_if_slow(f"the hook {owner.name_of(hook)} has not returned"):
+                    with watch.step(f"the hook {owner.name_of(hook)} has not returned"):
                         yield from self._steps(owner, hook, owners is self._waiting, on_this_loop)
                 self._started.append(owner)
             finally:

@@ -22,6 +22,7 @@ from libevrpc.server.hooks import IN_STOP_HOOK, Hooks
 from libevrpc.server.membership.membership import Membership
 from libevrpc.server.monitoring.totals import Totals, read_totals
 from libevrpc.server.ports import Ports, Sockets, bound_addresses
+from libevrpc.server.processes.index import note_server_start
 from libevrpc.server.service_table import ServiceTable
 from libevrpc.server.state import PublicServer, ServerState
 from libevrpc.server.threads import ServerThreads
@@ -150,11 +151,13 @@ class Lifecycle:
 
     async def run_start_hooks_async(self) -> None:
         """Run the start hooks on the running loop."""
+        note_server_start()
         with self.answering_probes():
             await self._hooks.start_async()
 
     def run_start_hooks(self) -> None:
         """Run the start hooks; if one raises, stop the server and pass the exception on."""
+        note_server_start()
         with self._stopping_on_error():
             self._hooks.start(self._threads.wait_for)
 

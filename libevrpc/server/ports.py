@@ -78,7 +78,16 @@ class Ports:
             )
         if advertise:
             advertise = _shifted(parse_endpoint(advertise), number).address
-        return _shifted(first, number), advertise
+        own = _shifted(first, number)
+        if probe_listen := self.settings.probe_listen:
+            probes = parse_endpoint(probe_listen, listening=True)
+            hosts = {own.host, probes.host}
+            if 0 != own.port == probes.port and (len(hosts) == 1 or hosts & {"0.0.0.0", "::"}):
+                raise ConfigError(
+                    f"probe_listen = {probe_listen}: process {number} listens on that port, since"
+                    " each takes one after the port of listen; choose another one"
+                )
+        return own, advertise
 
     def _check_security(self, endpoint: Endpoint, host: str) -> None:
         """Refuse an unprotected endpoint whose address `host` other machines can reach."""

@@ -10,7 +10,7 @@ import logging
 import os
 import socket
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from libevrpc.errors import ConfigError
@@ -44,15 +44,19 @@ os.register_at_fork(after_in_child=_in_child)
 class ProbePort:
     """Serves the pages under /health in plain HTTP, one request for each connection. Thread-safe.
 
-    Attributes:
+    Args:
         address: the setting `probe_listen`.
+        descriptors: its listening sockets, if an earlier program of this process has left them.
+
+    Attributes:
+        descriptors: those of its listening sockets.
         why_not_ready: returns why the readiness probe fails, or an empty text. It must be quick.
 
     Raises:
         ConfigError: the address cannot be listened on, or httptools is missing.
     """
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, descriptors: Sequence[int] = ()) -> None:
         try:
             from libevrpc.protocols.http.http1 import HttpConnection
         except ImportError as exc:
@@ -62,7 +66,13 @@ class ProbePort:
         self.why_not_ready: Callable[[], str] = lambda: "starting"
         self.new_parser = partial(HttpConnection, _LIMITS)
         self.transports: dict[Transport, None] = {}
-        sockets = bind_endpoints([parse_endpoint(address, listening=True)], lambda *_: None)
+        endpoint = parse_endpoint(address, listening=True)
+        sockets = [(socket.socket(fileno=each), endpoint) for each in descriptors]
+        for sock, _ in sockets:
+            sock.setblocking(False)
+            sock.set_inheritable(False)
+        sockets = sockets or bind_endpoints([endpoint], lambda *_: None)
+        self.descriptors = [sock.fileno() for sock, _ in sockets]
         self._loop = EventLoop(THREAD_NAME)
         self._listeners = [Listener(*each, self._loop, self._accept) for each in sockets]
         self._loop.start()

@@ -13,6 +13,9 @@ _COLUMNS = 5
 _CELL_BYTES = 8
 _GONE = 2**31 - 1
 """In place of the connections of a process that accepts none."""
+_BUSY_CONNECTIONS = 2
+"""A process without a free worker counts as having so many more. With a higher number, lasting
+connections would pile up on the others during one long call."""
 _CLAIM_MS = 100
 """How long an idle process is kept for a call that was sent back to its client to go there."""
 
@@ -85,9 +88,9 @@ class ProcessTable:
         return response
 
     def is_best_for_connection(self) -> bool:
-        """Return True unless another process has a free worker first, or fewer connections."""
+        """Return True if no other process has fewer connections; see `_BUSY_CONNECTIONS`."""
         ranks = [
-            (connections == _GONE, busy >= self.workers, connections)
+            connections + _BUSY_CONNECTIONS * (busy >= self.workers)
             for connections, busy in zip(self._connections, self._busy, strict=True)
         ]
         return ranks[self.index] <= min(ranks)

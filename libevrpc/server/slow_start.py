@@ -1,4 +1,4 @@
-"""Logs a step of a server's start that takes long."""
+"""`StartWatch`: logs the start of a server if that takes long."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import logging
 import threading
 from collections.abc import Iterator
 
+from libevrpc.clock import monotonic_s
+
 log = logging.getLogger(__name__)
 
 THREAD_NAME = "libevrpc-starting"
@@ -14,23 +16,31 @@ FIRST_WARNING_S = 10.0
 """The time doubles after each warning, since a model may rightly take minutes."""
 
 
-@contextlib.contextmanager
-def warning_if_slow(step: str) -> Iterator[None]:
-    """Log a warning now and then while the block runs; `step` completes "still starting: "."""
+class StartWatch:
+    """Adds up the time of the steps of one start, and logs a warning now and then."""
 
-    def watch() -> None:
-        waited_s = 0.0
-        while not done.wait(pause_s := waited_s or FIRST_WARNING_S):
-            waited_s += pause_s
-            log.warning("still starting after %g s: %s", waited_s, step)
+    def __init__(self) -> None:
+        self._spent_s = 0.0
+        self._due_s = FIRST_WARNING_S
 
-    done = threading.Event()
-    thread = threading.Thread(target=watch, name=THREAD_NAME, daemon=True)
-    with contextlib.suppress(RuntimeError):  # The start goes on without a thread for its log.
-        thread.start()
-    try:
-        yield
-    finally:
-        done.set()
-        if thread.is_alive():
-            thread.join()
+    @contextlib.contextmanager
+    def step(self, text: str) -> Iterator[None]:
+        """Count the block as a step; its `text` completes "still starting: "."""
+
+        def watch() -> None:
+            while not done.wait(max(0.0, began_s + self._due_s - monotonic_s())):
+                log.warning("still starting after %g s: %s", self._due_s, text)
+                self._due_s *= 2.0
+
+        began_s = monotonic_s() - self._spent_s
+        done = threading.Event()
+        thread = threading.Thread(target=watch, name=THREAD_NAME, daemon=True)
+        with contextlib.suppress(RuntimeError):  # The start goes on without a thread for its log.
+            thread.start()
+        try:
+            yield
+        finally:
+            done.set()
+            if thread.is_alive():
+                thread.join()
+            self._spent_s = monotonic_s() - began_s

@@ -111,7 +111,7 @@ class PoolThread:
         )
         if processes is not None:
             self.calls.processes = processes
-            self.calls.moves = Moves(processes, workers, partial(self._offer_move, processes))
+            self.calls.moves = Moves(processes, workers, self._offer_sender)
         self._host = SessionHost(
             self.calls,
             adapters,
@@ -160,11 +160,11 @@ class PoolThread:
             return self._check_drained()
         return self.calls.moves.check(self.loop.now_s)
 
-    def _offer_move(self, processes: ProcessTable, call: ServerCall, offer: IdleProcess) -> bool:
+    def _offer_sender(self, call: ServerCall) -> Callable[[IdleProcess], object] | None:
         session = self.session_of(call)
-        # A client of the shared port has no other process to go to.
-        is_own = session is not None and session.local_port in processes.own_ports
-        return session is not None and is_own and session.offer_move(call.request, offer)
+        if session is None or not session.takes_offers():
+            return None
+        return partial(session.offer_move, call.request)
 
     def _count_timed_out(self) -> None:
         self.timed_out += 1

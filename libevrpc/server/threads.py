@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import resource
 import threading
 from collections.abc import Awaitable, Callable, Sequence
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 
     from libevrpc.net.tls import ServerTls
     from libevrpc.server.executors.coroutines import CoroutineRunner
+
+log = logging.getLogger(__name__)
 
 _SPARE_DESCRIPTORS = 64
 """Descriptors kept for files, pipes and the program itself."""
@@ -167,6 +170,13 @@ class ServerThreads:
         closed = [thread.close_connections() for thread in self.pool]
         _wait_for_all(closed, min(until_s, monotonic_s() + _LEAVE_S), hurry)
         _wait_for_all(drained, until_s, hurry)  # a further call may have begun in the meantime
+        if drain_s and not hurry.is_set() and (left := self._count_calls(own_call)):
+            log.warning("the stop cuts off calls after drain_s = %g calls=%d", drain_s, left)
+
+    def _count_calls(self, but: ServerCall | None) -> int:
+        sessions = [session for thread in self.pool for session in thread.sessions.copy()]
+        calls = [call for each in sessions for call in each.calls.in_flight.copy().values()]
+        return len(calls) - (but in calls)
 
     def _end_threads(self, hurry: InterruptibleEvent, after_calls: Callable[[], object]) -> None:
         def join_s() -> float:

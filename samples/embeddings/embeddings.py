@@ -28,7 +28,7 @@ class Embeddings:
         del self._encoder
 
     # A batch is padded to its longest text, so only texts of a similar length share one.
-    @libevrpc.batched(size_max=32, key=lambda text: (len(text) // 32).bit_length())
+    @libevrpc.batched(size_max=32, key=lambda text: (len(text) // 32).bit_length(), idempotent=True)
     def embed(self, text: list[Text]) -> list[list[float]]:
         """Return the 384 numbers that stand for the meaning of a text."""
         vectors: list[list[float]] = self._encoder.encode(text).tolist()

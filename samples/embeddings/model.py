@@ -1,10 +1,13 @@
 """A sentence encoder on onnxruntime. Its files come from the Hugging Face Hub, once."""
 
+import json
+from pathlib import Path
+
 import numpy as np
 import onnxruntime
 from huggingface_hub import hf_hub_download
 from numpy.typing import NDArray
-from tokenizers import Tokenizer, Truncation
+from tokenizers import Tokenizer
 
 NAME = "Xenova/all-MiniLM-L6-v2"
 TOKENS_MAX = 256  # as in sentence-transformers; the rest of a text is ignored
@@ -12,10 +15,12 @@ TOKENS_MAX = 256  # as in sentence-transformers; the rest of a text is ignored
 
 class Encoder:
     def __init__(self) -> None:
-        tokenizer = Tokenizer.from_file(hf_hub_download(NAME, "tokenizer.json"))
-        tokenizer.truncation = Truncation(TOKENS_MAX)
-        tokenizer.padding = None  # Its file pads every text to 128 tokens.
-        self._tokenizer = tokenizer.compile()
+        steps = json.loads(Path(hf_hub_download(NAME, "tokenizer.json")).read_bytes())
+        steps["truncation"]["max_length"] = TOKENS_MAX
+        steps["padding"] = None  # The file pads every text to 128 tokens.
+        tokenizer = Tokenizer.from_str(json.dumps(steps))
+        # `compile` came with tokenizers 1.0, and transformers installs an earlier version.
+        self._tokenizer = tokenizer.compile() if hasattr(tokenizer, "compile") else tokenizer
         options = onnxruntime.SessionOptions()
         options.intra_op_num_threads = 1  # The server has a process for each core.
         path = hf_hub_download(NAME, "onnx/model.onnx")

@@ -17,9 +17,10 @@ from pathlib import Path
 import grpc
 import psutil
 import pytest
+import trustme
 from launch.process import HOST, free_ports, wait_until
 
-from libevrpc import RpcClient
+from libevrpc import ConfigError, RpcClient, RpcError, RpcServer
 from libevrpc.cli.main import main
 from unit_test.cli.test_serve import ANY_PORT, call, start  # noqa: F401 - `start` is a fixture
 from unit_test.support.pages import get
@@ -29,7 +30,10 @@ pytestmark = [pytest.mark.live, pytest.mark.spread]
 OPENMP = (
     "import ctypes; ctypes.CDLL('libgomp.so.1').GOMP_parallel(ctypes.CDLL(None).getpid, 0, 2, 0)"
 )
-THREAD = "threading.Thread(target=threading.Event().wait, name='feeder', daemon=True).start()"
+THREAD = """
+over, folder = threading.Event(), tempfile.TemporaryDirectory(dir=".", prefix="imported")
+threading.Thread(target=over.wait, name="feeder").start()
+"""
 SAFE = """
 import numpy.random, opentelemetry.sdk.trace.export as export
 numpy.ones((300, 300)) @ numpy.ones((300, 300))
@@ -46,6 +50,7 @@ def serve(start, tmp_path):  # noqa: F811
         return start(*words, command=("-B", "-m", "libevrpc", "serve"))
 
     shutil.copy(Path(__file__).with_name("served_model.py"), tmp_path / "model.py")
+    serve.folder = tmp_path
     return serve
 
 
@@ -59,14 +64,20 @@ def ask_each(program, *words):
         (THREAD, "the program's threads (feeder)"),
         (OPENMP, "the threads of a library"),
         ("pool = ProcessPoolExecutor(1)", "process pool"),
+        ("pool = ProcessPoolExecutor(1); pool.submit(int).result()", "threads"),
         ("device = libevrpc.process_index()", "process_index()"),
     ],
-    ids=["thread", "openmp", "pool", "index"],
+    ids=["thread", "openmp", "pool", "used-pool", "index"],
 )
 def test_auto_spawns_where_a_fork_is_unsafe_and_logs_why(serve, setup, reason):
     program = serve(setup=setup).listening()
     assert ask_each(program, "Model.who") == [[0, True, 1], [1, True, 1]]
     assert reason in program.log
+    children = psutil.Process(program.process.pid).children()
+    assert sum(each.status() != psutil.STATUS_ZOMBIE for each in children) == 2
+    if "feeder" in setup:  # The parent has dropped its own thread and its own folder.
+        assert sum(each.is_dir() for each in program.folder.glob("imported*")) == 2
+        ask_each(program, "Model.evaluate", "over.set()")
     if "pool" in setup:
         assert ask_each(program, "Model.evaluate", "pool.submit(abs, -1).result()") == [1, 1]
     if "device" in setup:
@@ -121,6 +132,15 @@ def test_a_thread_that_never_ends_delays_the_exit_only_for_the_time_of_the_stop(
     assert (program.folder / "own").read_text() == "kept"
 
 
+def test_a_queue_that_nobody_reads_costs_a_child_none_of_its_files(serve):
+    setup = "import libevrpc.server.processes.launch as l; l._EXIT_S = 1; l._STOP_HOOKS_S = 0"
+    program = serve("--drain-s", "0", setup=f"{setup}; q = multiprocessing.Queue()").listening()
+    work = "q.put(bytes(10**6)), globals().update(f=gzip.open('own', 'wb')), f.write(b'kept')"
+    call(program.address, "Model.evaluate", work)
+    assert program.ends(signal.SIGTERM) == 0
+    assert gzip.decompress((program.folder / "own").read_bytes()) == b"kept"
+
+
 def test_a_spawning_parent_imports_nothing_and_answers_probes_from_the_start(serve, tmp_path):
     (tmp_path / "wait").touch()
     probes = f"{HOST}:{free_ports(1, HOST)[0]}"
@@ -150,13 +170,61 @@ def test_spawned_children_that_are_still_starting_end_with_their_parent(serve, s
 @pytest.mark.parametrize(
     ("setup", "words"),
     [
-        ("raise OSError('no weights')", "OSError: no weights"),
+        (THREAD + "raise OSError('no weights')", "OSError: no weights"),
+        ("os.environ['LIBEVRPC_SERVER_DRAIN_S'] = '60'", "drain_s = 60.0, and its parent has 10.0"),
         ("os.environ['LIBEVRPC_SERVER_WORKERS'] = 'many'", "LIBEVRPC_SERVER_WORKERS"),
     ],
 )
 def test_a_spawned_child_that_cannot_start_ends_the_program(serve, setup, words):
     program = serve("--start-method", "spawn", setup=setup)
     assert (program.ends(), words in program.log.splitlines()[-1]) == (2, True), program.log
+
+
+def test_the_server_of_a_program_keeps_its_settings_and_its_probes_when_it_spawns(start, serve):  # noqa: F811
+    probes = f"{HOST}:{free_ports(1, HOST)[0]}"
+    setup = (
+        f"{OPENMP}\nserver = libevrpc.RpcServer('127.0.0.1:0', processes=2, weight=7, drain_s=60)"
+    )
+    (folder := serve.folder).joinpath("setup").write_text(setup + "\nserver.set_ready(False)")
+    with (folder / "model.py").open("a") as module:
+        module.write("server.add_object(Model())\n")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("LIBEVRPC_SERVER_PROBE_LISTEN", probes)
+        program = start("model:server")
+    wait_until(lambda: program.noted("imported"))
+    while not program.noted("starting"):  # The port stays open while the parent restarts.
+        with contextlib.suppress(ConnectionResetError):
+            assert get(probes, "/health/live")[0] == 200
+    assert ask_each(program.listening(), "Model.evaluate", "server.settings.weight") == [7, 7]
+    assert get(probes, "/health/ready") == (503, "not ready")
+
+
+def test_the_tls_context_of_a_program_holds_when_it_spawns(start, serve, tmp_path):  # noqa: F811
+    issuer = trustme.CA()
+    issuer.cert_pem.write_to_path(tmp_path / "issuer")
+    issuer.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "own")
+    (tmp_path / "setup").write_text(OPENMP)
+    with (tmp_path / "model.py").open("a") as module:
+        module.write(
+            "import ssl\ncontext = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)\n"
+            "context.load_cert_chain('own')\n"
+            "server = libevrpc.RpcServer('127.0.0.1:0', processes=2, ssl_context=context)\n"
+            "server.add_object(Model())\n"
+        )
+    address = start("model:server").listening().address
+    with RpcClient(address, tls_ca_file=str(tmp_path / "issuer"), timeout_s=WAIT_S) as client:
+        assert client.call("Model.who")[1:] == [True, 1]
+    with RpcClient(address) as client, pytest.raises(RpcError):
+        client.call("Model.who")
+
+
+def test_a_change_reloads_a_server_that_has_spawned(serve):
+    program = serve("--reload", setup=OPENMP).listening()
+    first = psutil.Process(program.process.pid).children(recursive=True)
+    module = serve.folder / "model.py"
+    module.write_text(module.read_text().replace("VERSION = 1", "VERSION = 2"))
+    assert call(program.listening().address, "Model.who")[1:] == [True, 2]
+    assert not any(each.is_running() for each in first)
 
 
 @contextlib.contextmanager
@@ -214,7 +282,10 @@ def test_broken_code_holds_up_a_restart_until_it_is_mended(serve, tmp_path):
         program.process.send_signal(signal.SIGHUP)
         wait_until(lambda: program.log.count("process 1: OSError: no weights") == 2)
         assert len(program.noted("stopped")) == 1
+        (tmp_path / "setup").write_text("Path('stuck-1').touch(); threading.Event().wait()")
+        wait_until(lambda: program.noted("stuck"))
         (tmp_path / "setup").write_text("VERSION = 2")
+        program.process.send_signal(signal.SIGHUP)
         wait_until(lambda: "all processes are replaced" in program.log)
 
 
@@ -223,6 +294,8 @@ def test_a_handler_of_the_program_keeps_sighup(serve):
     program = serve(setup=setup).listening()
     program.process.send_signal(signal.SIGHUP)
     wait_until(lambda: program.noted("own"))
+    threading.Event().wait(0.7)  # A restart would begin within half a second.
+    assert "replacing" not in program.log
 
 
 def test_a_terminal_that_is_closed_ends_the_server(serve, tmp_path):
@@ -249,7 +322,31 @@ def test_the_help_fits_on_a_screen_and_the_whole_one_has_every_setting(capsys, m
 
     monkeypatch.setenv("COLUMNS", "80")
     assert (short := shown("--help")).count("\n") < 24
-    assert ("--help-all" in short, "--cors-origins" in short) == (True, False)
-    assert all(
-        each in shown("--help-all") for each in ("--cors-origins", "--log-level", "--reload")
-    )
+    assert ("--help-all" in short, "--body-bytes-max" in short) == (True, False)
+    whole = shown("--help-all")
+    assert all(each in whole for each in ("--body-bytes-max", "--log-level", "--reload", "SIGHUP"))
+
+
+def test_an_unknown_flag_points_to_the_help_of_its_command(capsys):
+    assert main(["serve", "model:Model", "--port", "8000"]) == 2
+    assert "--port 8000; see libevrpc serve --help" in capsys.readouterr().err
+
+
+def test_the_port_for_probes_cannot_be_that_of_a_child():
+    port = free_ports(1, HOST)[0]
+    server = RpcServer(f"{HOST}:{port - 1}", processes=2, probe_listen=f"{HOST}:{port}")
+    with pytest.raises(ConfigError, match="process 1 listens on that port"):
+        server.start()
+
+
+def test_the_import_and_the_hooks_count_as_one_start(serve):
+    (serve.folder / "wait").touch()
+    setup = """
+from libevrpc.server import slow_start
+slow_start.FIRST_WARNING_S = 3600  # for a watch that would begin anew
+slow_start.monotonic_s = lambda now_s=slow_start.monotonic_s: now_s() + 10
+"""
+    program = serve(setup=setup)
+    wait_until(lambda: "after 10 s: the hook Model.live" in program.log)
+    (serve.folder / "wait").unlink()
+    program.listening()

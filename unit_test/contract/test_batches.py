@@ -41,13 +41,17 @@ def key_of(text):
 
 @libevrpc.service(errors=[EmptyError])
 class Model:
-    @libevrpc.batched(key=key_of)
+    @libevrpc.batched(key=key_of, idempotent=True)
     def plain(self, text: list[str]) -> list[str | EmptyError]:
         return run(text)
 
-    @libevrpc.batched(key=key_of)
+    @libevrpc.batched(key=key_of, idempotent=True)
     async def awaited(self, text: list[str]) -> list[str | EmptyError]:
         return await asyncio.to_thread(run, text)
+
+    @libevrpc.batched()
+    def once(self, text: list[str]) -> list[str]:
+        return run(text)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -94,9 +98,14 @@ def test_each_call_has_its_own_outcome_and_context(site, protocol, method):
 
 
 @pytest.mark.parametrize("method", ["plain", "awaited"])
-def test_an_item_that_fails_the_handler_fails_no_other_call(site, method):
+def test_an_item_that_fails_an_idempotent_handler_fails_no_other_call(site, method):
     assert in_one_batch(site, "prpc", method, ["a", "poison", "b"]) == ["A", "OUT_OF_RANGE", "B"]
     assert [texts for texts, _ in batches[1:]] == [["a", "poison", "b"], ["a"], ["poison"], ["b"]]
+
+
+def test_any_other_handler_runs_no_item_twice(site):
+    assert in_one_batch(site, "prpc", "once", ["a", "poison"]) == ["OUT_OF_RANGE"] * 2
+    assert [texts for texts, _ in batches] == [["hold"], ["a", "poison"]]
 
 
 @pytest.mark.parametrize("method", ["plain", "awaited"])

@@ -264,6 +264,36 @@ def test_an_array_has_what_its_hint_names_and_can_be_written(kind):
     assert (found.flags.writeable, found.flags.aligned) == (True, True)
 
 
+class Tensor:
+    """Iterates as one of PyTorch: its numbers are tensors without a dimension."""
+
+    __slots__ = ("ndim",)
+
+    def __init__(self, ndim):
+        self.ndim = ndim
+
+    def __len__(self):
+        if not self.ndim:
+            raise TypeError("len() of a 0-d tensor")
+        return 1
+
+    def __iter__(self):
+        return iter([Tensor(self.ndim - 1)] * len(self))
+
+    def __getitem__(self, index):
+        return next(iter(self))
+
+    __contains__ = __getitem__
+
+
+@BOTH
+@pytest.mark.parametrize("hint", [float, list[float], np.ndarray, Any])
+@pytest.mark.parametrize("ndim", [0, 2])
+def test_a_tensor_is_refused_with_its_remedy(hint, ndim, kind):
+    with pytest.raises(RpcError, match=r"a Tensor; convert it with tolist\(\)"):
+        Codec(hint).encode(Tensor(ndim), kind)
+
+
 @BOTH
 def test_damaged_messages_raise_nothing_else(kind):
     rng = random.Random(27)

@@ -90,13 +90,14 @@ def test_a_batch_waits_for_wait_s_unless_it_is_full(world, kind):
 
 def test_keys_take_turns_and_a_bad_key_fails_only_its_call(world, kind):
     service, batches = model(kind, size_max=2, key=len)
+    rest = [["c", "e"], ["dd"]] if kind == "plain" else [["dd"], ["c", "e"]]
     with testing.serve(service) as served:
         futures = send(world, served, ["first"]) + send(
             world, served, ["a", "b", "c", 7, "dd", "e"]
         )
         assert "TypeError" in futures.pop(4).exception().text
         assert results(futures) == ["first", "a", "b", "c", "dd", "e"]
-    assert batches == [["first"], ["a", "b"], ["dd"], ["c", "e"]]
+    assert batches == [["first"], ["a", "b"], *rest]
 
 
 def test_the_item_of_an_ended_call_does_not_run_and_gives_back_its_place(world, kind):
@@ -126,6 +127,25 @@ def test_an_async_batch_is_cancelled_with_its_last_call(world):
         assert results(send(world, served, [3])) == [3]
 
 
+def test_the_log_of_a_failed_batch_has_only_the_error_of_its_handler(world, caplog):
+    class Model:
+        @batched()
+        def run(self, item):
+            raise RuntimeError("out of memory")
+
+    with testing.serve(Model()) as served, pytest.raises(RpcError):
+        served.client.call("Model.run", 0)
+    assert ("out of memory" in caplog.text, "StopIteration" in caplog.text) == (True, False)
+
+
+@pytest.mark.parametrize(("drain_s", "lines"), [(RUN_S / 2, 1), (2 * RUN_S, 0), (0.0, 0)])
+def test_a_stop_logs_how_many_calls_have_outlasted_its_drain(world, caplog, drain_s, lines):
+    with testing.serve(model("plain")[0]) as served:
+        send(world, served, [1])
+        served.server.stop(drain_s)
+    assert caplog.text.count(f"cuts off calls after drain_s = {drain_s:g} calls=1") == lines
+
+
 def test_other_methods_get_the_only_worker_between_batches(world):
     service, batches = model("plain", size_max=1)
     with testing.serve(service, workers=1) as served:
@@ -133,6 +153,15 @@ def test_other_methods_get_the_only_worker_between_batches(world):
         served.client.call("Model.other")
         results(futures)
     assert batches == [[1], "other", [2], [3]]
+
+
+def test_calls_beyond_a_full_batch_stay_in_the_queue_from_which_they_can_move(world):
+    service, _ = model("plain", size_max=2, key=len)
+    with testing.serve(service) as served:
+        futures = send(world, served, "a") + send(world, served, "bcdefg")
+        world.advance(1.5 * RUN_S)
+        assert served.server.statistics().waiting == 4
+        results(futures)
 
 
 def test_the_queue_of_the_workers_limits_the_calls_that_wait(world):
@@ -147,11 +176,11 @@ def test_the_queue_of_the_workers_limits_the_calls_that_wait(world):
         assert results(futures) == [0, 1, 2, 3]
 
 
-def test_a_stop_finishes_the_queued_batches(world, kind):
-    service, _ = model(kind, size_max=2)
+def test_a_stop_finishes_the_queued_batches_and_waits_for_no_further_call(world, kind):
+    service, _ = model(kind, size_max=2, wait_s=50)
     with testing.serve(service) as served:
         futures = send(world, served, range(5))
-        served.server.stop(60)
+        served.server.stop(4 * RUN_S)
         assert results(futures) == [0, 1, 2, 3, 4]
 
 

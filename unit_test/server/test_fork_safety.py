@@ -39,21 +39,26 @@ def imported(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", [None, 0, 2**63])
-def test_only_generators_that_the_program_has_not_seeded_get_a_new_seed(imported, seed):
+def test_pytorch_gets_a_new_seed_unless_the_program_has_seeded_it(imported, seed):
     torch, watched = imported("torch", TORCH)
-    earlier = numpy.random.get_bit_generator()
-    numpy.random.set_bit_generator(numpy.random.MT19937())
     if seed is not None:
         torch.manual_seed(seed)
-        numpy.random.seed(seed % 2**32)
+    watched.reseed()
+    assert torch.initial_seed() == ("fresh" if seed is None else seed)
+    assert "exec_module" not in vars(torch.__spec__.loader)
+
+
+@pytest.mark.parametrize(
+    ("code", "is_reseeded"),
+    [("rand()", True), ("seed()", True), ("seed(0)", False), ("set_state(get_state())", False)],
+)
+def test_numpy_gets_a_new_seed_unless_the_program_has_seeded_it(imported, code, is_reseeded):
+    original = numpy.random.seed
+    _, watched = imported("made_up", f"from numpy.random import *\n{code}")
     before = numpy.random.get_state()[1].tolist()
     watched.reseed()
-    has_changed = numpy.random.get_state()[1].tolist() != before
-    numpy.random.set_bit_generator(earlier)
-    assert (torch.initial_seed(), has_changed) == (
-        ("fresh", True) if seed is None else (seed, False)
-    )
-    assert "exec_module" not in vars(torch.__spec__.loader)
+    assert (numpy.random.get_state()[1].tolist() != before) is is_reseeded
+    assert numpy.random.seed is original
 
 
 def test_a_native_thread_counts_unless_the_import_of_a_known_library_has_started_it(imported):
@@ -97,6 +102,9 @@ def test_only_one_process_can_use_a_pool_from_before_the_fork(monkeypatch):
 def test_an_index_from_before_the_fork_is_refused(monkeypatch):
     monkeypatch.setattr(fork_safety, "_other_threads", str)
     monkeypatch.setattr(index, "_was_asked_early", False)
+    monkeypatch.setattr(index, "_index", None)
+    with RpcServer("127.0.0.1:0", on_start=libevrpc.process_index):
+        assert not index.was_asked_before_fork()
     monkeypatch.setattr(index, "_index", None)
     assert libevrpc.process_index() == 0
     assert "process_index()" in fork_safety.why_fork_is_unsafe(())

@@ -244,14 +244,17 @@ def test_only_an_offered_call_can_be_moved(processes):
         assert raw.reply().payload == b"1"
 
 
-def test_a_new_connection_goes_to_a_process_with_a_free_worker():
+def test_a_new_connection_goes_to_a_free_worker_unless_connections_pile_up_there():
     table = ProcessTable(2)
     other = copy.copy(table)
     other.index = 1
-    other.publish_connections(5)
+    other.publish_connections(1)
     assert (table.is_best_for_connection(), other.is_best_for_connection()) == (True, False)
     table.publish_busy(1)
     assert (table.is_best_for_connection(), other.is_best_for_connection()) == (False, True)
+    other.publish_connections(3)
+    assert (table.is_best_for_connection(), other.is_best_for_connection()) == (True, False)
+    table.publish_connections(100)
     table.leave(1)
     assert table.is_best_for_connection()
 
@@ -297,6 +300,36 @@ def test_a_process_that_is_restarting_is_listed_too(processes):
     client = processes.client(processes.address, spread_processes=True)
     assert {client.call("Work.who") for _ in range(10)} == {1}
     assert [each.address for each in client.endpoints()] == processes.own
+
+
+@pytest.mark.parametrize("silent_one", ["server", "process"])
+def test_a_silent_address_holds_calls_up_only_for_a_moment(processes, silent_one):
+    port = 0
+    if silent_one == "process":
+        processes.servers[1].stop()
+        port = int(processes.own[1].rpartition(":")[2])
+    with socket.create_server((HOST, port)) as silent:
+        others = [] if port else [f"{HOST}:{silent.getsockname()[1]}"]
+        target = "list://" + ",".join([processes.address, *others])
+        settings = {"spread_processes": True, "balancer": First, "connect_timeout_s": 10 * WAIT_S}
+        client = processes.client(target, **settings)
+        assert client.call("Work.who") == 1
+        listed = processes.own[:1] if port else processes.own + others
+        assert [each.address for each in client.endpoints()] == listed
+
+
+def test_a_client_that_closes_while_it_asks_warns_of_nothing(processes, caplog, monkeypatch):
+    with socket.create_server((HOST, 0)) as silent:
+        silent.settimeout(WAIT_S)
+        beside = Endpoint(*silent.getsockname())
+        monkeypatch.setattr("libevrpc.client.processes.sibling_of", lambda *_, **__: beside)
+        client = processes.client(processes.address, spread_processes=True)
+        client.future("Work.who")
+        with silent.accept()[0] as asked:
+            client.close()
+            while asked.recv(1024):
+                pass
+    assert "all calls go to the shared port" not in caplog.text
 
 
 def test_servers_of_one_process_and_dead_ones_stay_in_the_list(processes):

@@ -38,6 +38,9 @@ _USUAL = {
     "listen": "addresses to listen on (default: {})",
     "workers": "handler threads in each process (default: {})",
     "processes": "serving processes (default: {})",
+    "drain_s": "time that calls get at a stop (default: {})",
+    "probe_listen": "address for probes that answers during the start",
+    "cors_origins": "origins whose web pages may call the server",
     "registry": "where to register, such as center://host:8899",
     "token_file": "file with the tokens that callers must send",
 }
@@ -93,7 +96,8 @@ class _HelpAll(argparse.Action):
     """Prints the help with every setting, and exits."""
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object, **__: object) -> None:
-        whole = argparse.ArgumentParser(parser.prog, description=parser.description)
+        signals = "SIGTERM stops the server. SIGHUP replaces its processes, if it has several."
+        whole = argparse.ArgumentParser(parser.prog, description=parser.description, epilog=signals)
         add_arguments(whole, shows_all=True)
         whole.print_help()
         parser.exit()
@@ -116,9 +120,9 @@ def run(given: argparse.Namespace) -> ExitStatus:
         made.append(_server_for(found, given.config, arguments))
         return made[0]
 
-    def make_empty() -> RpcServer:
+    def make_empty(further: dict[str, Any]) -> RpcServer:
         start_logging(given, _LOG_FORMAT)
-        made.append(RpcServer(config=given.config, **arguments))
+        made.append(RpcServer(config=given.config, **arguments | further))
         return made[0]
 
     made: list[RpcServer] = []

@@ -68,9 +68,8 @@ def read(hint: Any, value: Any) -> Any:
         case list():
             return _of_lists(hint, value)
         case _:
-            raise ValueError(
-                "Expected an array of numpy: nested lists, or an object of dtype, shape and data"
-            )
+            forms = "nested lists, or an object of dtype, shape and data in base64"
+            raise ValueError(f"Expected an array of numpy: {forms}")
     if not re.fullmatch(_DTYPE, name):
         raise ValueError(f"Expected a dtype of numbers, times or texts, got {name[:40]!r}")
     if len(shape) > _DIMENSIONS_MAX or not all(type(each) is int and each >= 0 for each in shape):

@@ -140,6 +140,9 @@ def simplified(value: Any) -> Any:
         return bytes(value)
     if not isinstance(value, Collection) or isinstance(value, type):
         raise unsendable(with_article(kind.__name__))
+    if getattr(value, "ndim", None) == 0:  # Iterating a tensor of PyTorch or JAX ends in these.
+        text = "convert it with tolist() or item(), or to an array of numpy"
+        raise unsendable(f"{with_article(kind.__name__)}; {text}")
     if not _iterates_whole(value):
         text = "iterating would not send all of it, so convert it to a dict or a list"
         raise unsendable(f"{with_article(kind.__name__)}; {text}")

@@ -44,7 +44,7 @@ from libevrpc.protocols.http.call_mapping import (
     timeout_ms_of,
     utf8_json,
 )
-from libevrpc.protocols.http.cors import preflight_reply, with_cors_headers
+from libevrpc.protocols.http.cors import Preflights, with_cors_headers
 from libevrpc.protocols.http.event_stream import status_event
 from libevrpc.protocols.http.messages import HttpHead, HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
@@ -91,10 +91,11 @@ StartPage = Callable[[Page, HttpRequest, Callable[[HttpReply], object], int | st
 class HttpRoutes:
     """Finds what a request asks for, and adds the built-in pages: one per server. Thread-safe."""
 
-    __slots__ = ("_context", "_start_page")
+    __slots__ = ("_context", "_preflights", "_start_page")
 
     def __init__(self, context: AdapterContext, start_page: StartPage) -> None:
         self._context = context
+        self._preflights = Preflights(context.cors_origins)
         pages = context.pages
         pages.stopping = context.stopping
         pages.add("/health", self._health, public=True)
@@ -113,7 +114,7 @@ class HttpRoutes:
 
     def find(self, head: HttpHead) -> Target:
         """Return what a request asks for, or the reply that refuses it."""
-        if (origins := self._context.cors_origins) and (reply := preflight_reply(origins, head)):
+        if head.method == "OPTIONS" and (reply := self._preflights.reply_to(head)):
             return reply
         pages = self._context.pages
         upgrade = pages.upgrades.get(head.path)
@@ -343,7 +344,7 @@ def _options(methods: Collection[str]) -> HttpReply:
 
 def _not_allowed(method: str, methods: Collection[str]) -> HttpReply:
     allowed = _allowed(methods)
-    reply = refusal(Errno.BAD_REQUEST, f"{method} is not for this path: {allowed}", status=405)
+    reply = refusal(Errno.BAD_REQUEST, f"this path takes {allowed}, not {method}", status=405)
     return _with(reply, "Allow", allowed)
 
 

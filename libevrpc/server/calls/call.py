@@ -67,6 +67,7 @@ from libevrpc.protocols.engine import EXPIRED, Callee, Outcome, ServerEngine
 from libevrpc.protocols.events import Request
 from libevrpc.server.calls import shortcuts
 from libevrpc.server.calls.controller import EndHooks, ServerController, controlled_by
+from libevrpc.server.calls.stop_notice import StopNotice
 from libevrpc.server.processes.forks import end_child
 from libevrpc.server.services.methods import MethodEntry
 
@@ -127,6 +128,10 @@ class CallOwner(Protocol):
     @property
     def end_hooks(self) -> EndHooks:
         """What runs when the connection ends."""
+
+    @property
+    def stop_notice(self) -> StopNotice:
+        """What is set once the server stops."""
 
     def finish(self, call: Any, outcome: Outcome, /) -> bool:
         """End a call with its outcome; return False if it has ended before."""

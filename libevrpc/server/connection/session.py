@@ -125,7 +125,15 @@ class SessionCore:
 class Session(SessionCore):
     """See the module; also `TableOwner` and `BindingOwner`. Loop thread, unless they say so."""
 
-    __slots__ = ("_drops", "_engines", "_host", "_paused", "_receiving", "lifetime")
+    __slots__ = (
+        "_drops",
+        "_engines",
+        "_host",
+        "_is_on_own_port",
+        "_paused",
+        "_receiving",
+        "lifetime",
+    )
 
     def __init__(self, host: SessionHost, transport: Transport) -> None:
         self._host = host
@@ -142,6 +150,7 @@ class Session(SessionCore):
         self._drops: Throttle | None = None
         self._receiving = False
         self._paused = False
+        self._is_on_own_port: bool | None = None  # It is found when it is first needed.
 
     @property
     def unsent_bytes(self) -> int:
@@ -388,13 +397,17 @@ class Session(SessionCore):
         """
         self.timers.heartbeats = self._engines.greeted
 
-    def offer_move(self, request: Request, offer: IdleProcess) -> bool:
-        """Offer the client to move a call; return False if the offer would be of no use."""
+    def takes_offers(self) -> bool:
+        """Return False if an offer to move a call would be of no use."""
+        if self._is_on_own_port is None:  # A client of the shared port has no other process.
+            table = self._host.calls.processes
+            self._is_on_own_port = table is not None and self.local_port in table.own_ports
         # Offers are repeated, and must not fill the send buffer.
-        if not self._engines.greeted or self.transport.unsent_bytes:
-            return False
+        return self._is_on_own_port and self._engines.greeted and not self.transport.unsent_bytes
+
+    def offer_move(self, request: Request, offer: IdleProcess) -> None:
+        """Offer the client to move a call."""
         self._engines.binding_of(request.engine).act(request.engine.offer_move, offer)
-        return True
 
     def send_goaway(self) -> None:
         """See `TableOwner`."""

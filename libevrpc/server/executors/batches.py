@@ -33,8 +33,10 @@ if TYPE_CHECKING:
 log = get_logger(__name__)
 
 _BATCHES_BEGUN_MAX = 8
-"""With a key, the calls for so many batches are begun at once, since only a decoded item has a key.
-Calls that have not begun can still move to another process."""
+"""Only a decoded item has a key. So calls are begun until the batch of one key is full, or they
+would fill so many batches. Calls that have not begun can still move to another process."""
+_STOP_CHECK_S = 0.1
+"""How often a batch that waits for further calls looks whether the server stops."""
 
 
 @dataclass(slots=True, eq=False)
@@ -85,11 +87,12 @@ class _Batcher:
         """Remove and return the next batch, or return how long it still waits for calls."""
         size_max = self.batching.size_max
         key, group = next(iter(self._groups.items()))
-        left_s = next(iter(group)).call.arrived_s + self.batching.wait_s - monotonic_s()
-        if self.batching.wait_s and left_s > 0.0:
+        first = next(iter(group)).call
+        left_s = first.arrived_s + self.batching.wait_s - monotonic_s()
+        if self.batching.wait_s and left_s > 0.0 and not first.owner.stop_notice.is_set():
             full = [each for each in self._groups.items() if len(each[1]) >= size_max]
             if not full:
-                return left_s
+                return min(left_s, _STOP_CHECK_S)
             key, group = full[0]
         batch = list(islice(group, size_max))
         for item in batch:
@@ -105,8 +108,8 @@ class _Batcher:
             if self._is_async:
                 returned = await returned
         except Exception as exc:  # noqa: BLE001 - the calls get it, or it is logged
-            if len(batch) == 1:
-                return [exc]
+            if len(batch) == 1 or not self.batching.idempotent:
+                return [exc] * len(batch)
             if self._warnings.due(monotonic_s()):
                 text = "batch failed, so its %d items run again alone method=%s: %r"
                 log.warning(text, len(batch), batch[0].call.entry.label, exc)
@@ -165,13 +168,15 @@ class WorkerBatcher(_Batcher):
                 return
 
     def _run_next_batch(self) -> None:
-        begun_max = self.batching.size_max * (_BATCHES_BEGUN_MAX if self.batching.key else 1)
-        while self._count < begun_max and self._calls:
+        size_max = self.batching.size_max
+        begun_max = size_max * _BATCHES_BEGUN_MAX
+        is_full = any(len(group) >= size_max for group in self._groups.values())
+        while self._calls and self._count < begun_max and not is_full:
             try:
                 call = self._calls.popleft()
             except IndexError:  # It was withdrawn just now.
                 break
-            self._begin(call)
+            is_full = self._begin(call) >= size_max
         for item in [item for group in self._groups.values() for item in group if item.call.ended]:
             self._remove(item)
             item.resume(item.call.cancel_error())
@@ -182,17 +187,22 @@ class WorkerBatcher(_Batcher):
             with self._arrived:
                 self._arrived.wait_for(lambda: self._calls and self._count < begun_max, batch)
             return
+        results: list[Any] = []
         try:
             batch[0].call.owner.context.copy().run(self._results(batch).send, None)
         except StopIteration as stop:
-            for item, result in zip(batch, stop.value, strict=True):
-                item.resume(result)
+            results = stop.value  # Within this block, it would become the context of each error.
+        for item, result in zip(batch, results, strict=True):
+            item.resume(result)
 
-    def _begin(self, call: ServerCall) -> None:
+    def _begin(self, call: ServerCall) -> int:
+        """Run a call up to its handler; return the number of items with its key, if it has one."""
         resume = functools.partial(_step, call, call.owner.context.copy(), call.run_async())
-        if (item := resume(None)) is not None:
-            item.resume = resume
-            self._add(item)
+        if (item := resume(None)) is None:
+            return 0
+        item.resume = resume
+        self._add(item)
+        return len(self._groups[item.key])
 
 
 def _step(

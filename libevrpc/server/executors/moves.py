@@ -18,6 +18,8 @@ from libevrpc.server.process_table import ProcessTable
 CHECK_S = 0.005
 """How often a loop looks for an idle process while calls wait. A call that has waited less stays,
 since a move takes two and a half round trips."""
+_CHECK_PER_CALL_S = 0.0001
+"""A check reads the whole queue, so the pause between two checks grows with its length."""
 _OFFERS_MAX = 8
 """Calls that are offered at one check. Some of them may have to stay."""
 _OFFER_AGAIN_MAX_S = 1.0
@@ -30,40 +32,39 @@ class Moves:
     """The moves of the calls of one loop. For the thread that runs that loop.
 
     Args:
-        offer: sends an offer on the connection of a call; returns False if the loop has no such
-            connection, or its client could not take the offer.
+        sender_for: returns what sends an offer on the connection of a call, or None if that belongs
+            to another loop, or its client could not take an offer.
     """
 
     def __init__(
         self,
         table: ProcessTable,
         workers: WorkerPool,
-        offer: Callable[[ServerCall, IdleProcess], bool],
+        sender_for: Callable[[ServerCall], Callable[[IdleProcess], object] | None],
     ) -> None:
         self._table = table
         self._workers = workers
-        self._offer = offer
+        self._sender_for = sender_for
         self._due_s = 0.0
 
     def check(self, now_s: float) -> float | None:
         """Make the offers that are due; return when to check again, or None if no call waits."""
-        if not self._workers.backlog:
+        if not (backlog := self._workers.backlog):
             return None
         if now_s < self._due_s:
             return self._due_s - now_s
-        self._due_s = now_s + CHECK_S
+        self._due_s = now_s + max(CHECK_S, backlog * _CHECK_PER_CALL_S)
         if self._table.idle_others(self._table.workers - 1, now_s):
             _, waiting = self._workers.snapshot()
             calls = (job for job in waiting if isinstance(job, ServerCall) and _is_due(job, now_s))
             offered = (call for call in calls if self._make_offer(call, now_s))
             list(islice(offered, _OFFERS_MAX))
-        return CHECK_S
+        return self._due_s - now_s
 
     def _make_offer(self, call: ServerCall, now_s: float) -> bool:
-        if not (idle := self._idle_for(call, now_s)):
+        if (send := self._sender_for(call)) is None or not (idle := self._idle_for(call, now_s)):
             return False
-        if not self._offer(call, self._offer_of(call, random.choice(idle) + 1)):
-            return False
+        send(self._offer_of(call, random.choice(idle) + 1))
         pause_s = min(max(2.0 * call.offer_pause_s, 2.0 * CHECK_S), _OFFER_AGAIN_MAX_S)
         call.offer_pause_s = pause_s
         call.offered_s = now_s

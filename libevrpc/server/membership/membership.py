@@ -35,6 +35,7 @@ class Membership:
         self._ports = ports
         self._offers: Mapping[str, Offer] = {}
         self._removed: set[str] = set()
+        self._announced: dict[str, object] = {}  # A spawned child has its own values of the others.
         self._publish: Callable[[bool], object] | None = None
         self._registration: Registration | None = None
         self._readiness = Readiness(ready_check, self._announce)
@@ -151,6 +152,10 @@ class Membership:
         """Change the server's settings to the values that are not None, and announce them."""
         with self._state.change_lock:
             self._server.settings = adjusted(self._server.settings, values)
+            changed = (name for name, value in values.items() if value is not None)
+            self._announced = self._announced | {
+                name: getattr(self._server.settings, name) for name in changed
+            }
             self._announce_under_lock()
 
     def set_ready(self, ready: bool) -> None:
@@ -211,14 +216,9 @@ class Membership:
 
     def state_for_children(self) -> dict[str, Any]:
         """Return what the parent process can change after the start."""
-        settings = self._server.settings
         return {
             "removed": list(self._removed),
-            "announced": {
-                "weight": settings.weight,
-                "tags": settings.tags,
-                "limit": settings.limit,
-            },
+            "announced": self._announced,
             "overrides": astuple(self.steering.overrides),
             "ready": (self._readiness.wanted, self._set_ready_calls),
         }
@@ -228,8 +228,9 @@ class Membership:
         before = self._parent_state
         self._parent_state = state
         self.steering.overrides = Overrides(*state["overrides"])
-        if state["ready"] != before.get("ready"):
-            self._readiness.wanted, _ = state["ready"]
+        wanted, set_ready_calls = state["ready"]
+        if set_ready_calls and state["ready"] != before.get("ready"):
+            self._readiness.wanted = wanted
         if state["announced"] != before.get("announced"):
             self._server.announce(**state["announced"])
         else:  # The child keeps the values that it has announced itself.

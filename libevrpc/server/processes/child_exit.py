@@ -59,25 +59,35 @@ def disown_parent() -> None:
 
 
 def limit_exit(timeout_s: float) -> None:
-    """Exit after this time if the process still waits for threads that are no daemons."""
+    """Exit after this time if the process still waits for its threads or its exit functions."""
 
     def give_up() -> None:
-        names = [each.name for each in threading.enumerate() if not each.daemon and each.is_alive()]
-        log.warning("exiting although threads are not finished: %s", ", ".join(names))
+        if in_exit_functions.is_set():
+            log.warning("exiting although an exit function or a queue is not finished")
+            _close_and_exit(0)
+        threads = [each for each in threading.enumerate()[1:] if not each.daemon]
+        names = ", ".join(each.name for each in threads)
+        log.warning("exiting although threads are not finished: %s", names)
+        flush_files()
         _finish(0)
 
+    in_exit_functions = threading.Event()
+    atexit.register(in_exit_functions.set)  # The last one runs first.
     timer = threading.Timer(timeout_s, give_up)
     timer.name = "libevrpc-exit"
     timer.daemon = True
     timer.start()
-    atexit.register(timer.cancel)
+
+
+def flush_files() -> None:
+    """Write the buffers of all plain files."""
+    _flush([*_inherited.values(), *_own_files()])
 
 
 def exit_forked(status: int) -> NoReturn:
     """Take the steps of Python's exit, for what this child has made itself."""
     try:
-        if any(not each.daemon for each in threading.enumerate()[1:]):  # A kill may end the wait.
-            _flush([*_inherited.values(), *_own_files()])
+        flush_files()  # A second signal kills the process while it waits.
         threading._shutdown()  # type: ignore[attr-defined]  # noqa: SLF001
     finally:
         _finish(status)
@@ -86,6 +96,12 @@ def exit_forked(status: int) -> NoReturn:
 def _finish(status: int) -> NoReturn:
     try:
         atexit._run_exitfuncs()  # noqa: SLF001
+    finally:
+        _close_and_exit(status)
+
+
+def _close_and_exit(status: int) -> NoReturn:
+    try:
         logging.shutdown()  # Its handlers may write to the files.
         for file in sorted(_own_files(), key=_layer):
             with contextlib.suppress(Exception):  # Python's exit ignores these too.

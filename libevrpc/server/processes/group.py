@@ -412,8 +412,11 @@ class ProcessGroup:
             else:
                 log.warning("replacing the processes one by one; %s", _SAME_CODE)
         if (number := self._restart.next_to_stop(states)) is not None:
-            self._children[number].is_leaving = True
-            self._children[number].send("stop", None)
+            child = self._children[number]
+            child.is_leaving = True
+            child.send("stop", None)
+            if child.in_hooks:  # it reads no message before they return
+                self._launcher.terminate(child.pid)
         elif not self._restart.is_running:
             log.info("all processes are replaced")
 

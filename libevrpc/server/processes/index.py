@@ -28,6 +28,11 @@ def set_process_index(index: int) -> None:
     _index = index
 
 
+def note_server_start() -> None:
+    """Note that a server starts in this process, so that its hooks may ask for the index."""
+    set_process_index(_index or 0)
+
+
 def was_asked_before_fork() -> bool:
     """Return True if the program has got an index that all its forked children would keep."""
     return _was_asked_early

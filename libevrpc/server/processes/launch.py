@@ -22,7 +22,7 @@ from libevrpc.server.processes.fork_server import ForkServer
 from libevrpc.server.processes.group import ProcessGroup
 from libevrpc.server.processes.launcher import Launcher
 from libevrpc.server.processes.libraries import Libraries
-from libevrpc.server.processes.spawner import Command, Inheritance, Spawner
+from libevrpc.server.processes.spawner import PARENT_SETTINGS, Command, Inheritance, Spawner
 
 log = logging.getLogger(__name__)
 
@@ -40,6 +40,10 @@ StartPlan = Libraries | Command | Inheritance | None
 spawning this command, or as the child with this inheritance. None: another program forks."""
 
 
+class Served(BaseException):
+    """Leaves `start` in a spawned child that has served: what follows is for the parent."""
+
+
 def start_processes(parts: ServerParts) -> None:
     """Open the common sockets, and start the processes that serve them."""
     plan: StartPlan = parts.start_plan
@@ -49,7 +53,8 @@ def start_processes(parts: ServerParts) -> None:
     if not isinstance(plan, Command):
         fork_safety.require_forkable(settings.processes)
     with settings.located("listen"):
-        parts.ports.of_process(settings.processes)  # This fails if the last child has no address.
+        for number in range(settings.processes, 0, -1):
+            parts.ports.of_process(number)  # This fails if the child has no address.
     with parts.lifecycle.answering_probes():
         sockets = parts.ports.open(parts.adapters)
         parts.state.addresses = bound_addresses(sockets)
@@ -78,8 +83,8 @@ def _make_group(
     launcher: Launcher
     if isinstance(plan, Command):
         shared = [(sock.fileno(), endpoint.address) for sock, endpoint in sockets]
-        listen = list(settings.listen)
-        inheritance = Inheritance(listen, settings.processes, shared, table_fd, grace_s)
+        values = {name: repr(getattr(settings, name)) for name in PARENT_SETTINGS}
+        inheritance = Inheritance(values, shared, table_fd, grace_s)
         launcher = Spawner(plan, inheritance, common)
         os.close(table_fd)
     else:
@@ -106,12 +111,12 @@ def _fork_server(child: ChildServer, libraries: Libraries | None, grace_s: float
 
 
 def _run_spawned(parts: ServerParts, inheritance: Inheritance) -> NoReturn:
-    """Serve as a spawned child, and exit."""
-    common = inheritance.shared_port()
+    """Serve as a spawned child, until the server has stopped."""
+    common = inheritance.shared_port(parts.server.settings.processes)
     parts.state.addresses = bound_addresses(common.sockets)
     with inheritance.link() as link:
         run_child(_child_server(parts, common, is_spawned=True), inheritance.number, link)
-    raise SystemExit(0)
+    raise Served
 
 
 def _child_server(parts: ServerParts, common: SharedPort, is_spawned: bool) -> ChildServer:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import importlib.util
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -14,8 +15,7 @@ import psutil
 _IDLE_AT_IMPORT = ("onnxruntime", "polars")
 """The import of these starts threads for housekeeping, and a forked child works without them. The
 threads that compute start with the first session or query."""
-_RANDOM_ENTROPY_MIN = 2**96
-"""NumPy draws 128 bits if it has no seed (numpy.random.SeedSequence, `pool_size`)."""
+_NUMPY_SEEDERS = ("seed", "set_state", "set_bit_generator")
 
 
 class Libraries:
@@ -28,14 +28,19 @@ class Libraries:
     def __init__(self) -> None:
         self.idle_threads: set[int] = set()
         self._torch_seed: int | None = None  # PyTorch has drawn it at its import.
+        self._numpy_is_seeded = False
+        self._restore = contextlib.ExitStack()
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
         """Note the imports within the block."""
-        finder = _Watcher(("torch", *_IDLE_AT_IMPORT), self._import)
+        finder = _Watcher(("torch", "numpy.random", *_IDLE_AT_IMPORT), self._import)
+        if numpy_random := sys.modules.get("numpy.random"):
+            self._watch_seeders(numpy_random)
         sys.meta_path.insert(0, finder)
         try:
-            yield
+            with self._restore:
+                yield
         finally:
             if finder in sys.meta_path:
                 sys.meta_path.remove(finder)
@@ -45,8 +50,27 @@ class Libraries:
         execute()
         if module.__name__ in _IDLE_AT_IMPORT:
             self.idle_threads |= thread_ids() - before
+        elif module.__name__ == "numpy.random":
+            self._watch_seeders(module)
         elif hasattr(module, "initial_seed"):
             self._torch_seed = module.initial_seed()
+
+    def _watch_seeders(self, numpy_random: ModuleType) -> None:
+        """Note the calls that seed NumPy. Unlike PyTorch's, its state does not show them."""
+
+        def watched(function: Callable[..., object]) -> Callable[..., object]:
+            @functools.wraps(function)
+            def seed(*arguments: object, **keywords: object) -> object:
+                values = (*arguments, *keywords.values())
+                self._numpy_is_seeded = any(each is not None for each in values)
+                return function(*arguments, **keywords)
+
+            return seed
+
+        for name in _NUMPY_SEEDERS:
+            if (function := getattr(numpy_random, name, None)) is not None:
+                setattr(numpy_random, name, watched(function))
+                self._restore.callback(setattr, numpy_random, name, function)
 
     def reseed(self) -> None:
         """Give new seeds to the global generators that the program has not seeded. In a child.
@@ -56,13 +80,8 @@ class Libraries:
         torch = sys.modules.get("torch")
         if torch and self._torch_seed is not None and torch.initial_seed() == self._torch_seed:
             torch.seed()
-        numpy_random = sys.modules.get("numpy.random")
-        if numpy_random and hasattr(numpy_random, "get_bit_generator"):  # from NumPy 1.24 on
-            # `numpy.random.seed` removes the sequence.
-            sequence = getattr(numpy_random.get_bit_generator(), "seed_seq", None)
-            entropy = getattr(sequence, "entropy", None)
-            if isinstance(entropy, int) and entropy >= _RANDOM_ENTROPY_MIN:
-                numpy_random.seed()
+        if (numpy_random := sys.modules.get("numpy.random")) and not self._numpy_is_seeded:
+            numpy_random.seed()
 
 
 def thread_ids() -> set[int]:

@@ -44,19 +44,20 @@ class RollingRestart:
         current = self._current
         if current is not None:
             new = children.get(current.number)
-            if new is None or new.pid == current.pid or new.listens_s is None:
+            if new is None or new.pid == current.pid:
                 return None
-            if self._outdated.get(current.number) == new.pid:  # It may never become ready.
+            if self._outdated.get(current.number) == new.pid:  # It may never start or be ready.
                 return self._stop(current.number, new.pid, current.was_ready)
-            if new.listens_s < SETTLE_S or (current.was_ready and not new.is_ready):
+            has_settled = new.listens_s is not None and new.listens_s >= SETTLE_S
+            if not has_settled or (current.was_ready and not new.is_ready):
                 return None
             self._current = None
         for number, pid in list(self._outdated.items()):
             child = children.get(number)
-            others = (each for key, each in children.items() if key != number)
+            others = [each for key, each in children.items() if key != number]
             if child is None or child.pid != pid:
                 del self._outdated[number]
-            elif child.listens_s is not None and any(each.listens_s is not None for each in others):
+            elif child.listens_s is not None and any(_stands_in(each, child) for each in others):
                 return self._stop(number, pid, child.is_ready)
         return None
 
@@ -64,3 +65,7 @@ class RollingRestart:
         del self._outdated[number]
         self._current = _Replaced(number, pid, was_ready)
         return number
+
+
+def _stands_in(other: ChildState, leaving: ChildState) -> bool:
+    return other.listens_s is not None and (other.is_ready or not leaving.is_ready)

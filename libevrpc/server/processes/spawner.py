@@ -12,6 +12,8 @@ import sys
 import threading
 from dataclasses import asdict, dataclass, field, replace
 
+import psutil
+
 from libevrpc.net.addresses import parse_endpoint
 from libevrpc.server.dispatch_thread import SharedPort
 from libevrpc.server.processes.launcher import Launcher
@@ -21,13 +23,42 @@ _HELD_SIGNALS = (signal.SIGINT, signal.SIGHUP)
 """A terminal sends these to all processes. They stay blocked until a child has its handlers."""
 
 
+PARENT_SETTINGS = (
+    "listen",
+    "processes",
+    "advertise",
+    "registry",
+    "reuse_port",
+    "probe_listen",
+    "drain_s",
+    "process_timeout_s",
+)
+"""The parent acts by these settings, so a child must not have other values."""
+
+
+def open_descriptors() -> set[int]:
+    """Return the descriptors of this process."""
+    listed = map(int, os.listdir("/proc/self/fd"))
+    return {each for each in listed if os.path.lexists(f"/proc/self/fd/{each}")}
+
+
+def _child_ids() -> set[int]:
+    return {each.pid for each in psutil.Process().children()}
+
+
 @dataclass(frozen=True, slots=True)
 class Command:
-    """How this program was started. Make it before the service is imported, which may change it."""
+    """How this program was started. Make it before the service is imported, which may change it.
+
+    Attributes:
+        descriptors, children: those that the process had from its start.
+    """
 
     words: list[str] = field(default_factory=lambda: [sys.executable, *sys.orig_argv[1:]])
     folder: str = field(default_factory=os.getcwd)
     environment: dict[str, str] = field(default_factory=lambda: dict(os.environ))
+    descriptors: set[int] = field(default_factory=open_descriptors)
+    children: set[int] = field(default_factory=_child_ids)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,15 +66,14 @@ class Inheritance:
     """What a spawned child gets from its parent.
 
     Attributes:
-        listen, processes: the parent's settings, which the child must have too.
+        settings: the parent's values of `PARENT_SETTINGS`, each as its `repr`.
         sockets: the descriptor and the endpoint of each shared socket.
         grace_s: how long the child may outlive its parent.
         number: of the child, from 1.
         link_fd: its socket to the parent.
     """
 
-    listen: list[str]
-    processes: int
+    settings: dict[str, str]
     sockets: list[tuple[int, str]]
     table_fd: int
     grace_s: float
@@ -57,7 +87,7 @@ class Inheritance:
         """
         return socket.socket(fileno=os.dup(self.link_fd))
 
-    def shared_port(self) -> SharedPort:
+    def shared_port(self, processes: int) -> SharedPort:
         """Return the shared sockets and memory, which then own their descriptors. Once."""
         sockets = []
         while self.sockets:
@@ -65,7 +95,7 @@ class Inheritance:
             sock = socket.socket(fileno=descriptor)
             sock.setblocking(False)
             sockets.append((sock, parse_endpoint(address, listening=True)))
-        return SharedPort(sockets, self.processes, self.table_fd)
+        return SharedPort(sockets, processes, self.table_fd)
 
 
 class Spawner(Launcher):

@@ -164,9 +164,11 @@ def preflight(peer, path, origin):
     return peer.get(path, f"Origin: {origin}\r\n{asked}\r\n", "OPTIONS")
 
 
-def test_no_origin_is_admitted_by_default():
-    with serving() as (_, _, peer):
-        assert not cors_headers(preflight(peer, "/Embeddings/one", ORIGIN))
+def test_no_origin_is_admitted_by_default_and_the_log_names_the_setting(caplog):
+    with serving() as (_, _, peer), caplog.at_level("INFO", "libevrpc"):
+        for _ in range(2):
+            assert not cors_headers(preflight(peer, "/Embeddings/one", ORIGIN))
+        assert caplog.text.count(f"cors_origins does not admit a page origin={ORIGIN}") == 1
         answer = peer.ask("/Embeddings/one", "{}", f"{JSON}Origin: {ORIGIN}\r\n")
         assert (cors_headers(answer), "vary" in answer.headers) == ({}, False)
 
