@@ -115,10 +115,10 @@ def _for_one_item(handler: Callable[..., Any]) -> Callable[..., Any]:
         return handler(*owner, [item])
 
     def plain(*arguments: Any, **keywords: Any) -> Any:
-        return raised(results_of(begin(arguments, keywords), 1)[0])
+        return _raised(results_of(begin(arguments, keywords), 1)[0])
 
     async def awaited(*arguments: Any, **keywords: Any) -> Any:
-        return raised(results_of(await begin(arguments, keywords), 1)[0])
+        return _raised(results_of(await begin(arguments, keywords), 1)[0])
 
     return functools.wraps(handler)(awaited if is_async(handler) else plain)
 
@@ -138,7 +138,7 @@ def results_of(returned: Any, count: int) -> list[Any]:
     return results
 
 
-def raised(result: Any) -> Any:
+def _raised(result: Any) -> Any:
     """Return the result of one item, or raise it if it is an exception."""
     if isinstance(result, BaseException):
         raise result

@@ -16,7 +16,7 @@ from libevrpc.server.hooks import StartInterrupted
 from libevrpc.server.processes import spawner
 from libevrpc.server.processes.child import Parent
 from libevrpc.server.processes.child_exit import limit_exit
-from libevrpc.server.processes.fork_safety import why_fork_is_unsafe
+from libevrpc.server.processes.fork_safety import cannot_stay_in_parent, why_fork_is_unsafe
 from libevrpc.server.processes.index import set_process_index
 from libevrpc.server.processes.launch import Served
 from libevrpc.server.processes.libraries import Libraries
@@ -31,7 +31,7 @@ log = logging.getLogger("libevrpc.server.processes")
 
 _SPAWNING = (
     "spawning the processes, because %s. Each imports the service again; --start-method spawn"
-    " saves the time of this first import"
+    " saves the time and memory of this first import"
 )
 _FAILED_EXIT_S = 2.0
 """How long a child that has not served waits for the threads that its import has started."""
@@ -52,6 +52,8 @@ def serve(
     """
     handover = take_handover()
     command = spawner.Command()
+    if handover is not None and os.path.isdir(handover.folder):
+        os.chdir(handover.folder)
     libraries = Libraries()
     is_spawning = handover is not None or (start_method == "spawn" and settings.processes > 1)
     with contextlib.ExitStack() as stack:
@@ -70,7 +72,12 @@ def serve(
         parts.lifecycle.probes = parts.lifecycle.probes or probes
         if server.settings.processes > 1 and not parts.state.has_started:
             if not is_spawning and _must_spawn(start_method, libraries):
-                restart_as_parent(command, server.settings, probes.descriptors if probes else [])
+                is_spawning = True
+                os.sched_setaffinity(
+                    0, command.cores
+                )  # Children would inherit the import's choice.
+                if start_method == "spawn" or cannot_stay_in_parent():
+                    restart_as_parent(command, parts, probes.descriptors if probes else [])
             parts.start_plan = command if is_spawning else libraries
             _restart_on_sighup(server)
         server.run(started=lambda: print(f"listening on {server.address}", flush=True))

@@ -34,6 +34,7 @@ THREAD = """
 over, folder = threading.Event(), tempfile.TemporaryDirectory(dir=".", prefix="imported")
 threading.Thread(target=over.wait, name="feeder").start()
 """
+RESTARTS = "libevrpc.process_index()"
 SAFE = """
 import numpy.random, opentelemetry.sdk.trace.export as export
 numpy.ones((300, 300)) @ numpy.ones((300, 300))
@@ -183,7 +184,7 @@ def test_a_spawned_child_that_cannot_start_ends_the_program(serve, setup, words)
 def test_the_server_of_a_program_keeps_its_settings_and_its_probes_when_it_spawns(start, serve):  # noqa: F811
     probes = f"{HOST}:{free_ports(1, HOST)[0]}"
     setup = (
-        f"{OPENMP}\nserver = libevrpc.RpcServer('127.0.0.1:0', processes=2, weight=7, drain_s=60)"
+        f"{RESTARTS}\nserver = libevrpc.RpcServer('127.0.0.1:0', processes=2, weight=7, drain_s=60)"
     )
     (folder := serve.folder).joinpath("setup").write_text(setup + "\nserver.set_ready(False)")
     with (folder / "model.py").open("a") as module:
@@ -199,11 +200,85 @@ def test_the_server_of_a_program_keeps_its_settings_and_its_probes_when_it_spawn
     assert get(probes, "/health/ready") == (503, "not ready")
 
 
+def test_a_parent_that_spawns_keeps_the_log_of_a_program_without_threads(serve):
+    setup = f"{OPENMP}\nimport logging; logging.basicConfig(filename='own.log')"
+    os.kill(serve(setup=setup).listening().children()[0]["pid"], signal.SIGKILL)
+    wait_until(lambda: "has ended with signal 9" in (serve.folder / "own.log").read_text())
+
+
+def test_children_do_not_inherit_the_cores_that_the_first_import_has_chosen(serve):
+    setup = "cores = sorted(os.sched_getaffinity(0)); os.sched_setaffinity(0, cores[:1])\n"
+    program = serve(setup=setup + OPENMP).listening()
+    assert ask_each(program, "Model.evaluate", "cores") == [sorted(os.sched_getaffinity(0))] * 2
+
+
+@pytest.mark.parametrize("folder", ["'kept'", "folder.name"])
+def test_a_restarted_parent_needs_no_file_that_its_import_has_made(start, serve, folder):  # noqa: F811
+    (serve.folder / "kept").mkdir()
+    (serve.folder / "setup").write_text(
+        f"""
+libevrpc.process_index()
+folder = tempfile.TemporaryDirectory(dir=os.getcwd())
+os.chdir({folder})
+Path("tokens").touch(0o600), Path("tokens").write_text("x" * 32)
+server = libevrpc.RpcServer("127.0.0.1:0", processes=2, token_file="tokens")
+"""
+    )
+    with (serve.folder / "model.py").open("a") as module:
+        module.write("server.add_object(Model())\n")
+    address = start("model:server").listening().address
+    with RpcClient(address) as client, pytest.raises(RpcError, match="UNAUTHENTICATED"):
+        client.call("Model.who")
+
+
+def test_a_restarted_parent_ends_what_its_import_has_left_behind(serve):
+    setup = """
+import logging, signal, subprocess, libevrpc.server.processes.parent_restart as restart
+if libevrpc.process_index() == 0 and not Path("helper").exists():
+    words = ["sh", "-c", "trap '' TERM; sleep 60 & echo $!; wait"]
+    Path("helper").write_bytes(subprocess.Popen(words, stdout=-1).stdout.readline())
+    restart._CLEAN_UP_S = restart._PROCESSES_END_S = 0.2
+    (handler := logging.Handler()).flush = threading.Event().wait
+    signal.signal(signal.SIGALRM, lambda *_: None), signal.setitimer(signal.ITIMER_REAL, 0.1, 0.1)
+"""
+    serve(setup=setup).listening()
+    with contextlib.suppress(psutil.NoSuchProcess):
+        helper = psutil.Process(int((serve.folder / "helper").read_text()))
+        assert helper.status() == psutil.STATUS_ZOMBIE
+
+
+def test_ctrl_c_ends_a_parent_that_runs_the_exit_functions_of_its_import(serve):
+    setup = "libevrpc.process_index(), atexit.register(lambda: os.kill(os.getpid(), 2) or print())"
+    assert serve(setup=setup).process.wait(WAIT_S) == -signal.SIGINT
+
+
+def test_a_restart_kills_a_child_that_is_stuck_in_native_code(serve):
+    setup = """
+import libevrpc.server.processes.launch as launch
+launch._EXIT_S, launch._STOP_HOOKS_S = 1.0, 0.0
+def stick(self):
+    if Path("stick").exists():
+        import ctypes
+        Path("stick").unlink()
+        mutex = ctypes.create_string_buffer(64)
+        [ctypes.CDLL(None).pthread_mutex_lock(mutex) for _ in range(2)]
+"""
+    with (serve.folder / "model.py").open("a") as module:
+        module.write("Model.stick = libevrpc.on_start(stick)\n")
+    program = serve("--drain-s", "0", setup=setup)
+    first = program.listening().children()[0]["pid"]
+    (serve.folder / "stick").touch()
+    os.kill(first, signal.SIGKILL)
+    wait_until(lambda: not (serve.folder / "stick").exists())
+    program.process.send_signal(signal.SIGHUP)
+    wait_until(lambda: "all processes are replaced" in program.log)
+
+
 def test_the_tls_context_of_a_program_holds_when_it_spawns(start, serve, tmp_path):  # noqa: F811
     issuer = trustme.CA()
     issuer.cert_pem.write_to_path(tmp_path / "issuer")
     issuer.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(tmp_path / "own")
-    (tmp_path / "setup").write_text(OPENMP)
+    (tmp_path / "setup").write_text(RESTARTS)
     with (tmp_path / "model.py").open("a") as module:
         module.write(
             "import ssl\ncontext = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)\n"
@@ -219,7 +294,7 @@ def test_the_tls_context_of_a_program_holds_when_it_spawns(start, serve, tmp_pat
 
 
 def test_a_change_reloads_a_server_that_has_spawned(serve):
-    program = serve("--reload", setup=OPENMP).listening()
+    program = serve("--reload", setup=RESTARTS).listening()
     first = psutil.Process(program.process.pid).children(recursive=True)
     module = serve.folder / "model.py"
     module.write_text(module.read_text().replace("VERSION = 1", "VERSION = 2"))

@@ -127,15 +127,19 @@ def test_an_async_batch_is_cancelled_with_its_last_call(world):
         assert results(send(world, served, [3])) == [3]
 
 
-def test_the_log_of_a_failed_batch_has_only_the_error_of_its_handler(world, caplog):
-    class Model:
-        @batched()
-        def run(self, item):
-            raise RuntimeError("out of memory")
+def test_each_call_of_a_failed_batch_logs_only_its_own_traceback(world, caplog, kind):
+    def plain(self, item):
+        raise RuntimeError("out of memory")
 
-    with testing.serve(Model()) as served, pytest.raises(RpcError):
-        served.client.call("Model.run", 0)
-    assert ("out of memory" in caplog.text, "StopIteration" in caplog.text) == (True, False)
+    async def awaited(self, item):
+        plain(self, item)
+
+    run = batched(size_max=5, wait_s=RUN_S)(plain if kind == "plain" else awaited)
+    with testing.serve(type("Model", (), {"run": run})()) as served:
+        assert all(each.exception() for each in send(world, served, range(5)))
+    texts = [each.exc_text for each in caplog.records]
+    assert texts == [texts[0]] * 5
+    assert ("in plain" in texts[0], "StopIteration" in texts[0]) == (True, False)
 
 
 @pytest.mark.parametrize(("drain_s", "lines"), [(RUN_S / 2, 1), (2 * RUN_S, 0), (0.0, 0)])

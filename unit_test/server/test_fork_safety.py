@@ -50,15 +50,21 @@ def test_pytorch_gets_a_new_seed_unless_the_program_has_seeded_it(imported, seed
 
 @pytest.mark.parametrize(
     ("code", "is_reseeded"),
-    [("rand()", True), ("seed()", True), ("seed(0)", False), ("set_state(get_state())", False)],
+    [
+        ("", True),
+        ("randn(1_000_001)", True),
+        ("state = get_state(); rand(700); set_state(state)", True),
+        ("seed(0)", False),
+        ("set_state(RandomState(0).get_state())", False),
+    ],
 )
 def test_numpy_gets_a_new_seed_unless_the_program_has_seeded_it(imported, code, is_reseeded):
-    original = numpy.random.seed
-    _, watched = imported("made_up", f"from numpy.random import *\n{code}")
+    numpy.random.set_bit_generator(numpy.random.MT19937())  # as at NumPy's import
+    module, watched = imported("made_up", f"from numpy.random import *\n{code}")
     before = numpy.random.get_state()[1].tolist()
     watched.reseed()
     assert (numpy.random.get_state()[1].tolist() != before) is is_reseeded
-    assert numpy.random.seed is original
+    assert module.seed is numpy.random.seed
 
 
 def test_a_native_thread_counts_unless_the_import_of_a_known_library_has_started_it(imported):

@@ -36,6 +36,12 @@ def test_the_last_child_that_listens_is_not_stopped_and_a_crashed_one_is_not_rep
     assert (restart.next_to_stop({1: child(11), 2: child(21)}), restart.is_running) == (None, False)
 
 
+def test_a_child_that_is_stuck_in_its_start_needs_no_other_one_to_stand_in():
+    restart = begun(children := {1: child(10), 2: child(20, None, is_ready=False)})
+    assert restart.next_to_stop(children) == 2
+    assert restart.next_to_stop(children | {2: child(21)}) == 1
+
+
 def test_the_only_ready_child_is_replaced_last():
     restart = begun(children := {1: child(10), 2: child(20, is_ready=False)})
     assert restart.next_to_stop(children) == 2

@@ -15,9 +15,10 @@ from collections.abc import Callable, Coroutine, Generator, Hashable, Sequence
 from contextvars import Context
 from dataclasses import dataclass
 from itertools import islice
+from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
-from libevrpc.call.batched import ONE_PARAMETER, Batching, raised, results_of
+from libevrpc.call.batched import ONE_PARAMETER, Batching, results_of
 from libevrpc.call.interception import is_async
 from libevrpc.clock import monotonic_s
 from libevrpc.encoding.hints import BATCHED_MARK, is_batched, signature_of
@@ -47,9 +48,23 @@ class _Item:
     key: Hashable
     call: ServerCall
     resume: Callable[[Any], object] = bool
+    traceback: TracebackType | None = None  # of its exception, before any call has raised that
 
     def __await__(self) -> Generator[_Item, Any, Any]:
-        return raised((yield self))
+        return self.returned((yield self))
+
+    def returned(self, result: Any) -> Any:
+        """Return the result, or raise it without the frames of other calls that share it."""
+        if isinstance(result, BaseException):
+            raise result.with_traceback(self.traceback)
+        return result
+
+
+def _resume_all(batch: list[_Item], results: list[Any]) -> None:
+    for item, result in zip(batch, results, strict=True):
+        item.traceback = result.__traceback__ if isinstance(result, BaseException) else None
+    for item, result in zip(batch, results, strict=True):
+        item.resume(result)
 
 
 class _Batcher:
@@ -192,8 +207,7 @@ class WorkerBatcher(_Batcher):
             batch[0].call.owner.context.copy().run(self._results(batch).send, None)
         except StopIteration as stop:
             results = stop.value  # Within this block, it would become the context of each error.
-        for item, result in zip(batch, results, strict=True):
-            item.resume(result)
+        _resume_all(batch, results)
 
     def _begin(self, call: ServerCall) -> int:
         """Run a call up to its handler; return the number of items with its key, if it has one."""
@@ -244,7 +258,7 @@ class _TaskBatcher(_Batcher):
         ):
             self._plan(0.0)
         try:
-            return raised(await result)
+            return item.returned(await result)
         finally:
             self._remove(item)
             if item in self._awaited:
@@ -281,8 +295,7 @@ class _TaskBatcher(_Batcher):
         self._running = None
         self._awaited = set()
         cancelled = [item.call.cancel_error() for item in batch if task.cancelled()]
-        for item, result in zip(batch, cancelled or task.result(), strict=True):
-            item.resume(result)
+        _resume_all(batch, cancelled or task.result())
         self._plan(0.0)
 
 

@@ -51,6 +51,15 @@ def why_fork_is_unsafe(idle_threads: Collection[int]) -> str:
     return ""
 
 
+def cannot_stay_in_parent() -> bool:
+    """Return True if the parent of spawned children must drop what it has imported.
+
+    Threads would go on working there, and `process_index()` has chosen the first child's device.
+    Any other program stays, as in a parent that forks: it may have set up the parent's log.
+    """
+    return was_asked_before_fork() or bool(_other_threads())
+
+
 def require_forkable(processes: int) -> None:
     """Raise UsageError if a fork is certain to be wrong.
 

@@ -372,6 +372,8 @@ class ProcessGroup:
                 return
             for child in list(self._children.values()):
                 self._check_silence(child)
+                if child.is_leaving and child.in_hooks:  # it reads no message before they return
+                    self._launcher.terminate(child.pid)
             if self._started:
                 self._advance_restart()
         self._loop.call_at(monotonic_s() + _TURN_S, self._check_children)
@@ -382,7 +384,8 @@ class ProcessGroup:
         Silence is counted in turns of this loop: if all processes were frozen, as by Ctrl-Z or the
         pause of a container, the clock would show a long one for every child.
         """
-        if child.in_hooks and not child.is_exiting:  # a hook may load a model for minutes
+        must_end = child.is_exiting or (child.is_leaving and child.in_hooks)
+        if child.in_hooks and not must_end:  # a hook may load a model for minutes
             return
         child.silent_s += _TURN_S
         if child.silent_s < _SILENT_S:
@@ -392,7 +395,7 @@ class ProcessGroup:
         child.times_when_silent = before
         busiest_s = max((times[key] - before.get(key, 0.0) for key in times), default=0.0)
         timeout_s = self._timeout_s if child.address else _START_S
-        if child.is_exiting:
+        if must_end:
             timeout_s = self._grace_s + _ABORT_S
         if is_frozen(child.silent_s, busiest_s, timeout_s):
             child.error = f"pid={child.pid} is frozen: silent for {child.silent_s:.0f} s"
@@ -415,8 +418,6 @@ class ProcessGroup:
             child = self._children[number]
             child.is_leaving = True
             child.send("stop", None)
-            if child.in_hooks:  # it reads no message before they return
-                self._launcher.terminate(child.pid)
         elif not self._restart.is_running:
             log.info("all processes are replaced")
 

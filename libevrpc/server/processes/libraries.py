@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import functools
+import copy
 import importlib.util
 import sys
 from collections.abc import Callable, Iterator, Sequence
@@ -15,7 +15,13 @@ import psutil
 _IDLE_AT_IMPORT = ("onnxruntime", "polars")
 """The import of these starts threads for housekeeping, and a forked child works without them. The
 threads that compute start with the first session or query."""
-_NUMPY_SEEDERS = ("seed", "set_state", "set_bit_generator")
+_RANDOM_ENTROPY_MIN = 2**96
+"""NumPy draws 128 bits if it has no seed (numpy.random.SeedSequence, `pool_size`)."""
+_TWISTER_WORDS = 624
+"""A Mersenne Twister makes so many numbers at once (numpy.random.MT19937, "State and Seeding")."""
+_SEARCHED_BLOCKS = 256
+_SEARCHES_MAX = 2048
+"""The search for a state covers 300 million numbers, which takes about a second."""
 
 
 class Libraries:
@@ -28,19 +34,14 @@ class Libraries:
     def __init__(self) -> None:
         self.idle_threads: set[int] = set()
         self._torch_seed: int | None = None  # PyTorch has drawn it at its import.
-        self._numpy_is_seeded = False
-        self._restore = contextlib.ExitStack()
 
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
         """Note the imports within the block."""
-        finder = _Watcher(("torch", "numpy.random", *_IDLE_AT_IMPORT), self._import)
-        if numpy_random := sys.modules.get("numpy.random"):
-            self._watch_seeders(numpy_random)
+        finder = _Watcher(("torch", *_IDLE_AT_IMPORT), self._import)
         sys.meta_path.insert(0, finder)
         try:
-            with self._restore:
-                yield
+            yield
         finally:
             if finder in sys.meta_path:
                 sys.meta_path.remove(finder)
@@ -50,27 +51,8 @@ class Libraries:
         execute()
         if module.__name__ in _IDLE_AT_IMPORT:
             self.idle_threads |= thread_ids() - before
-        elif module.__name__ == "numpy.random":
-            self._watch_seeders(module)
         elif hasattr(module, "initial_seed"):
             self._torch_seed = module.initial_seed()
-
-    def _watch_seeders(self, numpy_random: ModuleType) -> None:
-        """Note the calls that seed NumPy. Unlike PyTorch's, its state does not show them."""
-
-        def watched(function: Callable[..., object]) -> Callable[..., object]:
-            @functools.wraps(function)
-            def seed(*arguments: object, **keywords: object) -> object:
-                values = (*arguments, *keywords.values())
-                self._numpy_is_seeded = any(each is not None for each in values)
-                return function(*arguments, **keywords)
-
-            return seed
-
-        for name in _NUMPY_SEEDERS:
-            if (function := getattr(numpy_random, name, None)) is not None:
-                setattr(numpy_random, name, watched(function))
-                self._restore.callback(setattr, numpy_random, name, function)
 
     def reseed(self) -> None:
         """Give new seeds to the global generators that the program has not seeded. In a child.
@@ -80,8 +62,32 @@ class Libraries:
         torch = sys.modules.get("torch")
         if torch and self._torch_seed is not None and torch.initial_seed() == self._torch_seed:
             torch.seed()
-        if (numpy_random := sys.modules.get("numpy.random")) and not self._numpy_is_seeded:
+        numpy_random = sys.modules.get("numpy.random")
+        if numpy_random and _has_random_seed(numpy_random):
             numpy_random.seed()
+
+
+def _has_random_seed(numpy_random: ModuleType) -> bool:
+    """Return True if the state of NumPy's global generator follows from a seed that NumPy drew.
+
+    Watching the calls of `seed` would not do: Numba knows NumPy's functions by their identity.
+    """
+    if not hasattr(numpy_random, "get_bit_generator"):  # before NumPy 1.24
+        return False
+    generator = numpy_random.get_bit_generator()
+    sequence = getattr(generator, "seed_seq", None)  # `numpy.random.seed` removes it.
+    entropy = getattr(sequence, "entropy", None)
+    if not (isinstance(entropy, int) and entropy >= _RANDOM_ENTROPY_MIN):
+        return False
+    if type(generator) is not numpy_random.MT19937:
+        return True
+    # `set_state` keeps the sequence, so look for the next numbers among those that it leads to.
+    first, present = type(generator)(sequence), copy.deepcopy(generator)
+    for each in (first, present):
+        each.random_raw(_TWISTER_WORDS - each.state["state"]["pos"])
+    wanted = present.random_raw(2)
+    blocks = (first.random_raw((_SEARCHED_BLOCKS, _TWISTER_WORDS)) for _ in range(_SEARCHES_MAX))
+    return any((each[:, :2] == wanted).all(axis=1).any() for each in blocks)
 
 
 def thread_ids() -> set[int]:

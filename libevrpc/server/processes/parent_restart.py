@@ -1,7 +1,6 @@
 """Turns a process that has imported the services into a parent that has not.
 
-A parent that spawns has no use for its copy of them. Their threads would go on working and hold up
-its exit, and their model would keep its memory. So it runs its command again, under the same id.
+It runs its command again, under the same id. That ends their threads and frees their memory.
 """
 
 from __future__ import annotations
@@ -11,68 +10,106 @@ import contextlib
 import json
 import logging
 import os
+import signal
 import threading
 from collections.abc import Sequence
 from dataclasses import asdict
-from typing import Any, NamedTuple, NoReturn
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 import psutil
 
-from libevrpc.config.settings import ServerSettings
 from libevrpc.server.processes.child_exit import flush_files
 from libevrpc.server.processes.fork_safety import process_pools
 from libevrpc.server.processes.spawner import Command, open_descriptors
+
+if TYPE_CHECKING:
+    from libevrpc.server.parts import ServerParts
 
 _VARIABLE = "_LIBEVRPC_PARENT"
 _CLEAN_UP_S = 5.0
 """How long the program's exit functions may take. One may wait for a thread that never ends."""
 _PROCESSES_END_S = 1.0
+_TLS_FILES = ("tls_cert_file", "tls_key_file", "tls_ca_file")
 
 
 class Handover(NamedTuple):
-    """What the restarted parent keeps: the settings of its server, and the sockets for probes."""
+    """What the restarted parent keeps.
+
+    Attributes:
+        settings: those of the program's server.
+        folder: the working directory after the import, to which their paths refer.
+    """
 
     settings: dict[str, Any]
+    folder: str
     probe_fds: list[int]
 
 
-def restart_as_parent(
-    command: Command, settings: ServerSettings, probe_fds: Sequence[int]
-) -> NoReturn:
+def restart_as_parent(command: Command, parts: ServerParts, probe_fds: Sequence[int]) -> NoReturn:
     """Run the program's exit functions, end what it has started, and execute the command."""
-    values = asdict(settings)
-    if settings.tls == "required" and not settings.tls_cert_file:
-        # The program has a context of its own. The children apply it, and check its security.
-        values |= {"tls": "off", "tls_client_cert": "off", "security": "none"}
-    environment = command.environment | {_VARIABLE: json.dumps([values, list(probe_fds)])}
+    folder = os.getcwd()
+    started = _started_processes(command)
     only_once = threading.Lock()
 
     def execute() -> NoReturn:
         with only_once:
-            _end_started_processes(command)
-            logging.shutdown()
-            flush_files()
+            _end(started)
+            handover = Handover(_settings_of(parts), folder, list(probe_fds))
             for descriptor in open_descriptors() - command.descriptors:
                 with contextlib.suppress(OSError):  # A library in C may have left one inheritable.
                     os.set_inheritable(descriptor, descriptor in probe_fds)
+            for which in (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF):
+                signal.setitimer(which, 0.0)  # execve(2) keeps the timers, but not their handlers.
             os.chdir(command.folder)
+            environment = command.environment | {_VARIABLE: json.dumps(handover)}
             os.execve(command.words[0], command.words, environment)
 
+    if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # Exit functions ignore a KeyboardInterrupt.
     timer = threading.Timer(_CLEAN_UP_S, execute)
     timer.daemon = True
     timer.start()
+    flush_files()  # An exit function may never return.
     for pool in process_pools():
         pool.shutdown(wait=False)
     atexit._run_exitfuncs()  # noqa: SLF001
+    logging.shutdown()
+    flush_files()
     execute()
 
 
-def _end_started_processes(command: Command) -> None:
-    started = [each for each in psutil.Process().children() if each.pid not in command.children]
-    for each in started:
-        with contextlib.suppress(psutil.Error):
-            each.terminate()
-    psutil.wait_procs(started, _PROCESSES_END_S)
+def _settings_of(parts: ServerParts) -> dict[str, Any]:
+    """Return the server's settings without the secrets that only the program's import can provide.
+
+    These are its own TLS context, and files that its exit functions have removed. The children
+    provide them anew, and the parent needs them only to ask a registry before a drain.
+    """
+    values = asdict(parts.server.settings)
+    has_context = values["tls"] == "required" and not values["tls_cert_file"]
+    if has_context or not all(os.path.exists(values[each]) for each in _TLS_FILES if values[each]):
+        values |= dict.fromkeys(_TLS_FILES, "") | {"tls": "off", "tls_client_cert": "off"}
+    if not os.path.exists(values["token_file"]):
+        values["token_file"] = ""
+    if parts.ports.may_be_public:
+        values["security"] = "none"
+    return values
+
+
+def _started_processes(command: Command) -> list[psutil.Process]:
+    found = []
+    for child in psutil.Process().children():
+        if child.pid not in command.children:
+            with contextlib.suppress(psutil.Error):
+                found += [child, *child.children(recursive=True)]
+    return found
+
+
+def _end(processes: list[psutil.Process]) -> None:
+    for number in (signal.SIGTERM, signal.SIGKILL):
+        for each in processes:
+            with contextlib.suppress(psutil.Error):
+                each.send_signal(number)
+        _, processes = psutil.wait_procs(processes, _PROCESSES_END_S)
 
 
 def take_handover() -> Handover | None:

@@ -57,7 +57,7 @@ class RollingRestart:
             others = [each for key, each in children.items() if key != number]
             if child is None or child.pid != pid:
                 del self._outdated[number]
-            elif child.listens_s is not None and any(_stands_in(each, child) for each in others):
+            elif child.listens_s is None or any(_stands_in(each, child) for each in others):
                 return self._stop(number, pid, child.is_ready)
         return None
 

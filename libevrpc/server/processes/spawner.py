@@ -51,7 +51,7 @@ class Command:
     """How this program was started. Make it before the service is imported, which may change it.
 
     Attributes:
-        descriptors, children: those that the process had from its start.
+        descriptors, children, cores: those that the process had from its start.
     """
 
     words: list[str] = field(default_factory=lambda: [sys.executable, *sys.orig_argv[1:]])
@@ -59,6 +59,7 @@ class Command:
     environment: dict[str, str] = field(default_factory=lambda: dict(os.environ))
     descriptors: set[int] = field(default_factory=open_descriptors)
     children: set[int] = field(default_factory=_child_ids)
+    cores: set[int] = field(default_factory=lambda: os.sched_getaffinity(0))
 
 
 @dataclass(frozen=True, slots=True)
