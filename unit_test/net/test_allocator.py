@@ -157,7 +157,7 @@ import ctypes, types
 from libevrpc import RpcClient, RpcServer
 
 taken = {}
-ctypes.CDLL = lambda _: types.SimpleNamespace(mallopt=taken.setdefault)
+ctypes.CDLL = lambda _: types.SimpleNamespace(mallopt=taken.setdefault, fflush=bool)
 
 class Child:
     def is_tuned(self, data):

@@ -18,7 +18,7 @@ def test_a_child_takes_over_only_what_its_parent_has_changed():
         membership.follow_parent(parts_of(parent).membership.state_for_children())
         return child.settings.weight, membership.standing().ready
 
-    parent, child = RpcServer(weight=2), RpcServer()
+    parent, child = RpcServer(weight=7), RpcServer(weight=2)
     for each in (parent, child):
         each.add_object(Foo())
     assert follow() == (2, True)
