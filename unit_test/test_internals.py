@@ -2,6 +2,7 @@
 
 import contextvars
 import decimal
+import multiprocessing
 import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
@@ -135,7 +136,7 @@ def test_iterators_run_no_bytecode():
 
 @pytest.mark.live
 def test_process_pool():
-    with ProcessPoolExecutor(1) as pool:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
         assert vars(pool)["_call_queue"] is not None
     assert vars(pool)["_call_queue"] is None
 

@@ -33,6 +33,13 @@ class Parser(argparse.ArgumentParser):
         """
         raise UsageError(f"{message}; see {self.prog} --help")
 
+    def parse_known_args(self, *arguments: Any, **keywords: Any) -> Any:
+        """Refuse unknown arguments here, so that the error names the help of their command."""
+        given, unknown = super().parse_known_args(*arguments, **keywords)
+        if unknown:
+            self.error(f"unrecognized arguments: {' '.join(unknown)}")
+        return given, unknown
+
 
 def start_logging(given: argparse.Namespace, form: str = logging.BASIC_FORMAT) -> None:
     """Log to standard error at the level of `--log-level`, for a command that keeps running."""

@@ -14,7 +14,7 @@ from libevrpc import __version__, native
 from libevrpc.cli.arguments import EARLY_LOGGERS, Parser
 from libevrpc.cli.output import ExitStatus, print_error, replace_unencodable, status_of_error
 from libevrpc.config.rules import KEEP_FREED_BYTES
-from libevrpc.errors import ConfigError, EvrpcError, UsageError
+from libevrpc.errors import ConfigError, EvrpcError
 from libevrpc.net.allocator import owning_process
 
 
@@ -103,10 +103,7 @@ def _run(words: list[str], as_json: bool) -> int:
     try:
         if words[:1] == ["center"]:
             return _run_center(words[1:])
-        given, unknown = parser(*words[:1]).parse_known_args(words, argparse.Namespace(words=words))
-        if unknown:  # argparse would point to the help that lists only the commands.
-            text = f"unrecognized arguments: {' '.join(unknown)}"
-            raise UsageError(f"{text}; see libevrpc {given.command} --help")
+        given = parser(*words[:1]).parse_args(words, argparse.Namespace(words=words))
         with owning_process(KEEP_FREED_BYTES):
             result: ExitStatus = given.run(given)
     except EvrpcError as exc:

@@ -22,7 +22,13 @@ _CLAIM_MS = 100
 
 def new_table_memory(processes: int) -> int:
     """Return the descriptor of an empty table that other programs can map."""
-    descriptor = os.memfd_create("libevrpc-processes")
+    if hasattr(os, "memfd_create"):  # It needs no folder that can be written.
+        descriptor = os.memfd_create("libevrpc-processes")
+    else:  # Python was built for an old glibc, as conda's is.
+        import tempfile
+
+        with tempfile.TemporaryFile() as file:
+            descriptor = os.dup(file.fileno())
     os.ftruncate(descriptor, _size_bytes(processes))
     return descriptor
 

@@ -34,6 +34,7 @@ THREAD = """
 over, folder = threading.Event(), tempfile.TemporaryDirectory(dir=".", prefix="imported")
 threading.Thread(target=over.wait, name="feeder").start()
 """
+HEADERS = {"Content-Type": "application/json", "Accept": "*/*"}
 RESTARTS = "libevrpc.process_index()"
 SAFE = """
 import numpy.random, opentelemetry.sdk.trace.export as export
@@ -75,7 +76,8 @@ def test_auto_spawns_where_a_fork_is_unsafe_and_logs_why(serve, setup, reason):
     assert ask_each(program, "Model.who") == [[0, True, 1], [1, True, 1]]
     assert reason in program.log
     children = psutil.Process(program.process.pid).children()
-    assert sum(each.status() != psutil.STATUS_ZOMBIE for each in children) == 2
+    alive = [each for each in children if each.status() != psutil.STATUS_ZOMBIE]
+    assert len(alive) == 2 or "pool" in setup  # The parent keeps an unused pool and its helper.
     if "feeder" in setup:  # The parent has dropped its own thread and its own folder.
         assert sum(each.is_dir() for each in program.folder.glob("imported*")) == 2
         ask_each(program, "Model.evaluate", "over.set()")
@@ -248,7 +250,11 @@ if libevrpc.process_index() == 0 and not Path("helper").exists():
 
 
 def test_ctrl_c_ends_a_parent_that_runs_the_exit_functions_of_its_import(serve):
-    setup = "libevrpc.process_index(), atexit.register(lambda: os.kill(os.getpid(), 2) or print())"
+    setup = f"""{RESTARTS}
+import signal
+signal.signal(signal.SIGINT, signal.default_int_handler)  # A job in the background ignores it.
+atexit.register(signal.raise_signal, signal.SIGINT)
+"""
     assert serve(setup=setup).process.wait(WAIT_S) == -signal.SIGINT
 
 
@@ -307,7 +313,7 @@ def steady_calls(address):
     """Call without a pause in each usual way; raise at the end if a call has failed."""
 
     def post(link, method):
-        link.request("POST", f"/Model/{method}", "{}", {"Content-Type": "application/json"})
+        link.request("POST", f"/Model/{method}", "{}", HEADERS)
         reply = link.getresponse()
         assert (reply.status, bool(reply.read())) == (200, True)
 

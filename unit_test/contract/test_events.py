@@ -16,6 +16,10 @@ pytestmark = [
 OK = b'event: status\ndata: {"code":"OK"}\n\n'
 
 
+def post(site, protocol, path, body, headers=None):
+    return site.exchange(protocol, path, body, {"accept": "text/event-stream"} | (headers or {}))
+
+
 def status_of(body):
     before, _, status = body.rpartition(b"event: status\ndata: ")
     assert (before, status[-2:]) == (b"", b"\n\n")
@@ -25,9 +29,9 @@ def status_of(body):
 def test_each_response_is_an_event_and_the_status_comes_last(site, protocol, handler):
     text = json.dumps("two\n\nevent: status\r lines")
     for _ in range(2):  # The connection goes on.
-        body = site.exchange(protocol, f"/Values/{handler}", f"[{text}]".encode())
+        body = post(site, protocol, f"/Values/{handler}", f"[{text}]".encode())
         assert body == f"data: {text}\n\n".encode() + OK
-    body = site.exchange(protocol, f"/contract.Messages/{handler}", b'{"request": "hi"}')
+    body = post(site, protocol, f"/contract.Messages/{handler}", b'{"request": "hi"}')
     assert body.replace(b": ", b":") == b'data:{"response":"hi"}\n\n' + OK.replace(b": ", b":")
 
 
@@ -40,9 +44,9 @@ def test_the_status_has_the_error_or_the_metadata(site, protocol, handler):
 
     site.behaviour = behaviour
     with site.counting(calls=1, failed=1):
-        status = status_of(site.exchange(protocol, f"/Values/{handler}", b'["fail"]'))
+        status = status_of(post(site, protocol, f"/Values/{handler}", b'["fail"]'))
     assert (status["code"], status["text"]) == ("NOT_FOUND", "no\nsuch")
-    body = site.exchange(protocol, f"/Values/{handler}", b'["x"]')
+    body = post(site, protocol, f"/Values/{handler}", b'["x"]')
     assert status_of(body.removeprefix(b'data: "x"\n\n')) == {
         "code": "OK",
         "metadata": {"tokens": "3"},
@@ -52,12 +56,12 @@ def test_the_status_has_the_error_or_the_metadata(site, protocol, handler):
 def test_a_deadline_ends_the_stream_with_its_status(site, protocol, handler):
     over = threading.Event()
     site.behaviour = lambda *_: over.wait(WAIT_S)
-    body = site.exchange(protocol, f"/Values/{handler}", b'["x"]', {"x-timeout-ms": "50"})
+    body = post(site, protocol, f"/Values/{handler}", b'["x"]', {"x-timeout-ms": "50"})
     over.set()
     assert b'"code":"DEADLINE_EXCEEDED"' in body
 
 
 def test_a_request_that_is_refused_gets_a_plain_error(site, protocol, handler):
     for body, headers in ((b"{", {}), (b"\x90", {"content-type": "application/msgpack"})):
-        answer = json.loads(site.exchange(protocol, f"/Values/{handler}", body, headers))
+        answer = json.loads(post(site, protocol, f"/Values/{handler}", body, headers))
         assert answer["error"]["code"] == "INVALID_ARGUMENT"

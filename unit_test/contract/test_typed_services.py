@@ -246,7 +246,7 @@ def test_http_gets_the_same_errors(site, protocol):
     assert not seen
     assert (
         "only PRPC and gRPC carry streams"
-        in site.exchange(protocol, "/Orders/running", b"[]").decode()
+        in site.exchange(protocol, "/Orders/each", b"[]").decode()
     )
     declared = error(b'[[{"item": "gold"}]]')
     assert declared["code"] == "FAILED_PRECONDITION"

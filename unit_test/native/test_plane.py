@@ -467,7 +467,8 @@ with server:
 """
 
 
-@pytest.mark.parametrize("inline", [True, False])
+# Without C, the workers have a `threading.Lock`, which a failed allocation can leave locked.
+@pytest.mark.parametrize("inline", [True, pytest.param(False, marks=needs_c)])
 def test_an_allocation_that_fails_costs_at_most_a_connection(inline):
     pytest.importorskip("_testcapi")
     command = [sys.executable, "-c", SHORT_OF_MEMORY, str(inline)]

@@ -1,9 +1,10 @@
 """What makes a fork unsafe, and what `libevrpc serve` notes of libraries."""
 
 import gc
+import multiprocessing
 import os
 import sys
-from concurrent.futures import ProcessPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from types import SimpleNamespace
 
 import numpy
@@ -75,6 +76,9 @@ def test_a_native_thread_counts_unless_the_import_of_a_known_library_has_started
     polars, watched = imported("polars", text)
     try:
         assert fork_safety.lost_native_threads(others) == "1 without a name"
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(fork_safety, "_other_threads", str)
+            assert "(1 without a name)" in fork_safety.why_fork_is_unsafe(others)
         assert fork_safety.lost_native_threads(others | watched.idle_threads) == ""
     finally:
         polars.libc.sem_post(polars.semaphore)
@@ -83,7 +87,7 @@ def test_a_native_thread_counts_unless_the_import_of_a_known_library_has_started
 
 def test_an_open_process_pool_is_found_even_if_it_is_frozen(monkeypatch):
     monkeypatch.setattr(fork_safety, "_other_threads", str)
-    with ProcessPoolExecutor(1) as pool:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
         gc.freeze()
         try:
             assert "process pool" in fork_safety.why_fork_is_unsafe(libraries.thread_ids())
@@ -118,3 +122,30 @@ def test_an_index_from_before_the_fork_is_refused(monkeypatch):
         RpcServer("127.0.0.1:0", processes=2).start()
     index.set_process_index(3)
     assert libevrpc.process_index() == 3
+
+
+def test_only_threads_and_an_early_index_make_a_parent_drop_its_import(monkeypatch):
+    monkeypatch.setattr(index, "_was_asked_early", False)
+    assert "the program's threads" in with_a_thread(lambda: fork_safety.why_fork_is_unsafe(()))
+    assert with_a_thread(fork_safety.cannot_stay_in_parent)
+    monkeypatch.setattr(fork_safety, "_other_threads", str)
+    monkeypatch.setattr(fork_safety, "process_pools", list)
+    assert not fork_safety.cannot_stay_in_parent()
+    assert fork_safety.why_fork_is_unsafe(libraries.thread_ids()) == ""
+
+
+def with_a_thread(function):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()
+        return function()
+
+
+def test_a_generator_of_another_kind_is_reseeded_and_an_old_numpy_is_left_alone(monkeypatch):
+    earlier = numpy.random.get_bit_generator()
+    numpy.random.set_bit_generator(generator := numpy.random.PCG64())
+    before = generator.state
+    libraries.Libraries().reseed()
+    numpy.random.set_bit_generator(earlier)
+    assert generator.state != before
+    monkeypatch.setitem(sys.modules, "numpy.random", SimpleNamespace(seed=pytest.fail))
+    libraries.Libraries().reseed()

@@ -247,6 +247,16 @@ def test_a_slow_start_is_logged_and_is_alive_but_not_ready(monkeypatch, caplog, 
         probes(address)
 
 
+def test_a_later_program_takes_over_the_port_for_probes():
+    sock = socket.create_server((HOST, 0))
+    address = f"{HOST}:{sock.getsockname()[1]}"
+    with contextlib.closing(port := probe_port.ProbePort(address, [sock.detach()])):
+        assert probes(address) == [(200, "ok"), (503, "starting")]
+        port.close()
+        with pytest.raises(OSError, match="refused"):
+            probes(address)
+
+
 def test_the_port_for_probes_serves_nothing_else_and_outlasts_bad_peers(monkeypatch):
     monkeypatch.setattr(probe_port, "_CONNECTIONS_MAX", 2)
     [port] = free_ports(1, HOST)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import copy
+import os
 import socket
 import threading
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ from libevrpc.protocols.events import IdleProcess
 from libevrpc.protocols.prpc.extensions import idle_field, read_idle
 from libevrpc.server.dispatch_thread import SharedPort
 from libevrpc.server.ports import bound_addresses
-from libevrpc.server.process_table import ProcessTable
+from libevrpc.server.process_table import ProcessTable, new_table_memory
 from libevrpc.server.processes.launch import _start_child
 from libevrpc.server.server import parts_of
 from unit_test.support.delayed import DelayedLink
@@ -268,6 +269,17 @@ def test_an_idle_process_is_kept_for_one_call_until_that_arrives_or_stays_away()
     assert (table.idle_others(0, 10.05), table.idle_others(0, 10.2)) == ([], [1])
     other.publish_busy(1)
     assert (table.idle_others(0, 10.05), table.idle_others(1, 10.05)) == ([], [1])
+
+
+@pytest.mark.parametrize("has_memfd", [True, False])
+def test_spawned_processes_share_their_table_by_a_descriptor(monkeypatch, has_memfd):
+    if not has_memfd:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+    descriptor = new_table_memory(2)
+    first, second = ProcessTable(2, descriptor), ProcessTable(2, descriptor)
+    os.close(descriptor)
+    first.ports[1] = 8000
+    assert second.ports[1] == 8000
 
 
 def test_an_offer_is_read_as_it_was_written():

@@ -7,7 +7,7 @@ from typing import Final
 
 from libevrpc.errors import RpcError
 from libevrpc.protocols.http.call_mapping import error_body
-from libevrpc.protocols.http.messages import HttpReply
+from libevrpc.protocols.http.messages import HttpHead, HttpReply
 
 EVENTS_MEDIA_TYPE: Final = "text/event-stream"
 EVENTS_REPLY: Final = HttpReply(
@@ -22,6 +22,12 @@ EVENTS_REPLY: Final = HttpReply(
 """The head of the response. Its body has no length."""
 COMMENT: Final = b":\n\n"
 """Readers skip it, and proxies see that the stream is in use."""
+
+
+def accepts_events(head: HttpHead) -> bool:
+    """Return True if a request asks for events. One without `Accept` may expect a whole reply."""
+    ranges = (each.partition(";")[0].strip() for each in head.headers.get("accept", "").split(","))
+    return any(each.lower() in (EVENTS_MEDIA_TYPE, "text/*", "*/*") for each in ranges)
 
 
 def message_event(json: bytes) -> bytes:

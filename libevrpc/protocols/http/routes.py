@@ -45,7 +45,7 @@ from libevrpc.protocols.http.call_mapping import (
     utf8_json,
 )
 from libevrpc.protocols.http.cors import Preflights, with_cors_headers
-from libevrpc.protocols.http.event_stream import status_event
+from libevrpc.protocols.http.event_stream import accepts_events, status_event
 from libevrpc.protocols.http.messages import HttpHead, HttpReply, HttpRequest
 from libevrpc.protocols.http.pages import MethodPage, MonitorPage, Page, Upgrade
 
@@ -201,12 +201,14 @@ class HttpRoutes:
         return with_cors_headers(origins, head, reply) if origins and head is not None else reply
 
     def offer_stream(self, request: Request, stream_id: int) -> None:
-        """Let the request of a call offer a stream, if its responses can be sent as events."""
-        call: HttpCall = request.state[0]
+        """Let the request of a call offer a stream, if its caller accepts events."""
+        call, http = request.state
         if call.page is not None or call.content_type != ContentType.JSON:
             return
         entry = self._context.find_method(call.service, call.method)
-        if not isinstance(entry, MissingMethod) and entry.streams == RESPONSE_STREAM:
+        if isinstance(entry, MissingMethod) or entry.streams != RESPONSE_STREAM:
+            return
+        if accepts_events(http.head):
             request.streams = RESPONSE_STREAM
             request.stream_id = stream_id
             # The messages of a stream are encoded by this type. `decode` has that of the request.

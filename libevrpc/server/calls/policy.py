@@ -250,7 +250,7 @@ def _mismatch_error(request: Request, entry: MethodEntry) -> RpcError:
     if not request.engine.features.streams:
         text += "; only PRPC and gRPC carry streams"
         if entry.streams == RESPONSE_STREAM:
-            text += ", and HTTP for a request in JSON"
+            text += ", and HTTP for a request in JSON with Accept: text/event-stream"
     elif entry.shape:
         text += "; use client.stream() for a generator"
     return RpcError.from_errno(Errno.BAD_REQUEST, text)

@@ -133,7 +133,10 @@ def _layer(file: object) -> int:
         return 0
     if isinstance(file, io.RawIOBase) and type(file).__module__ in ("_io", "socket"):
         return 4
-    if isinstance(file, _BUFFERS) and type(getattr(file, "raw", None)) is io.FileIO:
+    raw = getattr(file, "raw", file)
+    if isinstance(raw, io.RawIOBase) and type(raw).__module__ == "gzip":
+        return 3  # From Python 3.12 on, a `GzipFile` has such a buffer, and closes it itself.
+    if isinstance(file, _BUFFERS) and type(raw) is io.FileIO:
         return 3
     return 1 if isinstance(file, _BUFFERS) or type(file).__module__ == "zipfile" else 2
 

@@ -21,7 +21,8 @@ from unit_test.support.rpc import WAIT_S, wait_until
 
 pytestmark = pytest.mark.live
 ORIGIN = "https://app.example.com"
-HEADERS = {"content-type": "application/json"}
+HEADERS = {"content-type": "application/json", "accept": "*/*"}
+EVENTS = f"{JSON}Accept: text/event-stream\r\n"
 PART = "x" * 2**16
 
 
@@ -73,7 +74,7 @@ def read_until(peer, text):
 
 def test_the_head_and_each_event_leave_at_once_and_quiet_streams_get_comments():
     with serving(ping_interval_s=0.1) as (service, _, peer):
-        peer.post("/Embeddings/compare", '{"query": "", "texts": ["a", "b"]}')
+        peer.post("/Embeddings/compare", '{"query": "", "texts": ["a", "b"]}', EVENTS)
         peer.post("/Embeddings/one", "{}")  # It is answered after the stream.
         read_until(peer, b"\r\n:\n\n\r\n")
         assert b"Content-Type: text/event-stream\r\n" in peer.data
@@ -88,7 +89,7 @@ def test_the_head_and_each_event_leave_at_once_and_quiet_streams_get_comments():
 
 def test_a_proxy_of_http_1_0_gets_no_chunks():
     with serving() as (_, _, peer):
-        peer.send(post("/Embeddings/flood", "[1]").replace(b"HTTP/1.1", b"HTTP/1.0"))
+        peer.send(post("/Embeddings/flood", "[1]", EVENTS).replace(b"HTTP/1.1", b"HTTP/1.0"))
         head, _, body = peer.to_end().partition(b"\r\n\r\n")
     assert b"chunked" not in head
     assert body.decode() == f'data: "{PART}"\n\nevent: status\ndata: {{"code":"OK"}}\n\n'
@@ -98,7 +99,7 @@ def test_a_proxy_of_http_1_0_gets_no_chunks():
 def test_a_reader_that_stops_holds_the_handler_and_one_that_leaves_cancels_it(version):
     with serving() as (service, served, peer):
         if version == "1.1":
-            peer.post("/Embeddings/flood", "[100000]")
+            peer.post("/Embeddings/flood", "[100000]", EVENTS)
         else:
             (link := Peer(peer.sock)).begin("POST", "/Embeddings/flood", HEADERS, b"[100000]")
             link.until(events.DataReceived)
@@ -126,7 +127,7 @@ def test_a_slow_reader_gets_every_event():
 
 def test_a_stop_cuts_a_stream_off_with_a_status():
     with serving() as (service, served, peer):
-        peer.post("/Embeddings/compare", '["", ["a"]]')
+        peer.post("/Embeddings/compare", '["", ["a"]]', EVENTS)
         read_until(peer, b"\r\n\r\n")
         (stop := threading.Thread(target=served.server.stop)).start()
         assert b'event: status\ndata: {"code":"UNAVAILABLE"' in peer.to_end()
@@ -140,16 +141,29 @@ def test_content_type_token_and_access_are_checked_as_for_any_call(tmp_path):
     reader, guest = (f"Authorization: Bearer {each * 32}\r\n" for each in "ab")
     with serving(token_file=str(tmp_path / "tokens"), allow="*=reader") as (service, served, _):
         for method, headers, status in [
-            ("flood", JSON, 401),
-            ("flood", JSON + guest, 403),
+            ("flood", EVENTS, 401),
+            ("flood", EVENTS + guest, 403),
             ("flood", "Content-Type: text/plain\r\n" + reader, 415),
-            ("count", JSON + reader, 400),
+            ("count", EVENTS + reader, 400),
         ]:
             with closing(HttpPeer(served.address)) as peer:
                 assert peer.ask(f"/Embeddings/{method}", "[1]", headers).status == status
         with closing(HttpPeer(served.address)) as peer:
             assert peer.get("/Embeddings/flood", reader).status == 405
         assert not service.closed.is_set()
+
+
+@pytest.mark.parametrize(
+    ("accepted", "status"),
+    [("Text/Event-Stream", 200), ("a/b, text/*;q=0.1", 200), ("application/json", 400), ("", 400)],
+)
+def test_only_a_caller_that_accepts_events_gets_them(accepted, status):
+    headers = {"content-type": "application/json"} | ({"accept": accepted} if accepted else {})
+    with serving() as (_, served, _), closing(http.client.HTTPConnection(served.address)) as link:
+        link.request("POST", "/Embeddings/flood", "[0]", headers)
+        reply = link.getresponse()
+        assert reply.status == status
+        assert (b"Accept: text/event-stream" in reply.read()) is (status == 400)
 
 
 # -- origins ----------------------------------------------------------------------------------

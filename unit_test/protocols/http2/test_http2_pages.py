@@ -68,7 +68,7 @@ def peer(served):
         (200, "POST", "/Foo/add", JSON, b"[1, 2]"),
         (200, "POST", "/kinds.Kinds/One", {**JSON, "x-meta-a": "b"}, b'"YQ=="'),
         (404, "POST", "/kinds.Kinds/One", JSON, b'"ZmFpbA=="'),
-        (200, "POST", "/kinds.Kinds/Down", JSON, b'"YQ=="'),
+        (200, "POST", "/kinds.Kinds/Down", {**JSON, "accept": "*/*"}, b'"YQ=="'),
         (400, "POST", "/kinds.Kinds/Up", JSON, b'"YQ=="'),
         (400, "POST", "/Foo/add", JSON, b"{"),
         (404, "POST", "/Foo/nothing", JSON, b"[]"),
