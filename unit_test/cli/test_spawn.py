@@ -222,7 +222,8 @@ def test_a_restarted_parent_needs_no_file_that_its_import_has_made(start, serve,
 libevrpc.process_index()
 folder = tempfile.TemporaryDirectory(dir=os.getcwd())
 os.chdir({folder})
-Path("tokens").touch(0o600), Path("tokens").write_text("x" * 32)
+if not Path("tokens").exists():
+    Path("tokens").touch(0o600), Path("tokens").write_text("x" * 32)
 server = libevrpc.RpcServer("127.0.0.1:0", processes=2, token_file="tokens")
 """
     )
