@@ -58,7 +58,7 @@ class Program:
     def ends(self, number=None):
         if number:
             os.killpg(self.process.pid, number)  # as terminals and systemd do
-        return self.process.wait(WAIT_S)
+        return self.process.wait(3 * WAIT_S)  # It may have yet to start, with its children.
 
 
 @pytest.fixture

@@ -26,7 +26,9 @@ from unit_test.cli.test_serve import ANY_PORT, call, start  # noqa: F401 - `star
 from unit_test.support.pages import get
 from unit_test.support.rpc import WAIT_S
 
-pytestmark = [pytest.mark.live, pytest.mark.spread]
+pytestmark = [pytest.mark.live, pytest.mark.spread, pytest.mark.timeout(180)]
+RESTART_S = 60.0
+"""Several interpreters start one after the other, perhaps on a busy machine."""
 OPENMP = (
     "import ctypes; ctypes.CDLL('libgomp.so.1').GOMP_parallel(ctypes.CDLL(None).getpid, 0, 2, 0)"
 )
@@ -278,7 +280,7 @@ def stick(self):
     os.kill(first, signal.SIGKILL)
     wait_until(lambda: not (serve.folder / "stick").exists())
     program.process.send_signal(signal.SIGHUP)
-    wait_until(lambda: "all processes are replaced" in program.log)
+    wait_until(lambda: "all processes are replaced" in program.log, RESTART_S)
 
 
 def test_the_tls_context_of_a_program_holds_when_it_spawns(start, serve, tmp_path):  # noqa: F811
@@ -351,7 +353,7 @@ def test_sighup_replaces_the_children_without_a_failed_call(serve, tmp_path, met
     with steady_calls(program.address):
         (tmp_path / "setup").write_text("VERSION = 2")
         os.killpg(program.process.pid, signal.SIGHUP)
-        wait_until(lambda: "all processes are replaced" in program.log)
+        wait_until(lambda: "all processes are replaced" in program.log, RESTART_S)
     assert (program.noted("stopped"), len(program.noted("starting"))) == (old, 4)
     assert [each[2] for each in ask_each(program, "Model.who")] == [version] * 2
 
@@ -362,13 +364,13 @@ def test_broken_code_holds_up_a_restart_until_it_is_mended(serve, tmp_path):
     with steady_calls(program.address):
         (tmp_path / "setup").write_text("raise OSError('no weights')")
         program.process.send_signal(signal.SIGHUP)
-        wait_until(lambda: program.log.count("process 1: OSError: no weights") == 2)
+        wait_until(lambda: program.log.count("process 1: OSError: no weights") == 2, RESTART_S)
         assert len(program.noted("stopped")) == 1
         (tmp_path / "setup").write_text("Path('stuck-1').touch(); threading.Event().wait()")
-        wait_until(lambda: program.noted("stuck"))
+        wait_until(lambda: program.noted("stuck"), RESTART_S)
         (tmp_path / "setup").write_text("VERSION = 2")
         program.process.send_signal(signal.SIGHUP)
-        wait_until(lambda: "all processes are replaced" in program.log)
+        wait_until(lambda: "all processes are replaced" in program.log, RESTART_S)
 
 
 def test_a_handler_of_the_program_keeps_sighup(serve):
