@@ -98,6 +98,12 @@ def test_auto_forks_beside_numpy_and_opentelemetry_and_children_draw_their_own_n
     assert "WARNING" not in program.log
 
 
+def test_children_that_keep_a_seeded_generator_say_so_once(serve):
+    program = serve(setup="import numpy\nnumpy.random.seed()").listening()
+    assert len(set(ask_each(program, "Model.evaluate", "numpy.random.rand()"))) == 1
+    assert program.log.count("draw the same random numbers from NumPy,") == 1
+
+
 def test_a_forced_fork_warns_of_threads_and_never_shares_a_pool(serve):
     setup = f"{OPENMP}\npool = ProcessPoolExecutor(1)"
     program = serve("--start-method", "fork", setup=setup).listening()

@@ -44,7 +44,7 @@ def test_pytorch_gets_a_new_seed_unless_the_program_has_seeded_it(imported, seed
     torch, watched = imported("torch", TORCH)
     if seed is not None:
         torch.manual_seed(seed)
-    watched.reseed()
+    assert ("PyTorch" in watched.reseed()) is (seed is not None)
     assert torch.initial_seed() == ("fresh" if seed is None else seed)
     assert "exec_module" not in vars(torch.__spec__.loader)
 

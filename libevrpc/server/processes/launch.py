@@ -34,6 +34,10 @@ _LOST_THREADS = (
     "the forked processes lack the threads of a library (%s), and may hang in it; use the library"
     " only from the start hooks on, or run libevrpc serve --start-method spawn"
 )
+_EQUAL_NUMBERS = (
+    "all processes draw the same random numbers from %s, whose state from before the fork is kept;"
+    " for different numbers, call seed() in a start hook"
+)
 
 StartPlan = Libraries | Command | Inheritance | None
 """How `libevrpc serve` has the server start: by a fork after it has watched these libraries, by
@@ -97,8 +101,9 @@ def _make_group(
 
 def _fork_server(child: ChildServer, libraries: Libraries | None, grace_s: float) -> ForkServer:
     def run(number: int, link: socket.socket) -> None:
-        if libraries is not None:
-            libraries.reseed()
+        kept = libraries.reseed() if libraries is not None else []
+        if kept and number == 1:  # `seed()` without a value cannot be told from a chosen seed.
+            log.warning(_EQUAL_NUMBERS, " and ".join(kept))
         run_child(child, number, link)
 
     for pool in fork_safety.process_pools():

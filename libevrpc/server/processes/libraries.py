@@ -54,17 +54,26 @@ class Libraries:
         elif hasattr(module, "initial_seed"):
             self._torch_seed = module.initial_seed()
 
-    def reseed(self) -> None:
+    def reseed(self) -> list[str]:
         """Give new seeds to the global generators that the program has not seeded. In a child.
 
         Python does that for its own module `random`.
+
+        Returns:
+            The names of the libraries whose generators keep the state of the parent.
         """
-        torch = sys.modules.get("torch")
-        if torch and self._torch_seed is not None and torch.initial_seed() == self._torch_seed:
-            torch.seed()
-        numpy_random = sys.modules.get("numpy.random")
-        if numpy_random and _has_random_seed(numpy_random):
-            numpy_random.seed()
+        kept = []
+        if numpy_random := sys.modules.get("numpy.random"):
+            if _has_random_seed(numpy_random):
+                numpy_random.seed()
+            else:
+                kept.append("NumPy")
+        if (torch := sys.modules.get("torch")) and self._torch_seed is not None:
+            if torch.initial_seed() == self._torch_seed:
+                torch.seed()
+            else:
+                kept.append("PyTorch")
+        return kept
 
 
 def _has_random_seed(numpy_random: ModuleType) -> bool:
