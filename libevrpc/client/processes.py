@@ -194,7 +194,7 @@ class ProcessResolver:
             self._ask(process, partial(take, process))
 
     def _take(self, server: Endpoint, found: _Found) -> None:
-        if server in self._listed.endpoints:
+        if self._found.get(server) != found and server in self._listed.endpoints:
             self._found[server] = found
             self._pass_on()
 
