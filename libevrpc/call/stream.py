@@ -327,7 +327,8 @@ class ServerStream(Stream):
         room_bytes = engine.features.message_room_bytes
         super().__init__(request.streams, engine.limits.body_bytes_max - room_bytes)
         self._request = request
-        self._engine: ServerEngine = request.engine  # That of the binding may only carry it.
+        # For plain HTTP over HTTP/2, the binding has the gRPC engine, which only carries this one.
+        self._engine: ServerEngine = request.engine
         self._sent_all = not self._engine.accepts_messages(request)
         self._join(binding, request.stream_id)
 

@@ -73,9 +73,8 @@ def serve(
         if server.settings.processes > 1 and not parts.state.has_started:
             if not is_spawning and _must_spawn(start_method, libraries):
                 is_spawning = True
-                os.sched_setaffinity(
-                    0, command.cores
-                )  # Children would inherit the import's choice.
+                # If the import has pinned this process to some cores, children must not inherit it.
+                os.sched_setaffinity(0, command.cores)
                 if start_method == "spawn" or cannot_stay_in_parent():
                     restart_as_parent(command, parts, probes.descriptors if probes else [])
             parts.start_plan = command if is_spawning else libraries
@@ -168,7 +167,7 @@ def serve_as_child(load: Callable[[], RpcServer], inheritance: spawner.Inheritan
     except SystemExit as exc:
         _send(inheritance, "error", f"the import has called sys.exit({exc.code!r})")
     except Exception as exc:  # noqa: BLE001 - the parent reports it
-        is_ours = isinstance(exc, UsageError) or type(exc) is EvrpcError
+        is_ours = explains_itself(exc)
         if not is_ours:
             traceback.print_exc()
         _send(inheritance, "error", str(exc) if is_ours else f"{type(exc).__name__}: {exc}")
@@ -177,13 +176,18 @@ def serve_as_child(load: Callable[[], RpcServer], inheritance: spawner.Inheritan
     return was_stopped
 
 
+def explains_itself(exc: Exception) -> bool:
+    """Return True for an error of libevrpc whose message needs no traceback."""
+    return isinstance(exc, UsageError) or type(exc) is EvrpcError
+
+
 def _send(inheritance: spawner.Inheritance, *message: object) -> None:
     with inheritance.link() as link:
         Parent(link).send(*message)
 
 
 def _interrupt_import(*_: object) -> None:
-    signal.signal(signal.SIGTERM, lambda *_: None)  # The parent repeats it.
+    signal.signal(signal.SIGTERM, lambda *_: None)  # The parent sends this signal repeatedly.
     raise StartInterrupted
 
 

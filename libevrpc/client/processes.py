@@ -93,7 +93,7 @@ class ProcessResolver:
         self._again_s = _AGAIN_MIN_S
 
     def start(self, on_update: Callable[[EndpointSet], object]) -> None:
-        """See `Resolver`. The first list waits for the answers, so that no key moves later."""
+        """See `Resolver`. The first list waits briefly for the answers, or keys would move."""
         self._on_update = on_update
         self._inner.start(lambda listed: self._loop.post(partial(self._take_list, listed)))
 
@@ -171,14 +171,13 @@ class ProcessResolver:
 
         def take(process: Endpoint, own: _Answer) -> None:
             asked.remove(process)
+            expected = (server_id, numbers[process])
             if own is _Failure.CLOSED:
                 closed.add(process)
-            elif own is not _Failure.SILENT and (own.server_id, own.number) == (
-                server_id,
-                numbers[process],
-            ):
+            elif own is not _Failure.SILENT and (own.server_id, own.number) == expected:
                 confirmed.add(process)
-            is_open = self._on_update is not None  # A close ends the questions without answers.
+            # Closing the client fails all open questions, which says nothing about the server.
+            is_open = self._on_update is not None
             if is_open and not (asked or confirmed) and server_id != known.server_id:
                 log.warning(_UNREACHABLE, server, process)
             settle_if_done()

@@ -308,9 +308,8 @@ class ServerSettings(Settings):
     ping_interval_s: float = rules.span(
         0.0,
         "time within which the server pings a quiet connection of PRPC, gRPC or server-sent events."
-        " Set it below the idle"
-        " timeout of your proxy, so that quiet streams survive. With `idle_timeout_s`, only"
-        " connections with calls are pinged. 0 means no pings",
+        " Set it below the idle timeout of your proxy, so that quiet streams survive. With"
+        " `idle_timeout_s`, only connections with calls are pinged. 0 means no pings",
         0.0,
     )
     probe_listen: str = rules.setting(

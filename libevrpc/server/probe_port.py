@@ -23,7 +23,6 @@ from libevrpc.server.ports import bound_addresses
 
 log = logging.getLogger(__name__)
 
-THREAD_NAME = "libevrpc-probes"
 _LIMITS = HttpLimits(head_bytes_max=8192, body_bytes_max=0)
 _CONNECTIONS_MAX = 64
 """A further connection replaces the oldest one, so silent peers cannot keep a probe out."""
@@ -73,7 +72,7 @@ class ProbePort:
             sock.set_inheritable(False)
         sockets = sockets or bind_endpoints([endpoint], lambda *_: None)
         self.descriptors = [sock.fileno() for sock, _ in sockets]
-        self._loop = EventLoop(THREAD_NAME)
+        self._loop = EventLoop("libevrpc-probes")
         self._listeners = [Listener(*each, self._loop, self._accept) for each in sockets]
         self._loop.start()
         for listener in self._listeners:

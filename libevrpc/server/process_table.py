@@ -61,7 +61,8 @@ class ProcessTable:
         self._connections, self._busy, self._is_open, self._claimed_ms, self.ports = (
             cells[column * processes : (column + 1) * processes] for column in range(_COLUMNS)
         )
-        cells[-1] = cells[-1] or 1 + secrets.randbits(62)  # The parent comes first.
+        # The parent maps the table first and draws the id, which each child then finds there.
+        cells[-1] = cells[-1] or 1 + secrets.randbits(62)
         self.server_id: int = cells[-1]
 
     def publish_connections(self, connections: int) -> None:

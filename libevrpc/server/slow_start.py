@@ -11,7 +11,6 @@ from libevrpc.clock import monotonic_s
 
 log = logging.getLogger(__name__)
 
-THREAD_NAME = "libevrpc-starting"
 FIRST_WARNING_S = 10.0
 """The time doubles after each warning, since a model may rightly take minutes."""
 
@@ -34,7 +33,7 @@ class StartWatch:
 
         began_s = monotonic_s() - self._spent_s
         done = threading.Event()
-        thread = threading.Thread(target=watch, name=THREAD_NAME, daemon=True)
+        thread = threading.Thread(target=watch, name="libevrpc-starting", daemon=True)
         with contextlib.suppress(RuntimeError):  # The start goes on without a thread for its log.
             thread.start()
         try:

@@ -24,7 +24,7 @@ from libevrpc.config.inifile import nearest
 from libevrpc.config.loading import load_settings, parse_value
 from libevrpc.config.settings import ServerSettings, rules_of
 from libevrpc.encoding.hints import signature_of
-from libevrpc.errors import ConfigError, EvrpcError, UsageError
+from libevrpc.errors import ConfigError, UsageError
 
 if TYPE_CHECKING:
     from libevrpc.server.server import RpcServer
@@ -137,7 +137,7 @@ def run(given: argparse.Namespace) -> ExitStatus:
     try:
         serving.serve(load, make_empty, settings, given.start_method)
     except Exception as exc:
-        if isinstance(exc, UsageError) or type(exc) is EvrpcError:
+        if serving.explains_itself(exc):
             raise
         # It is the program's own, and `main` would show some kinds without their place.
         traceback.print_exc()

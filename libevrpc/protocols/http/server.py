@@ -160,9 +160,8 @@ class HttpServer(ServerEngine):
         if isinstance(target, HttpCall):
             self._held = bytearray(self._connection.behind)
             self._last_stream_id += 1
-            self._routes.offer_stream(
-                made := request_of(self, request, target), self._last_stream_id
-            )
+            made = request_of(self, request, target)
+            self._routes.offer_stream(made, self._last_stream_id)
             self.events.append(made)
         elif isinstance(target, MonitorPage):
             self._held = bytearray(self._connection.behind)
@@ -273,7 +272,9 @@ class HttpServer(ServerEngine):
     def has_room(self, stream_id: int) -> bool:
         """See `Engine`. There is no window, so only the transport can be full."""
         if not self.round_bytes:
-            self._awaits_room = True  # before `round_bytes` is read again, or no event might follow
+            # Room may appear right now. Setting this before the second read ensures that either
+            # that read finds the room, or `data_to_send` reports `Writable`.
+            self._awaits_room = True
         return bool(self.round_bytes)
 
     def data_to_send(self) -> list[Frame]:

@@ -74,7 +74,7 @@ class _Batcher:
         self.batching = batching
         self._handler = handler
         self._is_async = is_async(batching.handler)
-        self._groups: dict[Hashable, dict[_Item, None]] = {}  # Their keys take turns.
+        self._groups: dict[Hashable, dict[_Item, None]] = {}  # by key; the first runs next
         self._count = 0
         self._warnings = Throttle()
 
@@ -177,7 +177,7 @@ class WorkerBatcher(_Batcher):
                     return
             try:
                 self._run_next_batch()
-            except BaseException:  # A lost turn must not leave the method without a job.
+            except BaseException:  # If this job ended here, no further batch would ever run.
                 log.exception("batch failed outside of its handler")
             if workers.has_jobs and (self._calls or self._groups) and workers.submit([self]):
                 return
@@ -206,7 +206,8 @@ class WorkerBatcher(_Batcher):
         try:
             batch[0].call.owner.context.copy().run(self._results(batch).send, None)
         except StopIteration as stop:
-            results = stop.value  # Within this block, it would become the context of each error.
+            results = stop.value
+        # The calls resume outside of that block, or `stop` would be the context of their errors.
         _resume_all(batch, results)
 
     def _begin(self, call: ServerCall) -> int:

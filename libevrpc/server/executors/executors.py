@@ -128,10 +128,8 @@ class Executors:
         else:
             self._workers.wake_if_stalled()
         again_s = self._after_turn()
-        if (
-            self._for_workers or self._coroutines or self._batched
-        ):  # calls have come since this method began
-            return 0.0
+        if self._for_workers or self._coroutines or self._batched:
+            return 0.0  # Calls have come since this method began.
         if self._workers.may_stall():
             return CHECK_WAITING_S
         return again_s

@@ -126,9 +126,9 @@ class WorkerPool:
 
     def has_room(self, announced: int) -> bool:
         """Return whether a call may wait behind `announced` others that are submitted with it."""
-        return (
-            self.backlog if self._side_queues else len(self._jobs)
-        ) + announced < self._queue_max
+        # Every call asks this, so a server without batches skips the sum of `backlog`.
+        waiting = self.backlog if self._side_queues else len(self._jobs)
+        return waiting + announced < self._queue_max
 
     def submit(self, jobs: Sequence[Job]) -> bool:
         """Queue `jobs`; return False once the pool has stopped."""

@@ -35,7 +35,8 @@ class Membership:
         self._ports = ports
         self._offers: Mapping[str, Offer] = {}
         self._removed: set[str] = set()
-        self._announced: dict[str, object] = {}  # A spawned child has its own values of the others.
+        # Children get only the values that `announce` has changed: a spawned one reads its own.
+        self._announced: dict[str, object] = {}
         self._publish: Callable[[bool], object] | None = None
         self._registration: Registration | None = None
         self._readiness = Readiness(ready_check, self._announce)

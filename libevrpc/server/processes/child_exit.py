@@ -72,7 +72,7 @@ def limit_exit(timeout_s: float) -> None:
         _finish(0)
 
     in_exit_functions = threading.Event()
-    atexit.register(in_exit_functions.set)  # The last one runs first.
+    atexit.register(in_exit_functions.set)  # atexit runs the newest function first.
     timer = threading.Timer(timeout_s, give_up)
     timer.name = "libevrpc-exit"
     timer.daemon = True

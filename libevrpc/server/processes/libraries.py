@@ -25,7 +25,7 @@ _SEARCHES_MAX = 2048
 
 
 class Libraries:
-    """See the module. Main thread only.
+    """Watches the imports of libraries, and reseeds them in a forked child. Main thread only.
 
     Attributes:
         idle_threads: the ids of native threads that a forked child does not need.

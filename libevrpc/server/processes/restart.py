@@ -46,7 +46,8 @@ class RollingRestart:
             new = children.get(current.number)
             if new is None or new.pid == current.pid:
                 return None
-            if self._outdated.get(current.number) == new.pid:  # It may never start or be ready.
+            # A further restart does not wait for the replacement, which may never become ready.
+            if self._outdated.get(current.number) == new.pid:
                 return self._stop(current.number, new.pid, current.was_ready)
             has_settled = new.listens_s is not None and new.listens_s >= SETTLE_S
             if not has_settled or (current.was_ready and not new.is_ready):

@@ -100,7 +100,7 @@ class Inheritance:
 
 
 class Spawner(Launcher):
-    """See the module and `Launcher`. It keeps the shared sockets open for later children."""
+    """Spawns the children, and keeps the shared sockets open for later ones; see `Launcher`."""
 
     loads_new_code = True
 
