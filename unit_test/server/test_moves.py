@@ -187,6 +187,37 @@ def test_the_calls_of_a_client_that_cannot_or_must_not_move_stay(processes, sett
     assert processes.count("moved") == processes.count("refused") == [0, 0]
 
 
+def test_a_hedged_call_stays(processes):
+    processes.occupy(1, 2)
+    client = processes.client(hedge_after_s=10 * WAIT_S)
+    future = client.future("Work.who", idempotent=True)
+    processes.await_waiting(1)
+    other = processes.count("waiting").index(0)
+    processes.works[other].release.set()
+    threading.Event().wait(OFFERS_S)
+    processes.works[1 - other].release.set()
+    assert (future.result(), processes.count("moved")) == (2 - other, [0, 0])
+
+
+def test_a_call_that_has_moved_often_enough_stays_and_runs(processes):
+    processes.occupy(1, 2)
+    future = processes.client().future("Work.who")
+
+    def pretend_idle():
+        for server in processes.servers:
+            parts_of(server).threads.pool[0].calls.processes.publish_busy(0)
+        return sum(processes.count("moved")) >= 4
+
+    wait_until(pretend_idle)
+    processes.await_waiting(1)
+    pretend_idle()
+    threading.Event().wait(OFFERS_S)
+    for work in processes.works:
+        work.release.set()
+    assert future.result() in (1, 2)
+    assert processes.count("moved") == [2, 2]
+
+
 @pytest.mark.parametrize("is_blocking", [False, True])
 def test_keyed_calls_keep_their_process_and_let_later_calls_move(processes, is_blocking):
     client = processes.client(balancer="random")

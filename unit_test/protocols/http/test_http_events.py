@@ -104,8 +104,11 @@ def test_a_reader_that_stops_holds_the_handler_and_one_that_leaves_cancels_it(ve
             (link := Peer(peer.sock)).begin("POST", "/Embeddings/flood", HEADERS, b"[100000]")
             link.until(events.DataReceived)
         wait_until(lambda: service.sent)
-        threading.Event().wait(0.2)
-        assert service.sent < 1000
+        before = 0
+        while before < (before := service.sent):  # The handler still makes progress.
+            threading.Event().wait(0.2)
+            assert service.sent < 1000
+        assert not service.closed.is_set()  # A full buffer must not have ended the call.
         if version == "2, reset":
             link.reset_stream(1)
             peer.send(link.data_to_send())
