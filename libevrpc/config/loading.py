@@ -64,6 +64,8 @@ def load_settings(
     compat.like_0_1()  # a wrong value must stop the start, not a later call
     in_file, places = _from_ini(kind, config) if config is not None else ({}, {})
     environ = os.environ if environ is None else environ
+    # Some programs make a client for each call, and each look-up in `os.environ` is slow.
+    environ = {name: environ[name] for name in environ if name.upper().startswith(PREFIX)}
     warn_of_unknown_variables(environ, {name: rules_of(each) for name, each in KINDS.items()})
     given = _from_environ(kind, environ) | _from_arguments(kind, arguments or {})
     places = {name: place for name, place in places.items() if name not in given}
@@ -206,7 +208,7 @@ def adjusted(settings: AnySettings, arguments: Mapping[str, object]) -> AnySetti
 
 def _from_environ(kind: type[Settings], environ: Mapping[str, str]) -> dict[str, object]:
     found: dict[str, object] = {}
-    for name in rules_of(kind):
+    for name in rules_of(kind) if environ else ():
         variable = f"{PREFIX}{kind.SECTION}_{name}".upper()
         if variable in environ:
             try:

@@ -97,10 +97,11 @@ class Settings(_WithOrigins):
         return self
 
     def __post_init__(self) -> None:
-        for name, rule in rules_of(type(self)).items():
+        for name, each in self.__dataclass_fields__.items():
             value = getattr(self, name)
-            complaint = rule.complaint(value)
-            require(complaint is None, f"{name} = {value}: {complaint}", name)
+            if value is not each.default:
+                complaint = each.metadata["rule"].complaint(value)
+                require(complaint is None, f"{name} = {value}: {complaint}", name)
         self._check_together()
 
     def _check_together(self) -> None:
@@ -321,6 +322,18 @@ class ServerSettings(Settings):
         (),
         "origins whose web pages may call the server and read its replies, such as"
         " `https://app.example.com`",
+    )
+    ping_timeout_s: float = rules.span(
+        0.0,
+        "time within which a gRPC client must answer a ping, or its calls are cancelled. With it, a"
+        " client that sends nothing for `ping_interval_s` is pinged too. 0 means no limit",
+        0.0,
+    )
+    connection_age_grace_s: float = rules.span(
+        0.0,
+        "time after `connection_age_max_s` at which a connection is closed, even with calls in"
+        " flight. 0 means no limit",
+        0.0,
     )
 
     def _check_together(self) -> None:
@@ -865,6 +878,12 @@ def spelled_tags(text: str) -> str:
     return ", ".join(re.sub(r"\s*=\s*", "=", text).replace(",", " ").split())
 
 
-def rules_of(kind: type[Settings]) -> dict[str, Rule]:
+_rules_by_kind: dict[type[Settings], Mapping[str, Rule]] = {}
+
+
+def rules_of(kind: type[Settings]) -> Mapping[str, Rule]:
     """Return the rule of each setting, in the order of the fields."""
-    return {each.name: each.metadata["rule"] for each in dataclasses.fields(kind)}
+    if kind not in _rules_by_kind:
+        fields = dataclasses.fields(kind)
+        _rules_by_kind[kind] = {each.name: each.metadata["rule"] for each in fields}
+    return _rules_by_kind[kind]

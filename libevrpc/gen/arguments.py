@@ -106,6 +106,10 @@ class ServerArguments(TypedDict, total=False):
     """Address of a further port, which serves only /health/live and /health/ready in plain HTTP. It is open while the server starts and stops. If empty, there is no such port."""
     cors_origins: str | Sequence[str] | None
     """Origins whose web pages may call the server and read its replies, such as `https://app.example.com`."""
+    ping_timeout_s: float | None
+    """Time within which a gRPC client must answer a ping, or its calls are cancelled. With it, a client that sends nothing for `ping_interval_s` is pinged too. 0 means no limit."""
+    connection_age_grace_s: float | None
+    """Time after `connection_age_max_s` at which a connection is closed, even with calls in flight. 0 means no limit."""
 
 
 class ClientArguments(TypedDict, total=False):

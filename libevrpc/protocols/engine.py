@@ -68,6 +68,7 @@ class Features:
         attachments: also log ids and raw streams.
         heartbeats: it has the hello, and the internal service with heartbeats and cancels.
         pings: a client has a request that is always harmless.
+        pongs: a client answers the server's `keep_alive`.
         repeats_refusals: clients repeat a call that a stopping server refuses.
         ordered: replies have the order of the requests.
         closes_by_reply: only a reply can ask the peer to make no further request on a connection.
@@ -84,6 +85,7 @@ class Features:
     attachments: bool = False
     heartbeats: bool = False
     pings: bool = False
+    pongs: bool = False
     repeats_refusals: bool = False
     ordered: bool = False
     resets: bool = False

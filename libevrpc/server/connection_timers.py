@@ -33,6 +33,8 @@ class TimerLimits:
         ping_s: nothing is sent; then the peer gets a ping, and stays connected.
         progress_bytes: so much of an authenticated peer's message restarts `half_request_s`.
         progress_restarts_handshake: it restarts `handshake_s` too.
+        ping_timeout_s: from a ping that the peer has to answer until any byte arrives.
+        age_grace_s: from the end of `age_s` until the connection is closed.
     """
 
     handshake_s: float
@@ -44,6 +46,8 @@ class TimerLimits:
     ping_s: float = 0.0
     progress_bytes: float = _NEVER_S
     progress_restarts_handshake: bool = False
+    ping_timeout_s: float = 0.0
+    age_grace_s: float = 0.0
 
     def arrival(self, is_authenticated: bool) -> ArrivalLimit:
         """Return the limit for the messages that an engine times itself."""
@@ -84,8 +88,10 @@ class ConnectionTimers:
         "_next_check_s",
         "_opened_s",
         "_partial_bytes",
+        "_pinged_s",
         "_sent_bytes",
         "_sent_s",
+        "_too_old_at_s",
         "goaway_sent_s",
         "heartbeats",
         "last_read_s",
@@ -97,6 +103,8 @@ class ConnectionTimers:
 
     def __init__(self, limits: TimerLimits, now_s: float, chance: float = 0.5) -> None:
         self.old_at_s = now_s + limits.age_s * (0.9 + 0.2 * chance) if limits.age_s else _NEVER_S
+        self._too_old_at_s = self.old_at_s + (limits.age_grace_s or _NEVER_S)
+        self._pinged_s: float | None = None  # see `needs_answer`
         self.limits = limits
         self._next_check_s = _NEVER_S
         self._late = False
@@ -142,6 +150,24 @@ class ConnectionTimers:
             quiet_s = min(quiet_s, limits.silence_s * 3 / 4)
         return now_s + limits.interval_s - self._sent_s > quiet_s  # by the next check
 
+    def needs_answer(self, now_s: float, busy: bool, delivers: bool) -> bool:
+        """Return True if a silent peer is to get a ping now, which it has to answer in time.
+
+        Call once at every check, for a protocol whose peers answer pings.
+
+        Args:
+            busy: calls are in flight.
+            delivers: replies are still arriving at the peer, and a ping would wait behind them.
+        """
+        limits = self.limits
+        if self._pinged_s is not None and (delivers or self.last_read_s >= self._pinged_s):
+            self._pinged_s = None
+        is_watched = limits.ping_timeout_s and limits.ping_s and (busy or not limits.idle_s)
+        if not is_watched or self._pinged_s is not None or now_s - self.last_read_s < limits.ping_s:
+            return False
+        self._pinged_s = now_s
+        return True
+
     def due(self, in_flight: int, unsent_since_s: float | None) -> tuple[float, str]:
         """Return the instant at which the connection is to be closed, and the reason.
 
@@ -177,6 +203,12 @@ class ConnectionTimers:
             if at_s < due_s:
                 due_s = at_s
                 reason = "peer does not read"
+        if self._pinged_s is not None and self._pinged_s + limits.ping_timeout_s < due_s:
+            due_s = self._pinged_s + limits.ping_timeout_s
+            reason = "no answer to a ping"
+        if self._too_old_at_s < due_s:
+            due_s = self._too_old_at_s
+            reason = "its calls have outlasted connection_age_grace_s"
         return due_s, reason
 
     def _idle_until_s(self) -> float:

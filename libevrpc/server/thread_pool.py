@@ -59,6 +59,8 @@ def _timer_limits(settings: ServerSettings) -> TimerLimits:
         if is_set_by_user(settings, "half_request_timeout_s")
         else progress_bytes,
         progress_restarts_handshake=not is_set_by_user(settings, "handshake_timeout_s"),
+        ping_timeout_s=settings.ping_timeout_s,
+        age_grace_s=settings.connection_age_grace_s,
     )
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -168,3 +170,41 @@ def test_a_heartbeat_that_crosses_the_notice_does_not_shorten_it() -> None:
     timers.message_received = True
     timers.goaway_sent_s, timers.last_read_s = 0.5, 0.75
     assert timers.due(0, None) == (2.5, "idle")
+
+
+PINGING = TimerLimits(0.0, 0.0, 0.0, 0.0, 0.0, ping_s=10.0, ping_timeout_s=3.0)
+
+
+def test_a_silent_peer_is_pinged_once_and_has_to_answer() -> None:
+    timers = opened(PINGING)
+    assert not timers.needs_answer(109.0, busy=False, delivers=False)
+    assert timers.due(0, None) == NEVER
+    assert timers.needs_answer(110.0, busy=False, delivers=False)
+    assert not timers.needs_answer(112.0, busy=False, delivers=False)
+    assert timers.due(1, None) == (113.0, "no answer to a ping")
+    timers.last_read_s = 112.5
+    assert not timers.needs_answer(113.0, busy=False, delivers=False)
+    assert timers.due(1, None) == NEVER
+
+
+def test_a_ping_behind_arriving_replies_gets_its_time_anew() -> None:
+    timers = opened(PINGING)
+    assert timers.needs_answer(110.0, busy=True, delivers=False)
+    assert timers.needs_answer(113.0, busy=True, delivers=True)
+    assert timers.due(1, None)[0] == 116.0
+
+
+@pytest.mark.parametrize(
+    "changes", [{"ping_timeout_s": 0.0}, {"ping_s": 0.0}, {"idle_s": 600.0}], ids=str
+)
+def test_no_answer_is_needed(changes: dict[str, float]) -> None:
+    timers = opened(replace(PINGING, **changes))
+    assert not timers.needs_answer(200.0, busy=False, delivers=False)
+
+
+def test_the_grace_follows_the_age_but_not_an_earlier_replacement() -> None:
+    timers = opened(replace(OFF, age_s=100.0, age_grace_s=5.0))
+    timers.limit_age(150.0)
+    assert timers.due(1, None)[0] == 205.0
+    assert opened(replace(OFF, age_s=100.0)).due(1, None) == NEVER
+    assert opened(replace(OFF, age_grace_s=5.0)).due(1, None) == NEVER

@@ -30,6 +30,7 @@ FEATURES = Features(
     compression=True,
     streams=True,
     pings=True,
+    pongs=True,
     oneway=Oneway.AWAITED_REPLY,
     call_buffer_bytes=STREAM_UNSENT_BYTES,  # each call has its own buffer, apart from slow streams
 )

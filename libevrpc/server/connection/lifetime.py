@@ -104,9 +104,7 @@ class Lifetime:
         )
         if now_s - timers.last_read_s < (settings.call_timeout_max_s or inf):
             busy = busy or self._engines.unsent_bytes  # the peer may take its time to open a window
-        needs_ping = timers.needs_ping(now_s, transport.bytes_out, busy > 0)
-        if needs_ping and not transport.unsent_bytes and (binding := self._engines.current):
-            binding.act(binding.engine.keep_alive)
+        self._ping_if_due(now_s, busy > 0, delivers)
         stalled_s = transport.stalled_since_s
         if stalled_s is not None:
             stalled_s = max(stalled_s, self._delivered_s)
@@ -118,6 +116,18 @@ class Lifetime:
                 return
             due_s = now_s + TIMEOUT_NOTICE_S
         self._timer = transport.loop.call_at(timers.check_at_s(due_s, now_s), self.check_timers)
+
+    def _ping_if_due(self, now_s: float, busy: bool, delivers: bool) -> None:
+        transport = self._transport
+        binding = self._engines.current
+        is_quiet = self.timers.needs_ping(now_s, transport.bytes_out, busy)
+        if binding is None:
+            return
+        is_silent = binding.engine.features.pongs and self.timers.needs_answer(
+            now_s, busy, delivers
+        )
+        if is_silent or (is_quiet and not transport.unsent_bytes):
+            binding.act(binding.engine.keep_alive)
 
     def _expire_streams(self, now_s: float, delivers: bool) -> None:
         if (binding := self._engines.current) is None:
