@@ -102,6 +102,7 @@ nav:
           - howto/registries.md
           - howto/proxies.md
       - Work with other systems:
+          - howto/grpcio-run.md
           - howto/grpcio-server.md
           - howto/grpcio-client.md
           - howto/grpc.md

@@ -7,12 +7,14 @@ import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from itertools import compress, starmap
+from pathlib import Path
 from typing import Protocol
 
 import grpc
 import pytest
 
 from libevrpc import native, testing
+from libevrpc.grpc import private
 from libevrpc.grpc.serving.options import translate
 from libevrpc.server.connection.session import Session
 from libevrpc.server.services.handlers import has_no_body
@@ -45,6 +47,45 @@ def test_generic_handler():
     handler = grpc.unary_unary_rpc_method_handler(print)
     generic = grpc.method_handlers_generic_handler("shop.Stock", {"Count": handler})
     assert generic._method_handlers == {"/shop.Stock/Count": handler}  # noqa: SLF001
+
+
+def test_errors_of_grpcio():
+    assert issubclass(private.BlockingCallError, grpc.Call | grpc.Future)
+    with grpc.insecure_channel("") as channel:  # Each call of such a channel fails at once.
+        with pytest.raises(grpc.RpcError) as raised:
+            channel.unary_unary("/a.B/C")(b"")
+        stream = channel.unary_stream("/a.B/C")(b"")
+    assert issubclass(private.BlockingCallError, type(raised.value))
+    assert issubclass(private.StreamingCallError, type(stream))
+    assert "_next" in vars(type(stream))
+
+
+def test_credentials_of_grpcio():
+    token, plugin = grpc.access_token_call_credentials("a"), grpc.metadata_call_credentials(print)
+    credentials = grpc.composite_channel_credentials(
+        grpc.ssl_channel_credentials(b"roots", b"key", b"chain"),
+        grpc.composite_call_credentials(token, plugin),
+    )
+    certificates, text, (function, context) = private.credentials_parts(credentials)
+    assert (certificates, text, function) == ((b"roots", b"key", b"chain"), "a", print)
+    assert isinstance(context, contextvars.Context)
+    assert list(private.credentials_parts(grpc.local_channel_credentials())) == [private.LOCAL]
+    assert "BEGIN CERTIFICATE" in Path(private.bundled_roots_file()).read_text()
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "grpc._channel._UnaryUnaryMultiCallable.__call__",
+        "grpc._server._call_behavior",
+        "grpc._server._unary_response_in_pool",
+        "grpc._observability._OBSERVABILITY_PLUGIN",
+    ],
+)
+def test_hooks_of_agents(name, monkeypatch):
+    assert private.hooked_internals() == []
+    monkeypatch.setattr(name, lambda: None)  # It fails if grpcio has no such name.
+    assert len(private.hooked_internals()) == 1
 
 
 def test_protocol_mark():

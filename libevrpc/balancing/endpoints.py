@@ -23,6 +23,8 @@ class EndpointSet:
         vnodes: the slots that this client prefers, best first. It may be empty.
         remembered: whether the set comes from an earlier process's cache, because the registry has
             not answered yet.
+        unusable: why the set is empty although servers are listed, as when all fail their health
+            checks. Calls then fail at once, instead of waiting for a server.
     """
 
     endpoints: tuple[Endpoint, ...]
@@ -30,6 +32,7 @@ class EndpointSet:
     version: tuple[int, int] = (0, 0)
     vnodes: tuple[int, ...] = ()
     remembered: bool = False
+    unusable: str = ""
 
 
 def second_transports(endpoints: Collection[Endpoint]) -> tuple[Endpoint, ...]:

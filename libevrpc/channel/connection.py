@@ -105,7 +105,7 @@ class Connection(ConnectionState):
         self._state_lock = threading.RLock()
         self._binding: Binding[ClientEngine] | None = None
         self._queued: dict[ClientCall, Sized | None] = {}  # until there is a socket with room
-        self._dial = Dial(self._engine)
+        self._dial = Dial(self._engine, loop)
         self._drain_timer_set = False
 
     # -- calls: any thread --------------------------------------------------------------

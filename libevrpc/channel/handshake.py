@@ -10,7 +10,9 @@ from collections.abc import Callable
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
-from libevrpc.net.dialer import DialOptions, Outcome, dial_in_background
+from libevrpc.net.dialer import DialOptions, LoopDialer, Outcome, dial_in_background
+from libevrpc.net.eventloop import EventLoop
+from libevrpc.net.resolver import numeric_address
 from libevrpc.protocols.engine import ClientEngine
 from libevrpc.protocols.events import Broken
 
@@ -18,23 +20,42 @@ _READ_BYTES = 4096
 
 
 class Dial:
-    """Makes the socket of one connection, on a thread of its own."""
+    """Makes the socket of one connection: on a thread of its own, unless no step has to block."""
 
-    def __init__(self, engine: ClientEngine) -> None:
+    def __init__(self, engine: ClientEngine, loop: EventLoop) -> None:
         self._engine = engine
+        self._loop = loop
+        self._dialer: LoopDialer | None = None
         self._aborted = False
         self._sock: socket.socket | None = None  # during the handshake
 
     def start(self, to: Endpoint, times: DialOptions, on_done: Callable[[Outcome], object]) -> None:
         """Begin; `on_done` gets a socket that is ready for requests, or an error."""
-        dial_in_background(to, times, lambda made: on_done(self._ready(made, times.connect_s)))
+
+        def go_on(made: Outcome) -> None:
+            self._dialer = None
+            on_done(self._ready(made, times.connect_s))
+
+        def connect_on_loop() -> None:
+            if not self._aborted:
+                self._dialer = LoopDialer(to, times, self._loop)
+                self._dialer.connect(go_on)
+
+        has_handshake = times.secure or times.proxy_of or not self._engine.ready
+        if has_handshake or numeric_address(to) is None or not self._loop.post(connect_on_loop):
+            dial_in_background(to, times, go_on)
 
     def abort(self) -> None:
-        """End the wait for the server's handshake. Any thread."""
+        """End the wait for the connection, or for the server's handshake. Any thread."""
         self._aborted = True  # before `_sock` is read: `_ready` does the reverse
+        self._loop.post(self._drop_attempt)
         if (sock := self._sock) is not None:
             with contextlib.suppress(OSError):  # it is closed already
                 sock.shutdown(socket.SHUT_RDWR)
+
+    def _drop_attempt(self) -> None:
+        if self._dialer is not None:
+            self._dialer.close()
 
     def _ready(self, outcome: Outcome, timeout_s: float) -> Outcome:
         if isinstance(outcome, socket.socket) and not self._engine.ready:

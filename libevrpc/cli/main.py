@@ -30,6 +30,7 @@ class Command(Protocol):
 
 COMMANDS: dict[str, tuple[str, str]] = {
     "serve": ("serve", "serve a class, an object, or what a function makes"),
+    "run": ("run", "run a grpcio program, unchanged, on the servers and channels of libevrpc"),
     "call": ("call", "call a method; the request is JSON"),
     "list": ("listing", "list the services and methods of a server or of a cluster"),
     "describe": ("describe", "show a service, method, message, class or enum, and example calls"),

@@ -283,6 +283,8 @@ class Attempts:
         self._endpoint = call.endpoint
         label = self.options.spec.label
         self.options.router.succeeded(call.endpoint, now_s, latency_s, label, waited_s)
+        if (policy := self.options.spec.status_retries) and policy.throttle is not None:
+            policy.throttle.count_success()
         if stream is not None and not stream.connected:
             text = f"{label} has answered without accepting the stream"
             return RpcError(StatusCode.FAILED_PRECONDITION, text)
@@ -434,11 +436,15 @@ class Attempts:
         options = self.options
         delay_s = None
         policy = options.spec.status_retries
+        is_unsent = kind_of(error, sent) is FailureKind.NEVER_EXECUTED
+        waits_for_ready = options.waits_for is not None and is_unsent
+        # A throttle also counts the failure of a call that cannot be retried for another reason.
+        is_covered = policy is not None and not waits_for_ready and policy.covers(error)
         if options.router.closed or self._is_committed(call):
             return None
-        if options.waits_for is not None and kind_of(error, sent) is FailureKind.NEVER_EXECUTED:
+        if waits_for_ready:
             delay_s = _READY_RETRY_S
-        elif policy is not None and now_s < self.deadline_s:
+        elif policy is not None and is_covered and now_s < self.deadline_s:
             delay_s = policy.delay_s(error, self._status_retries, options.router.random())
             self._status_retries += 1
         if delay_s is None:

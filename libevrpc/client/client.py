@@ -46,7 +46,7 @@ from libevrpc.encoding.protobufs import ContentType
 from libevrpc.errors import ConfigError, RpcError, UsageError, with_article
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.background_loop import acquire_loop, release_loop, watch_forks
-from libevrpc.net.dialer import DialOptions, Secure
+from libevrpc.net.dialer import DialOptions, ProxyOf, Secure
 from libevrpc.net.eventloop import LOOP_THREADS, EventLoop, on_any_loop
 from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.events import (
@@ -87,6 +87,7 @@ class ClientProfile:
         silence_s_max: see `ConnectionOptions`.
         make_ssl_context: returns the TLS context of the channel's credentials, for a protocol.
         like_grpcio: calls need no deadline, and fail instead of waiting long for a server.
+        proxy_of: see `DialOptions`.
     """
 
     settings_class: type[ClientSettings] = ClientSettings
@@ -94,6 +95,7 @@ class ClientProfile:
     silence_s_max: float = 0.0
     make_ssl_context: Callable[[str], ssl.SSLContext] | None = None
     like_grpcio: bool = False
+    proxy_of: ProxyOf | None = None
 
 
 class Route(NamedTuple):
@@ -369,7 +371,7 @@ class ClientBase:
                 self._resources = resources
             resolver = open_resolver(self._target, self._lookup_name(service), self.settings)
             router = self._make_router(service, resources.loop, resolver)
-            resolver = self._with_processes(resolver, resources.loop)
+            resolver = self.refined(resolver, resources.loop)
             resources.add(router, resolver)
             router.registry_error = resolver.error_state
             router.refresh = resolver.refresh
@@ -394,17 +396,18 @@ class ClientBase:
             return lookup
         return f"{named}/{method}" if method else named
 
-    def _with_processes(self, resolver: Resolver, loop: EventLoop) -> Resolver:
-        """Return a resolver that lists the processes of each server, if the client wants them."""
+    def refined(self, resolver: Resolver, loop: EventLoop) -> Resolver:
+        """Return the resolver that a router follows, which may list processes. Not for users."""
         settings = self.settings
         if not (settings.spread_processes and self._target.scheme in _LISTS_OF_SHARED_PORTS):
             return resolver
         from libevrpc.client.processes import ProcessResolver
 
         dial_s = settings.resolve_timeout_s + settings.connect_timeout_s
-        return ProcessResolver(resolver, loop, self._channel_factory(loop), dial_s)
+        return ProcessResolver(resolver, loop, self.channel_factory(loop), dial_s)
 
-    def _channel_factory(self, loop: EventLoop) -> Callable[[Endpoint], Channel]:
+    def channel_factory(self, loop: EventLoop) -> Callable[[Endpoint], Channel]:
+        """Return the function that makes the channel of an endpoint. Not for users."""
         settings = self.settings
         options = ConnectionOptions(
             limits=MessageLimits(
@@ -420,7 +423,10 @@ class ClientBase:
             eager_requests=settings.eager_requests,
         )
         times = DialOptions(
-            settings.resolve_timeout_s, settings.connect_timeout_s, secure=self._secure
+            settings.resolve_timeout_s,
+            settings.connect_timeout_s,
+            secure=self._secure,
+            proxy_of=self.client_profile.proxy_of,
         )
         connections = self.client_protocol.connections
         return lambda endpoint: Channel(endpoint, loop, options, times, factory=connections)
@@ -430,8 +436,8 @@ class ClientBase:
         policy = BreakerPolicy(
             isolation_min_s=settings.set_aside_min_s, isolation_max_s=settings.set_aside_max_s
         )
-        if isinstance(resolver, ChoosingResolver):
-            balancer = resolver.make_balancer(self._rng, policy)
+        if hasattr(resolver, "make_balancer"):  # `isinstance` is slow for a Protocol
+            balancer = cast(ChoosingResolver, resolver).make_balancer(self._rng, policy)
         elif self._balancer_class is not None:
             balancer = self._balancer_class(self._rng, policy=policy)
         else:
@@ -449,7 +455,7 @@ class ClientBase:
             RetryPolicy(settings.retries_max),
             self._rng,
             loop,
-            self._channel_factory(loop),
+            self.channel_factory(loop),
             RetryBudget(settings.hedge_percent / 100.0, 0.1),
         )
         router.moves_calls = not self._balancer_class and settings.balancer in _DRAWING_BALANCERS

@@ -8,8 +8,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass, replace
-from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from functools import lru_cache, partial
+from typing import TYPE_CHECKING, Any, Protocol
 
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import DecodeError, EncodeError
@@ -37,6 +37,10 @@ if TYPE_CHECKING:
 _NS = 1_000_000_000
 _LABEL_BYTES_MAX = 1024
 """Longest ``Service.Method`` of TinyRPC."""
+
+
+_BYTES_SPECS_KEPT_MAX = 1024
+"""A generated stub asks for all its methods, and some programs make a stub for each call."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -252,16 +256,22 @@ class ClientProtocol(Protocol):
         """
 
 
-@runtime_checkable
-class BytesProtocol(Protocol):
-    """A protocol that can call methods whose messages the program itself makes bytes of."""
+@lru_cache(_BYTES_SPECS_KEPT_MAX)
+def bytes_spec(wire: str, per_method: bool, name: str, user_agent: str) -> MethodSpec:
+    """Return the spec of ``pkg.Service/Method`` for a program that makes the bytes itself.
 
-    def bytes_spec(self, name: str, user_agent: str) -> MethodSpec:
-        """Return the spec of ``pkg.Service/Method``; its calls report their initial metadata.
+    Its calls report their initial metadata. `wire` is `grpc` or `prpc`.
 
-        Raises:
-            UsageError: the name has no service or no method.
-        """
+    Raises:
+        UsageError: the name has no service or no method.
+    """
+    protocol = _Grpc(per_method, "", "") if wire == "grpc" else _Prpc(per_method)
+    return protocol.bytes_spec(name, user_agent)
+
+
+def lists_by_method(target: Target) -> bool:
+    """Return True for mprpc's layout, where ZooKeeper has a list of servers for each method."""
+    return target.scheme == "zk" and target.query.get("layout") == "mprpc"
 
 
 def open_protocol(
@@ -272,8 +282,7 @@ def open_protocol(
     `authority` is the host that gRPC's requests name; empty: the one that is dialled.
     """
     name = settings.wire
-    # in this layout ZooKeeper has a node, and so a list of servers, for each method
-    per_method = target.scheme == "zk" and target.query.get("layout") == "mprpc"
+    per_method = lists_by_method(target)
     if name == "prpc":
         return _Prpc(per_method)
     if name == "grpc":

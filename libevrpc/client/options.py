@@ -156,8 +156,10 @@ class CallOptions:
             )
         has_expired = self.timeout_s <= 0.0
         waits_for_ready = self.waits_for is not None
+        policy = self.spec.status_retries
+        is_counted = settings.log_calls or (policy is not None and policy.throttle is not None)
         self.needs_attempts = bool(
-            has_extras or has_expired or waits_for_ready or self.hedged or settings.log_calls
+            has_extras or has_expired or waits_for_ready or self.hedged or is_counted
         )
 
     def set_timeout(self, timeout_s: float) -> None:

@@ -88,7 +88,7 @@ class RouterCore:
         Endpoints in `tried` are chosen again only where no other is left.
 
         Raises:
-            RpcError: the client is closed, or every endpoint is at its limit.
+            RpcError: the client is closed, or every endpoint is at its limit or unhealthy.
         """
         if now_s - self.credited_s >= 1.0:
             self.credit_calls(now_s)
@@ -121,7 +121,7 @@ class Router(RouterCore):
         clock: returns the time of probes, as `loop` counts it.
 
     Attributes:
-        has_endpoints: set while there is an endpoint to call.
+        has_endpoints: set while there is an endpoint to call, or a reason to fail at once.
         registry_answered: set once the registry itself has sent a list, not only the cache.
         ready: a server is connected. Known only if the router has a `Connectivity`.
         connect_ended: set, and replaced by a new event, when a server has become ready or has
@@ -177,6 +177,7 @@ class Router(RouterCore):
         self._has_slots = False
         self._endpoints: tuple[Endpoint, ...] = ()
         self._cached = False  # the endpoints are from the cache of an earlier process
+        self._unusable = ""  # see `EndpointSet`
         self.only = None
         self.uncredited = 0
         self.credited_s = 0.0
@@ -213,6 +214,7 @@ class Router(RouterCore):
             self._endpoints = endpoints.endpoints
             self._has_slots = endpoints.slots is not None
             self._cached = endpoints.remembered
+            self._unusable = endpoints.unusable
             present = {each.address: each.transport for each in endpoints.endpoints}
             retired = [
                 self._channels.pop(address)
@@ -226,7 +228,7 @@ class Router(RouterCore):
             if alone and not endpoints.endpoints[0].limit:
                 endpoint = endpoints.endpoints[0]
                 self.only = (endpoint, self._channel(endpoint))
-            if endpoints.endpoints:
+            if endpoints.endpoints or endpoints.unusable:
                 self.has_endpoints.set()
             else:
                 self.has_endpoints.clear()
@@ -339,6 +341,8 @@ class Router(RouterCore):
             if endpoint is None:
                 if text := balancer.limit_reached():
                     raise RpcError(StatusCode.RESOURCE_EXHAUSTED, text)
+                if self._unusable:
+                    raise RpcError(StatusCode.UNAVAILABLE, self._unusable)
                 return None
             balancer.started(endpoint, now_s)
             return endpoint, self._channels.get(endpoint.address) or self._channel(endpoint)

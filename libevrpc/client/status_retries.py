@@ -7,8 +7,34 @@ from dataclasses import dataclass
 from libevrpc.errors import RpcError, StatusCode
 
 _PUSHBACK = "grpc-retry-pushback-ms"
+_TOKEN = 1000
 _JITTER = 0.2
 """The share by which a delay may be longer or shorter, so that clients do not return together."""
+
+
+class RetryThrottle:
+    """Stops the retries of a channel while many of its calls fail (gRPC's proposal A6).
+
+    It counts thousandths of a token, as gRPC does. Any thread; a race may lose a count.
+
+    Args:
+        tokens_max: how many failures in a row empty it. Retries need more than half of these.
+        ratio: the tokens that a success earns.
+    """
+
+    def __init__(self, tokens_max: int, ratio: float) -> None:
+        self._max = tokens_max * _TOKEN
+        self._earned = int(round(ratio * _TOKEN, 6))
+        self._left = self._max
+
+    def count_success(self) -> None:
+        """Count a call that has succeeded."""
+        self._left = min(self._left + self._earned, self._max)
+
+    def count_failure(self) -> bool:
+        """Count a try with a retryable status; return True if it may be retried."""
+        self._left = max(self._left - _TOKEN, 0)
+        return self._left > self._max // 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +44,7 @@ class StatusRetries:
     Attributes:
         retries_max: tries after the first one.
         first_s, factor, max_s: the first delay, its growth with each retry, and its limit.
+        throttle: shared by the methods of a channel.
     """
 
     codes: frozenset[StatusCode]
@@ -25,13 +52,20 @@ class StatusRetries:
     first_s: float
     factor: float
     max_s: float
+    throttle: RetryThrottle | None = None
+
+    def covers(self, error: RpcError) -> bool:
+        """Return True if the status of a failed try allows a retry, and count the try."""
+        if (error.grpc_code or error.code) not in self.codes:
+            return False
+        return self.throttle is None or self.throttle.count_failure()
 
     def delay_s(self, error: RpcError, retries: int, random: float) -> float | None:
         """Return the pause before the next try after so many `retries`; None: there is no try.
 
         A server may name the pause in a trailer, or forbid the retry by one that is no number.
         """
-        if (error.grpc_code or error.code) not in self.codes or retries >= self.retries_max:
+        if retries >= self.retries_max:
             return None
         if (pushback := error.details.get(_PUSHBACK)) is not None:
             return float(pushback) / 1000.0 if pushback.isdecimal() else None

@@ -1,33 +1,45 @@
 """Servers and channels that take the place of grpcio's. Only this package needs grpcio."""
 
-from importlib.util import find_spec
+from __future__ import annotations
 
-if find_spec("grpc") is None:
-    raise ModuleNotFoundError("libevrpc.grpc needs grpcio: pip install grpcio", name="grpc")
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
-from libevrpc.grpc import aio
-from libevrpc.grpc.calling.channels import channel, insecure_channel, secure_channel
-from libevrpc.grpc.calling.credentials import (
-    CallCredentials,
-    ChannelCredentials,
-    access_token_call_credentials,
-    composite_call_credentials,
-    composite_channel_credentials,
-    local_channel_credentials,
-    metadata_call_credentials,
-    ssl_channel_credentials,
-)
-from libevrpc.grpc.serving.contexts import ServicerContext
-from libevrpc.grpc.serving.credentials import (
-    ServerCertificateConfiguration,
-    ServerCredentials,
-    dynamic_ssl_server_credentials,
-    insecure_server_credentials,
-    local_server_credentials,
-    ssl_server_certificate_configuration,
-    ssl_server_credentials,
-)
-from libevrpc.grpc.serving.servers import Server, server
+try:
+    # Under `libevrpc run` this import calls `install`, so it precedes that of any submodule.
+    import grpc  # noqa: F401
+except ModuleNotFoundError as error:
+    if error.name != "grpc":
+        raise
+    raise ModuleNotFoundError(
+        "libevrpc.grpc needs grpcio: pip install grpcio", name="grpc"
+    ) from None
+
+if TYPE_CHECKING:
+    from libevrpc.grpc import aio
+    from libevrpc.grpc.calling.channels import channel, insecure_channel, secure_channel
+    from libevrpc.grpc.calling.credentials import (
+        CallCredentials,
+        ChannelCredentials,
+        access_token_call_credentials,
+        composite_call_credentials,
+        composite_channel_credentials,
+        local_channel_credentials,
+        metadata_call_credentials,
+        ssl_channel_credentials,
+    )
+    from libevrpc.grpc.installation import install
+    from libevrpc.grpc.serving.contexts import ServicerContext
+    from libevrpc.grpc.serving.credentials import (
+        ServerCertificateConfiguration,
+        ServerCredentials,
+        dynamic_ssl_server_credentials,
+        insecure_server_credentials,
+        local_server_credentials,
+        ssl_server_certificate_configuration,
+        ssl_server_credentials,
+    )
+    from libevrpc.grpc.serving.servers import Server, server
 
 __all__ = [
     "CallCredentials",
@@ -44,6 +56,7 @@ __all__ = [
     "dynamic_ssl_server_credentials",
     "insecure_channel",
     "insecure_server_credentials",
+    "install",
     "local_channel_credentials",
     "local_server_credentials",
     "metadata_call_credentials",
@@ -53,3 +66,29 @@ __all__ = [
     "ssl_server_certificate_configuration",
     "ssl_server_credentials",
 ]
+
+_HOMES = (
+    "installation",
+    "calling.credentials",
+    "calling.channels",
+    "serving.credentials",
+    "serving.contexts",
+    "serving.servers",
+)
+"""The modules that define the public names. `install` comes first, so that it loads no other."""
+
+
+def __getattr__(name: str) -> Any:
+    """Import a public name at its first use. Any thread."""
+    if name == "aio":
+        return import_module(f"{__name__}.aio")
+    for home in _HOMES if name in __all__ else ():
+        if (value := getattr(import_module(f"{__name__}.{home}"), name, None)) is not None:
+            globals()[name] = value
+            return value
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    """Return the public names, imported or not."""
+    return sorted({*globals(), *__all__})

@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from libevrpc.config.rules import FRAME_BYTES_MAX, MIB
+import grpc
+
+from libevrpc.config.rules import FRAME_BYTES_MAX, KIB, MIB
 from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode
+from libevrpc.net.poller import has_real_threads
 
 Options = Iterable[tuple[str | bytes, Any]]
 
@@ -14,8 +17,18 @@ RECEIVE_BYTES_MAX = 4 * MIB
 """GRPC_DEFAULT_MAX_RECV_MESSAGE_LENGTH."""
 
 
+class UnservedError(ConfigError):
+    """An argument is invalid, or asks for what only grpcio has. `install` leaves it to grpcio."""
+
+
+def require_real_threads() -> None:
+    """Raise UnservedError in a process that gevent or eventlet has patched."""
+    if not has_real_threads():
+        raise UnservedError("gevent or eventlet has patched this process")
+
+
 class OptionReader:
-    """Takes options by their names without ``grpc.``; raises ConfigError for a wrong type.
+    """Takes options by their names without ``grpc.``; raises UnservedError for a wrong type.
 
     Attributes:
         left: the options that were not taken, by their full names.
@@ -30,7 +43,7 @@ class OptionReader:
         """Take a text; it is empty if the option is not given."""
         value = _text(self.left.pop(f"grpc.{name}", ""))
         if not isinstance(value, str):
-            raise ConfigError(f"option grpc.{name} is {value!r}: must be text")
+            raise UnservedError(f"option grpc.{name} is {value!r}: must be text")
         return value
 
     def number(self, name: str) -> int | None:
@@ -39,7 +52,28 @@ class OptionReader:
         try:
             return None if value is None else int(value)  # programs also give 1e9, or "2000"
         except (TypeError, ValueError, OverflowError):
-            raise ConfigError(f"option grpc.{name} is {value!r}: must be a whole number") from None
+            text = f"option grpc.{name} is {value!r}: must be a whole number"
+            raise UnservedError(text) from None
+
+    def count(self, name: str) -> int | None:
+        """Take a whole number from 0 up. Any other value stays in `left`: grpcio ignores it."""
+        value = self.left.get(f"grpc.{name}")
+        return self.number(name) if isinstance(value, int) and value >= 0 else None
+
+    def metadata_bytes_max(self) -> int | None:
+        """Take the limits of metadata, and return the larger, up to which grpcio accepts some."""
+        given = map(self.number, ("max_metadata_size", "absolute_max_metadata_size"))
+        sizes = [size for size in given if size is not None]
+        return min(max(KIB, *sizes), FRAME_BYTES_MAX) if sizes else None
+
+    def take_compression(self) -> int | None:
+        """Take the default compression. An unknown one stays in `left`: grpcio ignores it."""
+        name = "default_compression_algorithm"
+        number = self.number(name)
+        if number is None or number in list(grpc.Compression):
+            return number
+        self.left[f"grpc.{name}"] = number
+        return None
 
     def length(self, name: str) -> int | None:
         """Take the limit of a message; a negative one means the highest possible."""

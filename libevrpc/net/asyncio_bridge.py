@@ -109,7 +109,15 @@ os.register_at_fork(after_in_child=_loops.clear)  # an epoll set would be shared
 
 def running_loop() -> AsyncioLoop:
     """Return the loop of the running coroutine."""
-    loop = asyncio.get_running_loop()
+    return _bridge_of(asyncio.get_running_loop())
+
+
+def working_loop() -> AsyncioLoop:
+    """Return the running loop, or else this thread's, as for `run_until_complete(stub.Get())`."""
+    return _bridge_of(asyncio.get_event_loop())
+
+
+def _bridge_of(loop: asyncio.AbstractEventLoop) -> AsyncioLoop:
     key = id(loop)
     known = _loops.get(key)
     if known is not None and (found := known()) is not None:

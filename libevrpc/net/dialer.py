@@ -24,6 +24,7 @@ from libevrpc.errors import Errno
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.poller import WRITE
+from libevrpc.net.proxy import HttpProxy
 from libevrpc.net.resolver import Address, numeric_address, resolve
 from libevrpc.net.timers import Timer
 from libevrpc.net.transport import tune_socket
@@ -34,6 +35,7 @@ _UNIX_RETRY_S = 0.005
 """How soon a connect is repeated after the listener's queue was full; only unix sockets need it."""
 
 Secure = Callable[[socket.socket, Endpoint, float], socket.socket]
+ProxyOf = Callable[[Endpoint], HttpProxy | None]
 Outcome = socket.socket | OSError
 """A connected, tuned socket, or why there is none."""
 
@@ -44,12 +46,15 @@ class DialOptions:
 
     Attributes:
         secure: makes a TLS handshake within a further `connect_s`; returns the socket to use.
+        proxy_of: returns the HTTP proxy of an endpoint, if it has one. Its tunnel may take a
+            further `connect_s`. Only `dial` uses it.
     """
 
     resolve_s: float
     connect_s: float
     both_s: float = math.inf
     secure: Secure | None = None
+    proxy_of: ProxyOf | None = None
 
 
 def dial(endpoint: Endpoint, times: DialOptions) -> socket.socket:
@@ -58,6 +63,25 @@ def dial(endpoint: Endpoint, times: DialOptions) -> socket.socket:
     Raises:
         OSError: there is no connection.
     """
+    proxy = None if times.proxy_of is None else times.proxy_of(endpoint)
+    sock = _reach(endpoint, times) if proxy is None else _reach_through(proxy, endpoint, times)
+    return sock if times.secure is None else times.secure(sock, endpoint, times.connect_s)
+
+
+def _reach_through(proxy: HttpProxy, endpoint: Endpoint, times: DialOptions) -> socket.socket:
+    """Return a tunnel to an endpoint. The proxy looks its name up."""
+    try:
+        with contextlib.ExitStack() as unless_open:
+            sock = unless_open.enter_context(_reach(proxy.endpoint, times))
+            proxy.tunnel(sock, endpoint, times.connect_s)
+            unless_open.pop_all()
+    except OSError as exc:
+        raise OSError(exc.errno, f"proxy {proxy.endpoint.address}: {exc.strerror}") from None
+    return sock
+
+
+def _reach(endpoint: Endpoint, times: DialOptions) -> socket.socket:
+    """Return a socket to the first address of an endpoint that accepts it."""
     by_s = monotonic_s() + times.both_s
     try:
         addresses = resolve(endpoint, min(times.resolve_s, times.both_s))
@@ -72,11 +96,9 @@ def dial(endpoint: Endpoint, times: DialOptions) -> socket.socket:
         if share_s <= 0.0:
             break
         try:
-            sock = _connect(family, address, share_s)
+            return _connect(family, address, share_s)
         except OSError as exc:
             number = exc.errno or errno.ETIMEDOUT
-        else:
-            return sock if times.secure is None else times.secure(sock, endpoint, times.connect_s)
     raise _cannot_connect(number)
 
 

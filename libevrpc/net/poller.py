@@ -46,15 +46,22 @@ class Job(Protocol):
         """Do the work."""
 
 
+def has_real_threads() -> bool:
+    """Return False if gevent or eventlet has patched the process.
+
+    A loop would then be a greenlet, and its wait would stop all others.
+    """
+    monkey = sys.modules.get("gevent.monkey")
+    return hasattr(select, "epoll") and not (monkey and monkey.is_module_patched("threading"))
+
+
 def new_epoll() -> select.epoll:
     """Return an epoll set.
 
     Raises:
-        UsageError: gevent has patched the process. A loop would then be a greenlet, and its wait
-            would stop all others.
+        UsageError: the process lacks real threads.
     """
-    monkey = sys.modules.get("gevent.monkey")
-    if not hasattr(select, "epoll") or (monkey and monkey.is_module_patched("threading")):
+    if not has_real_threads():
         raise UsageError(
             "libevrpc needs epoll and real threads, which the monkey patching of gevent or eventlet"
             " takes away: use a process without it, as with gunicorn's workers sync and gthread"

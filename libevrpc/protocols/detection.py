@@ -42,6 +42,8 @@ class AdapterContext:
         window_budget: what the windows of all connections share; None: there is no such limit.
         clock: returns monotonic seconds.
         cors_origins: the setting, spelled as browsers send an origin.
+        takes_any_grpc_subtype: a call of `application/grpc+NAME` with an unknown name is passed on
+            as it is, since the program's own deserializer reads it.
     """
 
     limits: MessageLimits
@@ -61,6 +63,7 @@ class AdapterContext:
     window_budget: ServerBudget | None = None
     clock: Callable[[], float] = lambda: 0.0
     cors_origins: frozenset[str] = frozenset()
+    takes_any_grpc_subtype: bool = False
 
 
 class NotAcceptingError(ProtocolError):

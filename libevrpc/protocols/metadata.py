@@ -48,11 +48,13 @@ def fields_of(pairs: Pairs) -> dict[str, str]:
     """Return metadata that is given as to grpcio, where keys and values may be bytes.
 
     Bytes become base64 if their key ends with -bin. A text under such a key is base64 already.
-    Other bytes are read as UTF-8, and percent-encoded if they are not that.
+    Other bytes are read as UTF-8, and percent-encoded if they are not that. None is empty.
     """
 
-    def texts(key: str | bytes, value: str | bytes) -> tuple[str, str]:
+    def texts(key: str | bytes, value: str | bytes | None) -> tuple[str, str]:
         name = key.decode("latin-1") if isinstance(key, bytes) else key
+        if value is None:
+            return name, ""
         if not isinstance(value, bytes):
             return name, value
         binary = name.endswith("-bin")

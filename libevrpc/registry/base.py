@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from types import MappingProxyType, ModuleType
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Protocol
 
 from libevrpc.balancing.endpoints import EndpointSet
 from libevrpc.cluster.usage import RecentCalls, Usage
@@ -163,7 +163,6 @@ class Resolver(Protocol):
         """Stop the updates. Once."""
 
 
-@runtime_checkable
 class ChoosingResolver(Protocol):
     """The resolver of a registry that also chooses the server of each call."""
 

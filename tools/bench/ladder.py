@@ -7,6 +7,7 @@
     make ladder ARGS="--rungs typed"        # a typed service beside FastAPI with httpx
     make ladder ARGS="--bytes 1048576"      # messages of 1 MiB
     make ladder ARGS="--rungs streams"      # a gRPC stream among 500 and among 5,000 open ones
+    make ladder ARGS="--rungs channels"     # a new channel for each call, beside grpcio's
     make ladder ARGS=--instructions         # by callgrind; about 20 s for each rung
     make ladder ARGS=--list
 

@@ -136,17 +136,34 @@ OPEN_STREAMS = {
     if "async" in rung and rung.server != "grpclib"
     for count in STREAMS
 }
+NEW_CHANNELS = {
+    f"{client}-new{suffix}": Rung(
+        f"a new channel of {client} for each call{about}",
+        f"fresh {features}",
+        f"grpcio-new{suffix}",
+        "grpcio",
+        client,
+    )
+    for suffix, features, about in (
+        ("", "", ""),
+        ("-tls", "tls", ", with TLS"),
+        ("-aio", "async", ", with asyncio"),
+        ("-tls-aio", "tls async", ", with both"),
+    )
+    for client in ("drop-in", "grpcio")
+}
 TYPED = {
     "fastapi": Rung("that dataclass by FastAPI and httpx", server="fastapi", client="httpx"),
     "proxy-bytes": Rung("typed service, --bytes as bytes", "typed bytes", "proxy-bytes"),
     "proxy-array": Rung("the same as a numpy array of float32", "typed array", "proxy-bytes"),
 }
-RUNGS = FEATURES | GRPC | OPEN_STREAMS | TYPED
+RUNGS = FEATURES | GRPC | OPEN_STREAMS | NEW_CHANNELS | TYPED
 SETS = {
     "typed": ["dataclass", "proxy", "proxy-timeout", "fastapi"],
     "features": [*FEATURES, "grpc-in", "grpc-out"],
     "grpc": [*GRPC],
     "streams": [*OPEN_STREAMS],
+    "channels": [*NEW_CHANNELS],
 }
 """Names for several rungs."""
 
@@ -524,6 +541,29 @@ def httpx_client(rung: Rung, target: str, work: Work) -> Load:
     return load
 
 
+def channels_load(rung: Rung, connect: Callable[[], tuple[Any, Any]], work: Work) -> Load:
+    """Return the load that opens and closes a channel for each call. `connect` adds its stub."""
+    from rung_pb2 import Text
+
+    request = Text(text=work.text)
+
+    def one_by_one(count: int) -> None:
+        for _ in range(count):
+            channel, stub = connect()
+            with channel:
+                assert stub.Echo(request, timeout=TIMEOUT_S) == request
+
+    async def task(count: int) -> None:
+        for _ in range(count):
+            channel, stub = connect()
+            async with channel:
+                assert await stub.Echo(request, timeout=TIMEOUT_S) == request
+
+    if "async" in rung:
+        return lambda count: asyncio.get_event_loop().run_until_complete(task(count))
+    return one_by_one
+
+
 def grpcio_client(rung: Rung, target: str, work: Work) -> Load:
     """Return the load by grpcio's channel or its drop-in. Calls have a deadline, as ours do."""
     import grpc
@@ -537,18 +577,21 @@ def grpcio_client(rung: Rung, target: str, work: Work) -> Load:
         async def intercept_unary_unary(self, go_on: Any, details: Any, request: Any) -> Any:
             return await go_on(details, request)
 
-    api = grpc.aio if "async" in rung else grpc
+    library = importlib.import_module("libevrpc.grpc") if rung.client == "drop-in" else grpc
+    api = library.aio if "async" in rung else library
     settings: dict[str, Any] = {"options": [("grpc.enable_http_proxy", 0), ANY_LENGTH]}
     if "interceptor" in rung and "async" in rung:
         settings["interceptors"] = [AsyncPass()]
-    if rung.client == "drop-in":
-        ours = importlib.import_module("libevrpc.grpc.aio" if "async" in rung else "libevrpc.grpc")
-        channel = ours.channel(target)
-    elif "tls" in rung:
-        trust = grpc.ssl_channel_credentials(Path("ca.pem").read_bytes())
-        channel = api.secure_channel(f"ipv4:{target}", trust, **settings)
-    else:
-        channel = api.insecure_channel(f"ipv4:{target}", **settings)
+    roots = Path("ca.pem").read_bytes()
+
+    def connect() -> Any:
+        if "tls" not in rung:
+            return api.insecure_channel(target, **settings)
+        return api.secure_channel(target, grpc.ssl_channel_credentials(roots), **settings)
+
+    if "fresh" in rung:
+        return channels_load(rung, lambda: (channel := connect(), RungStub(channel)), work)
+    channel = connect()
     if "interceptor" in rung and "async" not in rung:
         channel = grpc.intercept_channel(channel, Pass())
     bearer = "authorization", f"Bearer {Path('token').read_text()}"

@@ -1,6 +1,7 @@
 """A handshake before the first request: its time limit, its errors and its abort."""
 
 import errno
+from unittest import mock
 
 import pytest
 
@@ -8,8 +9,12 @@ from libevrpc.channel import handshake
 from libevrpc.errors import Errno, ProtocolError
 from libevrpc.net.addresses import Endpoint
 from libevrpc.net.dialer import DialOptions
+from libevrpc.net.eventloop import EventLoop
 from libevrpc.protocols.events import Broken
 from unit_test.channel.fakes import ScriptedEngine
+
+loop = mock.create_autospec(EventLoop, instance=True)
+"""A dial with a handshake uses no loop."""
 
 pytestmark = pytest.mark.virtual
 
@@ -48,7 +53,7 @@ def test_a_handshake_may_use_all_its_time_and_leaves_the_socket_alone(
     engine.output.append(b"hello")
     after(2.8, far.send, b"welcome")
     after(2.9, far.send, b"!")
-    dial = handshake.Dial(engine)
+    dial = handshake.Dial(engine, loop)
     assert outcome_of(dial, near) is near
     assert not near.getblocking()
     dial.abort()
@@ -63,13 +68,13 @@ def test_a_part_of_the_answer_does_not_extend_the_time(
     near, far = socket_pair
     after(2, far.send, b"wel")
     with world.takes(connect_s):
-        error = outcome_of(handshake.Dial(Greeter()), near, connect_s)
+        error = outcome_of(handshake.Dial(Greeter(), loop), near, connect_s)
     assert error.args == (errno.ETIMEDOUT, f"no greeting, time-out {connect_s}")
     assert near.fileno() == -1
 
 
 def test_an_abort_ends_the_wait(world, socket_pair, outcome_of, after):
-    dial = handshake.Dial(Greeter())
+    dial = handshake.Dial(Greeter(), loop)
     after(1, dial.abort)
     with world.takes(1):
         error = outcome_of(dial, socket_pair[0])
@@ -77,7 +82,7 @@ def test_an_abort_ends_the_wait(world, socket_pair, outcome_of, after):
 
 
 def test_an_abort_before_the_connect_skips_the_handshake(socket_pair, outcome_of):
-    dial = handshake.Dial(Greeter())
+    dial = handshake.Dial(Greeter(), loop)
     dial.abort()
     assert outcome_of(dial, socket_pair[0]) is socket_pair[0]
 
@@ -107,4 +112,7 @@ def test_an_error_of_the_socket_keeps_its_number(socket_pair):
     ],
 )
 def test_a_protocol_may_reword_only_the_time_out_of_a_connect(outcome_of, engine, number, text):
-    assert outcome_of(handshake.Dial(engine()), OSError(number, "cannot connect")).strerror == text
+    assert (
+        outcome_of(handshake.Dial(engine(), loop), OSError(number, "cannot connect")).strerror
+        == text
+    )

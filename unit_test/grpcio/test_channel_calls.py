@@ -250,8 +250,8 @@ def test_our_own_limits_have_the_statuses_of_grpc(service):
             channel.unary_unary(ONE)(bytes(20_001))
         with fails_with("RESOURCE_EXHAUSTED", "body_bytes_max"):
             channel.stream_unary(UP)([bytes(20_001)])
-        with fails_with("INTERNAL", "grpc-mine"):
-            channel.unary_unary(ONE)(b"", metadata=[("grpc-mine", "a")])
+        with fails_with("INTERNAL", "grpc-status"):
+            channel.unary_unary(ONE)(b"", metadata=[("grpc-status", "a")])
 
 
 def test_a_dead_server_fails_a_call_at_once(connect):
@@ -343,7 +343,7 @@ def test_unread_responses_do_not_keep_a_call_active_for_ever(channel, service, w
 
 
 def stream_of(call):
-    return vars(call)["_state"].exchange.stream
+    return vars(call)["_call_state"].exchange.stream
 
 
 def test_a_call_with_a_callback_that_is_dropped_with_unread_responses_ends(ours):

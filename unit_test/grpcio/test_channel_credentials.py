@@ -1,6 +1,7 @@
 """The credentials of channels and calls; where it fits, beside grpcio's own."""
 
 import contextvars
+import os
 import queue
 import ssl
 import threading
@@ -151,16 +152,18 @@ def test_a_token_is_never_sent_in_plain_text(api):
         assert not service.calls
 
 
-def test_credentials_of_grpcio_are_refused_by_naming_ours():
-    address, theirs = dead_address(), grpc.access_token_call_credentials("secret")
-    for make in (ours.channel, ours.aio.channel):
-        with pytest.raises(ConfigError, match="libevrpc.grpc.ssl_channel_credentials"):
-            make(address, grpc.ssl_channel_credentials())
-    with pytest.raises(ConfigError, match="libevrpc.grpc.access_token_call_credentials"):
-        ours.composite_channel_credentials(ours.ssl_channel_credentials(), theirs)
-    channel = ours.channel(address, ours.local_channel_credentials())
-    with channel, pytest.raises(ConfigError, match="libevrpc.grpc.access_token_call_credentials"):
-        channel.unary_unary(ONE)(b"", credentials=theirs)
+@pytest.mark.parametrize("make", [ours.channel, ours.aio.channel])
+@pytest.mark.parametrize(
+    ("credentials", "text"),
+    [
+        (grpc.alts_channel_credentials, "only grpcio can use .*ALTS"),
+        (grpc.xds_channel_credentials, "only grpcio can use .*XDS"),
+        (lambda: grpc.access_token_call_credentials("a"), "with ssl_channel_credentials"),
+    ],
+)
+def test_credentials_that_no_channel_can_use_are_refused(make, credentials, text):
+    with pytest.raises(ConfigError, match=text):
+        make(dead_address(), credentials())
 
 
 @pytest.mark.parametrize(
@@ -189,3 +192,24 @@ def test_secrets_are_bytes_and_are_not_shown():
         ours.ssl_channel_credentials("text")
     both = ours.composite_channel_credentials(ours.ssl_channel_credentials(None, b"secret"), TOKEN)
     assert "secret" not in repr(both)
+
+
+def test_channels_share_a_context_until_the_default_roots_change(tmp_path, monkeypatch):
+    (roots := tmp_path / "roots.pem").write_bytes(trustme.CA().cert_pem.bytes())
+    monkeypatch.setenv("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", str(roots))
+    first, second = (ours.ssl_channel_credentials().ssl_context("grpc") for _ in range(2))
+    assert first is second
+    roots.write_bytes(CA.cert_pem.bytes() + b"\n")
+    with (
+        tls_server() as service,
+        ours.channel(service.address, ours.ssl_channel_credentials(), options=NAMED) as channel,
+    ):
+        assert channel.unary_unary(ONE)(b"a") == b"a"
+
+
+def test_credentials_of_grpcio_trust_the_roots_that_it_ships(monkeypatch):
+    for name in ("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", "SSL_CERT_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+    theirs = ours.composite_channel_credentials(grpc.ssl_channel_credentials())
+    assert len(theirs.ssl_context("grpc").get_ca_certs()) > 50

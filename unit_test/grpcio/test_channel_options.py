@@ -86,7 +86,7 @@ def test_options_without_an_effect_are_named(caplog):
         (b"grpc.unheard_of", 1),
         ("grpc.lb_policy_name", "grpclb"),
         ("grpc.ssl_target_name_override", "other"),
-        ("grpc.enable_http_proxy", 1),
+        ("grpc.http_proxy", "socks5://ada:secret@127.0.0.1:1"),
         ("grpc.keepalive_permit_without_calls", 1),
         *configured({"name": [{}], "hedgingPolicy": {}}, retryThrottling={}),
     ]
@@ -95,6 +95,7 @@ def test_options_without_an_effect_are_named(caplog):
     for name in ("unheard_of", "grpclb", "override", "proxy", "hedgingPolicy", "retryThrottling"):
         assert name in warning
     assert "keepalive" not in warning
+    assert "secret" not in warning
 
 
 def test_options_become_settings():
@@ -148,7 +149,7 @@ def test_delays_of_the_retry_policy():
     error = RpcError(StatusCode.ABORTED, "")
     assert [policy.delay_s(error, each, 0.5) for each in range(4)] == [1.0, 3.0, 5.0, None]
     assert [policy.delay_s(error, 0, each) for each in (0.0, 1.0)] == [0.8, 1.2]
-    assert policy.delay_s(RpcError(StatusCode.INTERNAL, ""), 0, 0.5) is None
+    assert not policy.covers(RpcError(StatusCode.INTERNAL, ""))
     error.details = {"grpc-retry-pushback-ms": "250"}
     assert policy.delay_s(error, 0, 0.5) == 0.25
 

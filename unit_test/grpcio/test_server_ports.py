@@ -251,7 +251,9 @@ def test_options_become_settings_and_the_others_are_named(site, caplog):
         "grpc.max_metadata_size": 2048,
         "grpc.max_connection_idle_ms": 1500,
         "grpc.max_connection_age_ms": 2**31 - 1,
-        "grpc.keepalive_time_ms": 1,
+        "grpc.keepalive_time_ms": 2500,
+        "grpc.http2.max_pings_without_data": 0,
+        "grpc.max_connection_age_grace_ms": -1,
     }
     with caplog.at_level(logging.WARNING):
         found = site.make(options=options.items()).rpc_server.settings
@@ -262,7 +264,9 @@ def test_options_become_settings_and_the_others_are_named(site, caplog):
         0,
     )
     assert (found.security, found.call_timeout_max_s) == ("none", 0)
-    assert [each.rpartition(": ")[2] for each in caplog.messages] == ["grpc.keepalive_time_ms"]
+    assert (found.ping_interval_s, found.ping_timeout_s) == (2.5, 20)
+    ignored = [each.rpartition(": ")[2] for each in caplog.messages]
+    assert ignored == ["grpc.max_connection_age_grace_ms"]
 
 
 def test_options_are_read_as_those_of_a_channel(site):

@@ -5,6 +5,7 @@ import contextlib
 import gc
 import inspect
 import os
+import re
 import threading
 from collections import UserString
 from concurrent.futures import ThreadPoolExecutor
@@ -152,5 +153,7 @@ def no_leak():
     before = set(threading.enumerate())
     yield
     gc.collect(1)
-    before |= {each for each in threading.enumerate() if "_poll_wrapper" in each.name}
+    # A thread of grpcio's core that has run Python code stays listed as a dummy.
+    lasting = re.compile("_poll_wrapper|^Dummy-")
+    before |= {each for each in threading.enumerate() if lasting.search(each.name)}
     assert not leaked_threads(before, JOIN_WITHIN_S)

@@ -25,7 +25,7 @@ from libevrpc.client.streaming import Exchange, StreamHandle
 from libevrpc.errors import RpcError
 from libevrpc.grpc.calling.calls import END, NO_CALL_CREDENTIALS, Arguments, CallState, Method
 from libevrpc.grpc.calling.metadata import received_pairs
-from libevrpc.net.asyncio_bridge import AsyncioLoop, running_loop
+from libevrpc.net.asyncio_bridge import AsyncioLoop, working_loop
 from libevrpc.observe.failures import get_logger
 
 log = get_logger(__name__)
@@ -125,11 +125,14 @@ class Call(BaseCall):
     def __init__(self, method: Method, request: Any, arguments: Arguments) -> None:
         if arguments.credentials is not None and not method.client.secure:
             raise aio.UsageError(NO_CALL_CREDENTIALS)
-        self._loop = running_loop()
+        self._loop = working_loop()
         self._state = CallState(method)
         state = self._state
-        streams = method.spec.streams
+        streams = method.streams
         self._has_iterator = streams.requests and request is not None
+        # With one request, grpcio counts a call as connected only once the server has answered.
+        # Google's clients rely on that to retry. Other programs may rely on the earlier return.
+        self._waits_for_headers = method.client.is_installed and not streams.requests
         try:
             state.start(request, arguments, self._loop)
         except RpcError as error:
@@ -143,7 +146,7 @@ class Call(BaseCall):
             self._handle = StreamHandle(exchange, request)
         if self._has_iterator:
             # The callback keeps the task alive: its loop has only a weak reference.
-            sending = asyncio.create_task(_send(exchange, request))
+            sending = self._loop.loop.create_task(_send(exchange, request))
             loop = self._loop
             state.outcome.add_done_callback(lambda _: loop.post(sending.cancel))
 
@@ -200,8 +203,14 @@ class Call(BaseCall):
         return (await self._ended()).debug_text()
 
     async def wait_for_connection(self) -> None:
-        """Wait until the stream is open, or a call without one is done; raise if it has failed."""
-        if (exchange := self._state.exchange) is None or not await exchange.stream.opened_async():
+        """Wait until the stream is open, or a unary call is done; raise if the call has failed."""
+        is_over = True
+        if (exchange := self._state.exchange) is not None:
+            if self._waits_for_headers:
+                await exchange.stream.initial_metadata_async()
+            # An error behind unread responses is raised when the program has read those.
+            is_over = not await exchange.stream.opened_async() and exchange.stream.drained
+        if is_over:
             await self._ended()
         if self.done():
             await self._raise_error()

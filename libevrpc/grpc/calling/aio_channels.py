@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self, Unpack
 from weakref import WeakSet
 
@@ -13,11 +13,13 @@ from grpc import aio
 
 from libevrpc.aio import to_thread
 from libevrpc.grpc.calling.aio_calls import Call, ManyRequests, ManyResponses, OneResponse
-from libevrpc.grpc.calling.aio_interceptors import Intercept, InterceptedCall
+from libevrpc.grpc.calling.aio_interceptors import InterceptedCall
 from libevrpc.grpc.calling.calls import Arguments, ChannelBase, Method
-from libevrpc.grpc.calling.client import ChannelClient
-from libevrpc.grpc.calling.credentials import ChannelCredentials, require_ours
+from libevrpc.grpc.calling.client import ChannelClient, open_client
+from libevrpc.grpc.calling.credentials import secure_credentials
+from libevrpc.grpc.installation import warn_of_skipped_agents
 from libevrpc.grpc.options import Options
+from libevrpc.grpc.private import HasInterceptorLists
 from libevrpc.net.asyncio_bridge import Waiter
 from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 
@@ -29,7 +31,7 @@ _CLOSED = "the channel is closed"
 
 def channel(
     target: str,
-    credentials: ChannelCredentials | None = None,
+    credentials: grpc.ChannelCredentials | None = None,
     *,
     options: Options | None = None,
     compression: grpc.Compression | None = None,
@@ -44,8 +46,10 @@ def channel(
         ConfigError: an argument is invalid.
         ValueError: an interceptor is not one of the four client interceptors of `grpc.aio`.
     """
-    chains = _chains(interceptors or ())
-    return Channel(ChannelClient(target, credentials, options, compression, dict(settings)), chains)
+    made = Channel(open_client(target, credentials, options, compression, settings), interceptors)
+    kind = "insecure_channel" if credentials is None else "secure_channel"
+    warn_of_skipped_agents(f"grpc.aio.{kind}")
+    return made
 
 
 def insecure_channel(
@@ -63,14 +67,14 @@ def insecure_channel(
 
 def secure_channel(
     target: str,
-    credentials: ChannelCredentials,
+    credentials: grpc.ChannelCredentials,
     options: Options | None = None,
     compression: grpc.Compression | None = None,
     interceptors: Sequence[aio.ClientInterceptor] | None = None,
     **settings: Unpack[ChannelArguments],
 ) -> aio.Channel:
     """Return a `channel` with credentials, like grpcio's function of the same name."""
-    given = require_ours(credentials, ChannelCredentials)  # None would mean plaintext
+    given = secure_credentials(credentials)  # None would mean plaintext
     return channel(
         target,
         given,
@@ -87,53 +91,50 @@ class _Kind(NamedTuple):
     call: type[Call]
     intercepted: type[InterceptedCall]
     interceptor: type
-    intercept: str
+    name: str
 
 
-def _kind(name: str, intercept: str, *traits: type) -> _Kind:
+def _kind(name: str, spelled: str, *traits: type) -> _Kind:
     """Make the classes of a kind, as subclasses of the one with this name in `grpc.aio`."""
     bases = *traits, getattr(aio, f"{name}Call")
     return _Kind(
         type(f"{name}Call", (Call, *bases), {"__module__": __name__}),
         type(f"Intercepted{name}Call", (InterceptedCall, *bases), {"__module__": __name__}),
         getattr(aio, f"{name}ClientInterceptor"),
-        intercept,
+        spelled,
     )
 
 
 _KINDS: dict[Streams, _Kind] = {
-    UNARY: _kind("UnaryUnary", "intercept_unary_unary", OneResponse),
-    RESPONSE_STREAM: _kind("UnaryStream", "intercept_unary_stream", ManyResponses),
-    REQUEST_STREAM: _kind("StreamUnary", "intercept_stream_unary", ManyRequests, OneResponse),
-    BOTH_STREAMS: _kind("StreamStream", "intercept_stream_stream", ManyRequests, ManyResponses),
+    UNARY: _kind("UnaryUnary", "unary_unary", OneResponse),
+    RESPONSE_STREAM: _kind("UnaryStream", "unary_stream", ManyResponses),
+    REQUEST_STREAM: _kind("StreamUnary", "stream_unary", ManyRequests, OneResponse),
+    BOTH_STREAMS: _kind("StreamStream", "stream_stream", ManyRequests, ManyResponses),
 }
 
 
-def _chains(interceptors: Sequence[object]) -> dict[Streams, list[Intercept]]:
-    """Sort interceptors by kind. As with grpcio, one of several kinds serves only the first."""
-    chains: dict[Streams, list[Intercept]] = {streams: [] for streams in _KINDS}
-    for each in interceptors:
-        found = [streams for streams, kind in _KINDS.items() if isinstance(each, kind.interceptor)]
-        if not found:
-            raise ValueError(f"{each!r} is none of the four client interceptors of grpc.aio")
-        chains[found[0]].append(getattr(each, _KINDS[found[0]].intercept))
-    return chains
-
-
-class Channel(ChannelBase, aio.Channel):
+class Channel(ChannelBase, HasInterceptorLists, aio.Channel):
     """See `channel`, and `grpc.aio.Channel` for the methods."""
 
-    def __init__(self, client: ChannelClient, chains: dict[Streams, list[Intercept]]) -> None:
-        super().__init__(client)
+    def __init__(self, client: ChannelClient, interceptors: Iterable[object] | None) -> None:
+        ChannelBase.__init__(self, client)
+        HasInterceptorLists.__init__(self)
+        for each in interceptors or ():
+            kinds = [kind for kind in _KINDS.values() if isinstance(each, kind.interceptor)]
+            if not kinds:
+                raise ValueError(f"{each!r} is none of the four client interceptors of grpc.aio")
+            # As with grpcio, an interceptor of several kinds serves only the first.
+            self.interceptors_of(kinds[0].name).append(each)
         self._calls: WeakSet[aio.Call] = WeakSet()
-        self._chains = chains
         self._closing = False
 
     def multi_callable(self, method: Method) -> object:
         """See `ChannelBase`."""
-        return _CALLABLES[method.spec.streams](self, method)
+        return _CALLABLES[method.streams](self, method)
 
-    def start(self, method: Method, request: Any, arguments: Arguments) -> aio.Call:
+    def start(
+        self, method: Method, interceptors: list[Any], request: Any, arguments: Arguments
+    ) -> aio.Call:
         """Start a call of a method of this channel.
 
         Raises:
@@ -141,22 +142,22 @@ class Channel(ChannelBase, aio.Channel):
         """
         if self._closing:
             raise aio.UsageError(_CLOSED)
-        streams = method.spec.streams
+        streams = method.streams
         kind = _KINDS[streams]
-        chain = self._chains[streams]
 
         def behind_chain(details: Any, request: Any) -> aio.Call:
             given = details.timeout, details.metadata, details.credentials, details.wait_for_ready
             chosen = self.methods.get(details.method, streams, *method.codec)
             return self._kept(kind.call(chosen, request, Arguments(*given, arguments.compression)))
 
-        if not chain:
+        if not interceptors:
             return self._kept(kind.call(method, request, arguments))
         timeout, metadata, credentials, wait_for_ready, _ = arguments
         path: Any = method.path.encode()  # bytes, although grpcio's documentation has text
         details = aio.ClientCallDetails(
             path, timeout, aio.Metadata(*metadata or ()), credentials, wait_for_ready
         )
+        chain = [getattr(each, f"intercept_{kind.name}") for each in interceptors]
         return self._kept(kind.intercepted.started(chain, behind_chain, details, request))
 
     def _kept(self, call: aio.Call) -> aio.Call:
@@ -203,7 +204,10 @@ class Channel(ChannelBase, aio.Channel):
         finally:
             for each in list(self._calls):
                 each.cancel()
-            await to_thread(self.client.close)
+            if self.client.closes_at_once:
+                self.client.close()
+            else:
+                await to_thread(self.client.close)
 
     async def __aenter__(self) -> Self:
         return self
@@ -218,16 +222,18 @@ class _MultiCallable:
     def __init__(self, owner: Channel, method: Method) -> None:
         self._channel = owner
         self._method = method
+        self._interceptors = owner.interceptors_of(_KINDS[method.streams].name)
 
 
 class _OneRequest(_MultiCallable):
     def __call__(self, request: Any, **named: Any) -> aio.Call:
-        return self._channel.start(self._method, request, Arguments(**named))
+        return self._channel.start(self._method, self._interceptors, request, Arguments(**named))
 
 
 class _StreamOfRequests(_MultiCallable):
     def __call__(self, request_iterator: Any = None, *given: Any, **named: Any) -> aio.Call:
-        return self._channel.start(self._method, request_iterator, Arguments(*given, **named))
+        arguments = Arguments(*given, **named)
+        return self._channel.start(self._method, self._interceptors, request_iterator, arguments)
 
 
 @aio.UnaryUnaryMultiCallable.register

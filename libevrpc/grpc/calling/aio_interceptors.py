@@ -20,6 +20,7 @@ from libevrpc.grpc.calling.aio_calls import (
     ManyResponses,
 )
 from libevrpc.grpc.calling.calls import END
+from libevrpc.net.asyncio_bridge import working_loop
 
 Intercept = Callable[[Any, Any, Any], Awaitable[Any]]
 """The method of an interceptor; it gets the continuation, the details and the request."""
@@ -59,7 +60,7 @@ class InterceptedCall(BaseCall):
         if request is None and ManyRequests in cls.__mro__:
             writes = asyncio.Queue(_WRITES_MAX)
             request = _written(writes)
-        task = asyncio.create_task(cls._intercept(chain, start, details, request))
+        task = working_loop().loop.create_task(cls._intercept(chain, start, details, request))
         # asyncio would log the error of a call that the program has left on purpose.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
         made = cls(task, details.timeout)

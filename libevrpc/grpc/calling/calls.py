@@ -14,6 +14,7 @@ from libevrpc.channel.pending import CallLoop
 from libevrpc.client.controller import ClientController
 from libevrpc.client.drivers import start_future, when_over
 from libevrpc.client.future import Completion, cancel_error
+from libevrpc.client.method import MethodSpec
 from libevrpc.client.options import CallOptions
 from libevrpc.client.streaming import Exchange
 from libevrpc.clock import monotonic_s
@@ -27,6 +28,8 @@ from libevrpc.grpc.calling.credentials import (
     composite_call_credentials,
 )
 from libevrpc.grpc.calling.metadata import checked_fields, merged, received_pairs
+from libevrpc.grpc.calling.options import MethodConfig
+from libevrpc.grpc.private import HasCoreChannel
 from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
 from libevrpc.protocols.metadata import Metadatum
@@ -48,7 +51,7 @@ class Arguments(NamedTuple):
 
 
 class Method:
-    """One method of a channel. Immutable, any thread."""
+    """One method of a channel. Any thread."""
 
     def __init__(
         self,
@@ -58,11 +61,23 @@ class Method:
         serializer: Serializer,
         deserializer: Deserializer,
     ) -> None:
+        client.add_method(path)
         self.client = client
         self.path = path
+        self.streams = streams
         self.codec = (serializer, deserializer)
-        self.spec = client.spec(path, streams, serializer, deserializer)
-        self._config = client.options.method(self.spec.service, self.spec.method)
+        self._prepared: tuple[MethodSpec, MethodConfig] | None = None
+
+    @property
+    def spec(self) -> MethodSpec:
+        """How the client calls it."""
+        return (self._prepared or self._prepare())[0]
+
+    def _prepare(self) -> tuple[MethodSpec, MethodConfig]:
+        """Make the spec at the first call, since a program uses few of the methods of its stubs."""
+        spec = self.client.spec(self.path, self.streams, *self.codec)
+        self._prepared = spec, self.client.options.method(spec.service, spec.method)
+        return self._prepared
 
     def options(
         self,
@@ -78,11 +93,12 @@ class Method:
 
         Raises:
             ValueError: the channel is closed, or the metadata is invalid.
-            UsageError: the credentials are not ours, or the call `waits` on a loop.
+            ConfigError: only grpcio can use the credentials.
+            UsageError: the call `waits` on a loop.
             RpcError: UNAUTHENTICATED, the channel must not carry credentials.
         """
         client = self.client
-        config = self._config
+        spec, config = self._prepared or self._prepare()
         plugins: tuple[Plugin, ...] = ()
         if client.closed:
             raise ValueError("the channel is closed")
@@ -100,11 +116,11 @@ class Method:
             controller = controller or ClientController()
             controller.compress_type = compress_type_of(compression)
         options = client.call_options(
-            self.spec,
+            spec,
             timeout,
             controller,
             None,
-            self.spec.idempotent,  # with any argument, the options are not shared with other calls
+            spec.idempotent,  # with any argument, the options are not shared with other calls
             waits,
             checked_fields(metadata) if metadata else None,
         )
@@ -127,8 +143,11 @@ class Method:
         spec = self.spec
         deadline_s = monotonic_s() + options.timeout_s
         context = PluginContext(self.client.service_url(spec.service), spec.method)
-        asked = ask_plugins(plugins, context, options)
+        asked = ask_plugins(plugins, context)
         ready = Completion[None]()
+
+        def give_up(errno: Errno) -> None:
+            asked.settle(None, RpcError.from_errno(errno, "the credentials have not answered"))
 
         def add(_: object) -> None:
             if (error := asked.exception()) is None:
@@ -136,7 +155,8 @@ class Method:
                 options.set_timeout(deadline_s - monotonic_s())
             ready.settle(None, error)
 
-        ready.on_cancel = asked.cancel
+        when_over(options, deadline_s, asked, give_up)
+        ready.on_cancel = partial(give_up, Errno.CANCELLED)
         asked.add_done_callback(add)
         return ready
 
@@ -171,7 +191,7 @@ class Methods:
         return method
 
 
-class ChannelBase(ABC):
+class ChannelBase(HasCoreChannel, ABC):
     """The methods that the channels for threads and for asyncio have in common."""
 
     def __init__(self, client: ChannelClient) -> None:

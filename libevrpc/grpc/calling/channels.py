@@ -13,9 +13,10 @@ from libevrpc.client.future import waited
 from libevrpc.clock import monotonic_s
 from libevrpc.errors import RpcError, StatusCode
 from libevrpc.grpc.calling.calls import Arguments, CallState, ChannelBase, Method
-from libevrpc.grpc.calling.client import ChannelClient
-from libevrpc.grpc.calling.credentials import ChannelCredentials, require_ours
-from libevrpc.grpc.calling.futures import Call, StreamCall
+from libevrpc.grpc.calling.client import ChannelClient, open_client
+from libevrpc.grpc.calling.credentials import secure_credentials
+from libevrpc.grpc.calling.futures import BlockingCall, Call, FutureCall, StreamCall
+from libevrpc.grpc.installation import warn_of_skipped_agents
 from libevrpc.grpc.options import Options
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STREAM, UNARY, Streams
@@ -30,7 +31,7 @@ Subscriber = Callable[[grpc.ChannelConnectivity], object]
 
 def channel(
     target: str,
-    credentials: ChannelCredentials | None = None,
+    credentials: grpc.ChannelCredentials | None = None,
     *,
     options: Options | None = None,
     compression: grpc.Compression | None = None,
@@ -43,8 +44,8 @@ def channel(
 
     Args:
         target: a target in grpcio's syntax, or any target of `RpcClient`.
-        credentials: channel credentials from this package, such as `ssl_channel_credentials`.
-            Without them, TLS is used only if the settings ask for it.
+        credentials: TLS or local credentials, made by grpcio or by this package. Without them, TLS
+            is used only if the settings ask for it.
         options: grpcio's channel arguments. A warning names those that have no effect.
         compression: the default compression of requests.
         interceptors: grpcio client interceptors, as for `grpc.intercept_channel`.
@@ -53,7 +54,9 @@ def channel(
     Raises:
         ConfigError: an argument is invalid.
     """
-    made = Channel(ChannelClient(target, credentials, options, compression, dict(settings)))
+    made = Channel(open_client(target, credentials, options, compression, settings))
+    kind = "insecure_channel" if credentials is None else "secure_channel"
+    warn_of_skipped_agents(f"grpc.{kind}")
     return grpc.intercept_channel(made, *interceptors or ())
 
 
@@ -69,13 +72,13 @@ def insecure_channel(
 
 def secure_channel(
     target: str,
-    credentials: ChannelCredentials,
+    credentials: grpc.ChannelCredentials,
     options: Options | None = None,
     compression: grpc.Compression | None = None,
     **settings: Unpack[ChannelArguments],
 ) -> grpc.Channel:
     """Return a `channel` with credentials, like grpcio's function of the same name."""
-    given = require_ours(credentials, ChannelCredentials)  # None would mean plaintext
+    given = secure_credentials(credentials)  # None would mean plaintext
     return channel(target, given, options=options, compression=compression, **settings)
 
 
@@ -88,7 +91,7 @@ class Channel(ChannelBase, grpc.Channel):
 
     def multi_callable(self, method: Method) -> object:
         """See `ChannelBase`."""
-        return _CALLABLES[method.spec.streams](method)
+        return _CALLABLES[method.streams](method)
 
     def subscribe(self, callback: Subscriber, try_to_connect: bool | None = False) -> None:
         """Call `callback` with the state, and again after each change, on another thread."""
@@ -157,18 +160,16 @@ class _MultiCallable:
 
     def _start(self, request: Any, arguments: Arguments) -> Call:
         state = CallState(self._method)
-        streams = self._method.spec.streams
+        streams = self._method.streams
         callbacks = self._method.client.call_callbacks
         try:
             state.start(request, arguments)
         except RpcError as error:
             state.end(None, error)
-            raise Call(state, callbacks) from error.__cause__
+            raise BlockingCall(state, callbacks) from error.__cause__
         if streams.requests and state.exchange is not None:
             state.exchange.send_on_thread(_requests(request))
-        if streams.responses:
-            return StreamCall(state, callbacks)
-        return Call(state, callbacks)
+        return (StreamCall if streams.responses else FutureCall)(state, callbacks)
 
 
 def _requests(source: Iterable[Any] | Iterator[Any]) -> Iterator[Any]:
@@ -237,7 +238,8 @@ class _UnaryUnary(_MultiCallable):
     ) -> Call:
         state.headers.settle(headers, None)
         state.end(response, error)
-        return Call(state, self._method.client.call_callbacks)
+        kind = FutureCall if error is None else BlockingCall
+        return kind(state, self._method.client.call_callbacks)
 
 
 @grpc.UnaryStreamMultiCallable.register
@@ -255,6 +257,8 @@ class _StreamUnary(_MultiCallable):
     def with_call(self, request_iterator: Any, *given: Any, **named: Any) -> tuple[Any, Call]:
         call = self.future(request_iterator, *given, **named)
         try:
+            if call.exception() is not None:
+                raise call.as_blocking()
             return call.result(), call
         finally:
             call.cancel()  # after Ctrl-C

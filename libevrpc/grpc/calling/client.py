@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -15,21 +16,30 @@ from google.protobuf import descriptor_pool
 
 from libevrpc.client.client import ClientBase, ClientProfile
 from libevrpc.client.connectivity import Connectivity, State
-from libevrpc.client.method import BytesProtocol, MethodSpec, is_idempotent
+from libevrpc.client.method import MethodSpec, bytes_spec, is_idempotent, lists_by_method
 from libevrpc.client.router import Router
 from libevrpc.config import rules
 from libevrpc.config.settings import ClientSettings, tls_mode
 from libevrpc.encoding.compress import compress_type_of
-from libevrpc.errors import ConfigError, RpcError, StatusCode, UsageError
-from libevrpc.grpc.calling.credentials import ChannelCredentials, require_ours
+from libevrpc.errors import RpcError, StatusCode, UsageError
+from libevrpc.grpc.calling.credentials import (
+    ChannelCredentials,
+    PluginContext,
+    metadata_of,
+    secure_credentials,
+)
+from libevrpc.grpc.calling.health import WATCH, HealthCheck, HealthResolver
 from libevrpc.grpc.calling.options import ChannelOptions, our_target
-from libevrpc.grpc.options import RECEIVE_BYTES_MAX, Options, too_long
+from libevrpc.grpc.calling.proxies import proxy_variable, read_rule
+from libevrpc.grpc.options import RECEIVE_BYTES_MAX, Options, UnservedError, too_long
+from libevrpc.net.addresses import Endpoint
 from libevrpc.net.eventloop import EventLoop
 from libevrpc.net.listener import is_loopback
 from libevrpc.net.serial_thread import SerialThread
 from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.events import Streams
 from libevrpc.protocols.prpc.codec import META_ROOM_BYTES
+from libevrpc.registry.base import Resolver
 from libevrpc.registry.targets import parse_target
 
 if TYPE_CHECKING:
@@ -54,8 +64,11 @@ log = logging.getLogger(__name__)
 Serializer = Callable[[Any], bytes] | None
 Deserializer = Callable[[bytes], Any] | None
 
-_SAME_FOR_ALL = ("direct", "list", "dns", "lars")
+_FIXED = ("direct", "list")
+_SAME_FOR_ALL = (*_FIXED, "dns", "lars")
 """Kinds of targets whose servers do not depend on the service."""
+_USUAL_BODY_BYTES_MAX = ClientSettings().body_bytes_max
+_reported_variables: set[str] = set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +94,7 @@ class ChannelClient(ClientBase):
     """What the channels for threads and for asyncio have in common; see `channel`. Thread-safe.
 
     Attributes:
+        is_installed: the program has called grpcio's own factory; see `install`.
         secure: the connections may carry credentials of calls.
         call_credentials, compression: of calls.
         watchers: called on any thread when the state may have changed.
@@ -88,31 +102,41 @@ class ChannelClient(ClientBase):
             callback that it has added, and one for all changes of the state.
     """
 
+    is_installed = False
+
     def __init__(
         self,
         target: str,
         credentials: ChannelCredentials | None,
-        options: Options | None,
+        read: ChannelOptions,
         compression: grpc.Compression | None,
-        settings: dict[str, Any],
+        arguments: Mapping[str, Any],
     ) -> None:
         make_ssl_context = None
-        if credentials is not None and not require_ours(credentials, ChannelCredentials).local:
+        if credentials is not None and not credentials.local:
             make_ssl_context = credentials.ssl_context
-        read = ChannelOptions(options, make_ssl_context is not None)
         self.options = read
+        self.given_target = target
         self.closed = False
         self.compression = read.compression if compression is None else compression
         compress_type_of(self.compression or 0)  # a wrong one is refused here, and not in each call
-        given = {name: value for name, value in settings.items() if value is not None}
-        settings = read.settings | self._read_limits(given) | given
+        given = {name: value for name, value in arguments.items() if value is not None}
+        settings: dict[str, Any] = read.settings | self._read_limits(given) | given
         settings_class: type[ChannelSettings] = ChannelSettings
         if isinstance(target, str):
-            target = our_target(target, settings.get("balancer") is not None)
+            # Behind a proxy, only the proxy may be able to look the name up.
+            proxy_of = read.proxy
+            is_proxied = proxy_of is not None and proxy_of(_named_by(target)) is not None
+            target = our_target(target, settings.get("balancer") is not None and not is_proxied)
             if "://" not in target:
                 settings_class = OneServerSettings
         self.client_profile = ClientProfile(
-            settings_class, read.authority, read.silence_s_max, make_ssl_context, like_grpcio=True
+            settings_class,
+            read.authority,
+            read.silence_s_max,
+            make_ssl_context,
+            like_grpcio=True,
+            proxy_of=read.proxy,
         )
         super().__init__(target, **settings)
         self.target = parse_target(target)
@@ -125,8 +149,39 @@ class ChannelClient(ClientBase):
         self._one_lookup = self.target.service
         if self.target.scheme in _SAME_FOR_ALL:
             self._one_lookup = self.target.text
+        # gRPC's policy pick_first, which is also its default, checks no health (proposal A17).
+        is_balanced = isinstance(settings.get("balancer"), str) or self.target.scheme not in _FIXED
+        self._health_service = read.health_service if is_balanced else None
         if read.ignored:
             log.warning("channel options that have no effect: %s", "; ".join(read.ignored))
+        if read.reads_variables:
+            self._warn_of_proxy_variable()
+
+    def _warn_of_proxy_variable(self) -> None:
+        """Log once that grpcio would have sent this channel through a proxy."""
+        name = proxy_variable()
+        if not name or name in _reported_variables or self.target.scheme not in (*_FIXED, "dns"):
+            return
+        rule = read_rule(os.environ[name])
+        if rule is not None and rule(_named_by(self.given_target)) is not None:
+            _reported_variables.add(name)
+            log.warning(
+                "environment variable %s has no effect on this channel; pass the option"
+                " grpc.http_proxy, or grpc.enable_http_proxy=0, or use libevrpc.grpc.install()",
+                name,
+            )
+
+    def refined(self, resolver: Resolver, loop: EventLoop) -> Resolver:
+        """See `ClientBase`; with a `healthCheckConfig`, it lists only the healthy servers."""
+        resolver = super().refined(resolver, loop)
+        if self._health_service is None:
+            return resolver
+        spec = self._bytes_spec(WATCH)
+        context = PluginContext(self.service_url(spec.service), spec.method)
+        # The resolver must not refer to this client, which closes when it is dropped.
+        credentials = partial(metadata_of, self.call_credentials, context)
+        check = HealthCheck(self._health_service, spec, credentials, self.options.backoff)
+        return HealthResolver(check, resolver, loop, self.channel_factory(loop))
 
     def _read_limits(self, settings: dict[str, Any]) -> dict[str, int]:
         """Note the limits of messages, and return the settings that let such messages pass."""
@@ -137,16 +192,16 @@ class ChannelClient(ClientBase):
         self._send_bytes_max = rules.FRAME_BYTES_MAX if send is None else send
         self._receive_bytes_max = receive
         body_bytes = min(max(receive, send or 0) + META_ROOM_BYTES, rules.FRAME_BYTES_MAX)
-        if body_bytes <= ClientSettings().body_bytes_max:
+        if body_bytes <= _USUAL_BODY_BYTES_MAX:
             return {}
         return {"body_bytes_max": body_bytes, "inflated_bytes_max": body_bytes}
 
     def _require_local(self) -> None:
         hosts = [each.host for each in self.target.endpoints if each.host != "localhost"]
         with contextlib.suppress(ValueError):  # a name
-            if self.target.scheme in ("direct", "list") and all(map(is_loopback, hosts)):
+            if self.target.scheme in _FIXED and all(map(is_loopback, hosts)):
                 return
-        raise ConfigError(
+        raise UnservedError(
             f"target {self.target.text}: local credentials need a loopback address or a unix"
             " socket; use ssl_channel_credentials"
         )
@@ -160,6 +215,11 @@ class ChannelClient(ClientBase):
         self.call_callbacks = SerialThread("libevrpc-callbacks")
         self.state_callbacks = SerialThread("libevrpc-state")
 
+    @property
+    def closes_at_once(self) -> bool:
+        """True if `close` has no thread of a registry to wait for."""
+        return self.target.scheme in _FIXED
+
     def close(self) -> None:
         """Close the connections; calls in flight fail."""
         self.closed = True
@@ -168,28 +228,36 @@ class ChannelClient(ClientBase):
 
     # -- methods ------------------------------------------------------------------------
 
-    def spec(
-        self, path: str, streams: Streams, serializer: Serializer, deserializer: Deserializer
-    ) -> MethodSpec:
-        """Return the spec of the method ``/pkg.Service/Method``.
+    def add_method(self, path: str) -> None:
+        """Note that a stub has the method ``/pkg.Service/Method``, whose servers are then sought.
 
         Raises:
             UsageError: the path has another form.
         """
-        assert isinstance(self.client_protocol, BytesProtocol)
-        spec = self.client_protocol.bytes_spec(path.removeprefix("/"), self.options.user_agent)
-        lookup = self._one_lookup or spec.lookup
-        self._services[lookup] = None
+        lookup = self._bytes_spec(path).lookup
+        self._services[self._one_lookup or lookup] = None
+
+    def _bytes_spec(self, path: str) -> MethodSpec:
+        name = path.removeprefix("/")
+        per_method = lists_by_method(self.target)
+        return bytes_spec(self.settings.wire, per_method, name, self.options.user_agent)
+
+    def spec(
+        self, path: str, streams: Streams, serializer: Serializer, deserializer: Deserializer
+    ) -> MethodSpec:
+        """Return the spec of a method that was added."""
+        spec = self._bytes_spec(path)
         idempotent = False
         with contextlib.suppress(KeyError):  # the messages need not be protobuf's
             idempotent = is_idempotent(descriptor_pool.Default().FindMethodByName(spec.label))
+        config = self.options.method(spec.service, spec.method)
         return replace(
             spec,
-            lookup=lookup,
-            encode=_encoding(serializer, self._send_bytes_max),
-            parse=_parsing(deserializer, self._receive_bytes_max),
+            lookup=self._one_lookup or spec.lookup,
+            encode=_encoding(serializer, min(self._send_bytes_max, config.request_bytes_max)),
+            parse=_parsing(deserializer, min(self._receive_bytes_max, config.response_bytes_max)),
             idempotent=idempotent,
-            status_retries=self.options.method(spec.service, spec.method).retries,
+            status_retries=config.retries,
         ).streaming(streams)
 
     def service_url(self, service: str) -> str:
@@ -233,6 +301,25 @@ class ChannelClient(ClientBase):
             for each in watched:
                 each.connect()
         return grpc.ChannelConnectivity[best.name]
+
+
+def open_client(
+    target: str,
+    credentials: object,
+    options: Options | None,
+    compression: grpc.Compression | None,
+    settings: Mapping[str, Any],
+) -> ChannelClient:
+    """Return the client for the arguments of `channel`."""
+    ours = None if credentials is None else secure_credentials(credentials)
+    read = ChannelOptions(options, ours is not None and not ours.local)
+    return ChannelClient(target, ours, read, compression, settings)
+
+
+def _named_by(target: str) -> Endpoint:
+    """Return the first server of a target, without a look-up. Raises as `parse_target`."""
+    endpoints = parse_target(our_target(target, balances=False)).endpoints
+    return endpoints[0] if endpoints else Endpoint("", 0)
 
 
 def _call_all(watchers: Iterable[Callable[[], object]]) -> None:

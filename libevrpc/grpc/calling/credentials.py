@@ -1,29 +1,30 @@
-"""The credentials of channels and calls. They replace grpcio's, whose objects hide their keys."""
+"""The credentials of channels and calls: those of this package, and grpcio's converted to them."""
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import os
 import ssl
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
-from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from functools import lru_cache, partial
+from typing import Any, NamedTuple
 
 import grpc
 
-from libevrpc.client.drivers import when_over
 from libevrpc.client.future import Completion
-from libevrpc.client.options import CallOptions
-from libevrpc.clock import monotonic_s
-from libevrpc.errors import ConfigError, Errno, RpcError, StatusCode, with_article
+from libevrpc.errors import RpcError, StatusCode, with_article
+from libevrpc.grpc import private
 from libevrpc.grpc.calling.metadata import checked_fields
+from libevrpc.grpc.options import UnservedError
 from libevrpc.net.tls import context_of_pem
 
 Plugin = Callable[[Any, Any], object]
 """A `grpc.AuthMetadataPlugin`: it gets a context, and a callback for its metadata or error."""
-_Kind = TypeVar("_Kind")
+_CONTEXTS_KEPT_MAX = 16
+"""Loading the default CAs takes tens of milliseconds, and some programs open a channel per call."""
 
 
 class CallCredentials(grpc.CallCredentials):
@@ -43,29 +44,54 @@ class ChannelCredentials(grpc.ChannelCredentials):
     """Describes how a channel protects its connections; see `ssl_channel_credentials`."""
 
     # With `local` there is no TLS, and the servers must be on this machine. `call` applies to every
-    # call of the channel.
+    # call of the channel. `roots_file` has the default CAs; if it is empty, the system's apply.
 
     root_certificates: bytes | None = field(default=None, repr=False)
     private_key: bytes | None = field(default=None, repr=False)
     certificate_chain: bytes | None = field(default=None, repr=False)
     local: bool = False
     call: CallCredentials | None = None
+    roots_file: str = ""
 
     def ssl_context(self, wire: str) -> ssl.SSLContext:
-        """Return a new context with these certificates. Not for users.
+        """Return a context with these certificates, which other channels may share. Not for users.
 
         Raises:
             ConfigError: one of them is invalid.
         """
-        texts = {} if self.root_certificates is None else {"tls_ca_file": self.root_certificates}
-        if self.private_key or self.certificate_chain:
-            both = self.private_key or b"", self.certificate_chain or b""
-            texts["tls_cert_file"] = b"\n".join(both)
-        roots = os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", "")  # unless there is a text
+        roots_file = os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH") or self.roots_file
+        versions = () if self.root_certificates is not None else _versions_of_roots(roots_file)
+        texts = self.root_certificates, self.private_key, self.certificate_chain
         try:
-            return context_of_pem(texts, ssl.PROTOCOL_TLS_CLIENT, tls_ca_file=roots, wire=wire)
+            return _context(*texts, roots_file, wire, versions)
         except ValueError as exc:
-            raise ConfigError(str(exc)) from None
+            raise UnservedError(str(exc)) from None
+
+
+@lru_cache(_CONTEXTS_KEPT_MAX)
+def _context(
+    roots: bytes | None,
+    key: bytes | None,
+    chain: bytes | None,
+    roots_file: str,
+    wire: str,
+    versions: tuple[object, ...],
+) -> ssl.SSLContext:
+    """Return a context. `versions` is unused here, and makes the cache follow the files."""
+    texts = {} if roots is None else {"tls_ca_file": roots}  # a text replaces `roots_file`
+    if key or chain:
+        texts["tls_cert_file"] = b"\n".join((key or b"", chain or b""))
+    return context_of_pem(texts, ssl.PROTOCOL_TLS_CLIENT, tls_ca_file=roots_file, wire=wire)
+
+
+def _versions_of_roots(roots_file: str) -> tuple[object, ...]:
+    """Return values that change when the default CAs do."""
+    versions = []
+    for path in [roots_file] if roots_file else ssl.get_default_verify_paths()[:2]:
+        with contextlib.suppress(OSError):
+            found = os.stat(path or "")
+            versions.append((path, found.st_ino, found.st_size, found.st_ctime_ns))
+    return tuple(versions)
 
 
 def ssl_channel_credentials(
@@ -103,40 +129,88 @@ def metadata_call_credentials(metadata_plugin: Plugin, name: str | None = None) 
     return CallCredentials(plugins=(lambda *given: context.copy().run(metadata_plugin, *given),))
 
 
-def composite_call_credentials(*call_credentials: CallCredentials) -> CallCredentials:
+def composite_call_credentials(*call_credentials: grpc.CallCredentials) -> CallCredentials:
     """Combine several call credentials into one that sends the metadata of all of them."""
-    parts = [require_ours(each, CallCredentials) for each in call_credentials]
+    parts = [_call_credentials(each) for each in call_credentials]
     pairs = tuple(pair for each in parts for pair in each.pairs)
     return CallCredentials(pairs, tuple(plugin for each in parts for plugin in each.plugins))
 
 
 def composite_channel_credentials(
-    channel_credentials: ChannelCredentials, *call_credentials: CallCredentials
+    channel_credentials: grpc.ChannelCredentials, *call_credentials: grpc.CallCredentials
 ) -> ChannelCredentials:
     """Combine channel credentials with call credentials that apply to every call."""
-    given = require_ours(channel_credentials, ChannelCredentials)
+    given = secure_credentials(channel_credentials)
     earlier = () if given.call is None else (given.call,)
     return replace(given, call=composite_call_credentials(*earlier, *call_credentials))
 
 
-def require_ours(credentials: object, kind: type[_Kind]) -> _Kind:
-    """Return credentials of this kind.
+def secure_credentials(credentials: object) -> ChannelCredentials:
+    """Return the credentials of a channel as this package has them.
 
     Raises:
-        ConfigError: they are grpcio's, or something else.
+        UnservedError: they are of a kind that only grpcio has, or are something else.
     """
-    if isinstance(credentials, kind):
+    if isinstance(credentials, ChannelCredentials):
         return credentials
     if isinstance(credentials, list | tuple):
-        raise ConfigError("credentials are a list: if these are options, write options=")
-    makers = "ssl_channel_credentials or local_channel_credentials"
-    if kind is CallCredentials:
-        makers = "access_token_call_credentials or metadata_call_credentials"
+        raise UnservedError("credentials are a list: if these are options, write options=")
+    if not isinstance(credentials, grpc.ChannelCredentials):
+        raise _wrong_type(credentials, "ssl_channel_credentials or local_channel_credentials")
+    own, *of_calls = private.credentials_parts(credentials)
+    call = _joined(of_calls) if of_calls else None
+    if isinstance(own, private.Certificates):
+        return ChannelCredentials(*own, call=call, roots_file=private.bundled_roots_file())
+    if own == private.LOCAL:
+        return ChannelCredentials(local=True, call=call)
+    raise _unreadable(own)
+
+
+def _call_credentials(credentials: object) -> CallCredentials:
+    if isinstance(credentials, CallCredentials):
+        return credentials
+    if not isinstance(credentials, grpc.CallCredentials):
+        raise _wrong_type(credentials, "access_token_call_credentials or metadata_call_credentials")
+    return _joined(private.credentials_parts(credentials))
+
+
+def _joined(parts: Iterable[private.CredentialsPart]) -> CallCredentials:
+    """Return the parts of grpcio's call credentials as one object of this package."""
+    converted = []
+    for part in parts:
+        if isinstance(part, str):
+            converted.append(access_token_call_credentials(part))
+        elif isinstance(part, private.AuthPlugin):
+            converted.append(CallCredentials(plugins=(partial(_ask_as_grpcio, part),)))
+        else:
+            raise _unreadable(part)
+    return composite_call_credentials(*converted)
+
+
+class _PluginUnavailableError(Exception):
+    """A plugin of grpcio's credentials has failed."""
+
+
+def _ask_as_grpcio(plugin: private.AuthPlugin, context: Any, answer: Callable[..., None]) -> None:
+    """Run a plugin whose failure means UNAVAILABLE, after which Google's clients call again."""
+
+    def on_answer(metadata: Any, error: object) -> None:
+        answer(metadata, None if error is None else _PluginUnavailableError(error))
+
+    try:
+        plugin.context.copy().run(plugin.function, context, on_answer)
+    except Exception as exc:  # noqa: BLE001 - the caller gets it
+        on_answer(None, exc)
+
+
+def _wrong_type(credentials: object, makers: str) -> UnservedError:
     found = with_article(f"{type(credentials).__module__}.{type(credentials).__name__}")
-    raise ConfigError(
-        f"credentials are {found}: make them with libevrpc.grpc.{makers}, since grpcio's own"
-        " objects hide what they hold"
-    )
+    return UnservedError(f"credentials are {found}: make them with {makers}")
+
+
+def _unreadable(part: object) -> UnservedError:
+    kind = part.kind if isinstance(part, private.Unreadable) else type(part).__name__
+    return UnservedError(f"only grpcio can use these credentials ({kind})")
 
 
 class PluginContext(NamedTuple):
@@ -146,10 +220,8 @@ class PluginContext(NamedTuple):
     method_name: str
 
 
-def ask_plugins(
-    plugins: tuple[Plugin, ...], context: PluginContext, options: CallOptions
-) -> Completion[dict[str, str]]:
-    """Return the future of the plugins' metadata. The call's deadline ends it, or the client's end.
+def ask_plugins(plugins: tuple[Plugin, ...], context: PluginContext) -> Completion[dict[str, str]]:
+    """Return the future of the plugins' metadata, which a plugin may never complete.
 
     The plugins run on a thread of their own, since they may block while they renew a token.
     """
@@ -171,15 +243,20 @@ def ask_plugins(
             refuse(exc)
 
     def refuse(cause: object) -> None:
-        # UNAUTHENTICATED by gRPC's "statuscodes".
-        text = f"the credentials have given no metadata: {cause}"
-        fields.settle(None, RpcError(StatusCode.UNAUTHENTICATED, text))
+        code = StatusCode.UNAUTHENTICATED  # by gRPC's "statuscodes"
+        if isinstance(cause, _PluginUnavailableError):
+            code = StatusCode.UNAVAILABLE
+        fields.settle(None, RpcError(code, f"the credentials have given no metadata: {cause}"))
 
-    def give_up(errno: Errno) -> None:
-        fields.settle(None, RpcError.from_errno(errno, "the credentials have not answered"))
-
-    when_over(options, monotonic_s() + options.timeout_s, fields, give_up)
-    fields.on_cancel = partial(give_up, Errno.CANCELLED)
     work = partial(ask, plugins, ())
     threading.Thread(target=work, name="libevrpc-credentials", daemon=True).start()
     return fields
+
+
+def metadata_of(
+    credentials: CallCredentials | None, context: PluginContext
+) -> Completion[dict[str, str]]:
+    """Return the future of all metadata that credentials add to a call."""
+    pairs = () if credentials is None else credentials.pairs
+    plugins = () if credentials is None else credentials.plugins
+    return ask_plugins((lambda _, answer: answer(pairs, None), *plugins), context)

@@ -11,51 +11,59 @@ from typing import TYPE_CHECKING, Any, Self
 import grpc
 
 from libevrpc.client.streaming import StreamHandle
+from libevrpc.grpc import private
 from libevrpc.grpc.calling.calls import END, CallState
 from libevrpc.grpc.calling.metadata import received_pairs
 from libevrpc.net.serial_thread import SerialThread
 
 if TYPE_CHECKING:
-    _Future = grpc.Future[Any]
+
+    class _Bases(grpc.RpcError, grpc.Call, grpc.Future[Any]): ...  # type: ignore[misc]
+
 else:
-    _Future = grpc.Future  # only its stub is generic
+    # The subclasses inherit the other two through classes of grpcio, which differ in their order.
+    _Bases = grpc.RpcError
 
 
-class Call(grpc.RpcError, grpc.Call, _Future):
+class Call(_Bases):
     """A call, its future and its error in one object, as grpcio's programs expect. Thread-safe.
 
-    The methods are those of the three base classes. Those for status and metadata wait for them.
+    The methods are those of `grpc.Call` and `grpc.Future`. Those for status and metadata wait.
 
     Args:
         callbacks: runs the program's callbacks.
     """
 
     def __init__(self, state: CallState, callbacks: SerialThread) -> None:
-        super().__init__()
-        self._state = state
+        BaseException.__init__(self)  # grpcio's constructors need grpcio's own state
+        self._call_state = state
         self._callbacks = callbacks
+
+    def as_blocking(self) -> BlockingCall:
+        """Return a failed call as the error that a blocking call raises. Not for users."""
+        return BlockingCall(self._call_state, self._callbacks)
 
     def is_active(self) -> bool:
         """Return True until the call is done."""
-        return not self._state.outcome.done()
+        return not self._call_state.outcome.done()
 
     running = is_active
 
     def done(self) -> bool:
         """Return True once the call has its status."""
-        return self._state.outcome.done()
+        return self._call_state.outcome.done()
 
     def cancel(self) -> bool:
         """Cancel the call, at the server too; return False if it is done already."""
-        return self._state.cancel()
+        return self._call_state.cancel()
 
     def cancelled(self) -> bool:
         """Return True if the call ended by `cancel`."""
-        return self._state.outcome.cancelled()
+        return self._call_state.outcome.cancelled()
 
     def time_remaining(self) -> Any:
         """Return the seconds until the deadline; None: there is none."""
-        return self._state.time_remaining()
+        return self._call_state.time_remaining()
 
     def add_callback(self, callback: Callable[[], object]) -> bool:
         """Run `callback` at the end of the call; return False, and do not, if that is over."""
@@ -74,13 +82,13 @@ class Call(grpc.RpcError, grpc.Call, _Future):
     def _run_at_end(self, callback: Callable[[], object]) -> None:
         callbacks = self._callbacks
         job = partial(contextvars.Context().run, callback)
-        self._state.outcome.add_done_callback(lambda _: callbacks.run(job))
+        self._call_state.outcome.add_done_callback(lambda _: callbacks.run(job))
 
     def initial_metadata(self) -> Any:
         """Return what the server has sent before its first response."""
-        if (exchange := self._state.exchange) is not None:
+        if (exchange := self._call_state.exchange) is not None:
             return received_pairs(exchange.stream.initial_metadata(None))
-        return received_pairs(self._state.headers.result())
+        return received_pairs(self._call_state.headers.result())
 
     def trailing_metadata(self) -> Any:
         """Return what the server has sent with the status."""
@@ -102,7 +110,7 @@ class Call(grpc.RpcError, grpc.Call, _Future):
         """Return the response. Raises this object if the call has failed; else as `exception`."""
         if self.exception(timeout) is not None:
             raise self
-        return self._state.outcome.result()
+        return self._call_state.outcome.result()
 
     def exception(self, timeout: float | None = None) -> Self | None:
         """Return this object if the call has failed.
@@ -125,7 +133,7 @@ class Call(grpc.RpcError, grpc.Call, _Future):
         return None
 
     def _ended(self, timeout_s: float | None = None) -> CallState:
-        state = self._state
+        state = self._call_state
         if not state.outcome.done():
             state.expect_no_reader()
             try:
@@ -135,12 +143,20 @@ class Call(grpc.RpcError, grpc.Call, _Future):
         return state
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._state!r}>"
+        return f"<{type(self).__name__} {self._call_state!r}>"
 
     __str__ = __repr__
 
 
-class StreamCall(Call):
+class BlockingCall(Call, private.BlockingCallError):
+    """The error of a call that its caller has waited for."""
+
+
+class FutureCall(Call, private.RunningCallError):
+    """A call with one response."""
+
+
+class StreamCall(Call, private.StreamingCallError):
     """A call with a stream of responses, and their iterator. Dropping it cancels the call."""
 
     def __init__(self, state: CallState, callbacks: SerialThread) -> None:
@@ -152,9 +168,9 @@ class StreamCall(Call):
         return self
 
     def __next__(self) -> Any:
-        if (response := self._state.read()) is not END:
+        if (response := self._call_state.read()) is not END:
             return response
-        if self._state.error is not None:
+        if self._call_state.error is not None:
             raise self
         raise StopIteration
 

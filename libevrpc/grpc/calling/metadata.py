@@ -7,15 +7,18 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from libevrpc.protocols.http2.fields import CONNECTION_HEADERS
 from libevrpc.protocols.metadata import Metadatum, fields_of, joined, pairs_of, values_of
 
 # "Custom-Metadata" in gRPC's "PROTOCOL-HTTP2".
 _KEY = re.compile(r"[0-9a-z_.-]+")
 _TEXT = re.compile(r"[ -~]*")
-_OF_TRANSPORT = frozenset(
-    {"user-agent", "te", "content-type", "grpc-encoding", "grpc-accept-encoding", "grpc-timeout"}
-)
-"""The connection writes these itself. Handlers pass them on with their own call's metadata."""
+_OF_TRANSPORT = CONNECTION_HEADERS | {
+    *("user-agent", "te", "content-type", "content-length", "grpc-encoding"),
+    *("grpc-accept-encoding", "grpc-timeout", "grpc-message", "grpc-previous-rpc-attempts"),
+}
+"""These describe one connection or call, and are dropped. Handlers and HTTP gateways pass them on
+with the metadata of their own request."""
 
 
 def checked_fields(pairs: Iterable[tuple[Any, Any]]) -> dict[str, str]:
@@ -31,6 +34,8 @@ def checked_fields(pairs: Iterable[tuple[Any, Any]]) -> dict[str, str]:
         if not _KEY.fullmatch(key):
             raise ValueError(f"metadata key {key!r}: must consist of 0-9, a-z, _, . and -")
         binary = key.endswith("-bin")
+        if value is None:  # as with grpcio
+            value = b""
         if not isinstance(value, bytes if binary else (str, bytes)):
             right = "bytes" if binary else "text"
             raise TypeError(f"metadata {key!r} is of type {type(value).__name__}: must be {right}")

@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc
 
+from libevrpc.grpc.installation import warn_of_skipped_agents
 from libevrpc.grpc.options import Options
 from libevrpc.grpc.serving.host import Host, ServerBase
 from libevrpc.net.asyncio_bridge import running_loop
@@ -71,4 +72,5 @@ def server(
     pool, limit = migration_thread_pool, maximum_concurrent_rpcs
     host = Host(pool, interceptors, options, limit, compression, settings, on_loop=True)
     host.add_generic(handlers or ())
+    warn_of_skipped_agents("grpc.aio.server")
     return Server(host)

@@ -10,10 +10,12 @@ from urllib.parse import quote
 import grpc
 
 from libevrpc.errors import RpcError, StatusCode
+from libevrpc.grpc.private import HasHandlerStatus
 from libevrpc.protocols.engine import NO_DEADLINE_S
 from libevrpc.protocols.metadata import Metadatum, Pairs, fields_of
 from libevrpc.server.calls.call import ServerCall, call_of
 from libevrpc.server.calls.controller import ServerController
+from libevrpc.server.services.methods import FALLBACK
 
 Convert = Callable[[Any], Any]
 
@@ -140,7 +142,7 @@ class MigrationContext(_Context):
         return not self.controller.done()
 
 
-class ServicerContext(MigrationContext):
+class ServicerContext(HasHandlerStatus, MigrationContext):
     """Implements `grpc.ServicerContext` for the handlers of a blocking server.
 
     Other members are forwarded to the call's `ServerController`, which is `context.controller`.
@@ -149,6 +151,10 @@ class ServicerContext(MigrationContext):
     def time_remaining(self) -> float:
         """Return the seconds until the deadline, or a very large number if there is none."""
         return self.controller.time_remaining()
+
+    def method_path(self) -> str:
+        """Return `/package.Service/Method`. Not for users."""
+        return path_of(self.controller)
 
 
 @grpc.aio.ServicerContext.register
@@ -241,6 +247,14 @@ def metadata_of(controller: ServerController) -> tuple[Metadatum, ...]:
     pairs = controller.invocation_metadata()
     agent = request.engine.user_agent(request)
     return (*pairs, Metadatum("user-agent", agent)) if agent else pairs
+
+
+def path_of(controller: ServerController) -> str:
+    """Return the path of a call. A known method has its full name, even if a short one was sent."""
+    call = call_of(controller)
+    name = call.entry.service, call.entry.method
+    service, method = call.request.head.name if name == FALLBACK else name
+    return f"/{service}/{method}"
 
 
 def _for_servicers(error: RpcError) -> CallEndedError:

@@ -39,6 +39,9 @@ Their answer to a closed socket would reset the connection, which proxies report
 class Host(RpcServer):
     """Takes its ports and services in grpcio's way; the arguments are those of `grpc.server`.
 
+    Args:
+        usual: further defaults of settings, which files and variables override.
+
     Attributes:
         started: `start` was called.
         on_stopped: called once it has stopped, on any thread; perhaps several times.
@@ -54,11 +57,13 @@ class Host(RpcServer):
         settings: Mapping[str, Any],
         *,
         on_loop: bool,
+        usual: Mapping[str, Any] | None = None,
     ) -> None:
         if "listen" in settings:
             raise UsageError("argument listen: use add_insecure_port or add_secure_port")
         theirs, ours = _sorted(interceptors or (), on_loop)
         calls, defaults = translate(pool, options, compression, on_loop)
+        defaults |= usual or {}
         if theirs:  # they may authenticate callers, and would not guard addresses and error texts
             defaults["monitor_pages"] = False
         self._receive_bytes_max = calls.receive_bytes_max
@@ -90,7 +95,10 @@ class Host(RpcServer):
     ) -> Sequence[ProtocolAdapter]:
         # A proxy that was set up for grpcio does not know that `x-meta-NAME` stands for NAME.
         context = replace(
-            context, takes_http2_metadata=False, grpc_request_bytes_max=self._receive_bytes_max
+            context,
+            takes_http2_metadata=False,
+            grpc_request_bytes_max=self._receive_bytes_max,
+            takes_any_grpc_subtype=True,
         )
         return open_adapters(wires, context)
 
@@ -131,7 +139,7 @@ class Host(RpcServer):
             raise TypeError(
                 "the keys in grpcio's credentials cannot be read: make the credentials with"
                 " libevrpc.grpc.ssl_server_credentials, dynamic_ssl_server_credentials or"
-                " local_server_credentials"
+                " local_server_credentials, or use `libevrpc run`"
             )
         try:
             if self.started or self.parts.state.is_stopping:

@@ -13,12 +13,11 @@ from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from libevrpc.encoding.protobufs import JsonRules, format_text, message_class, parse_text
 from libevrpc.errors import Errno, RpcError, StatusCode
 from libevrpc.grpc.options import too_long
-from libevrpc.grpc.serving.contexts import Convert, metadata_of
+from libevrpc.grpc.serving.contexts import Convert, metadata_of, path_of
 from libevrpc.grpc.serving.handlers import Runner, deserialize, serialize, streams_of
 from libevrpc.grpc.serving.options import CallOptions
 from libevrpc.observe.failures import get_logger
 from libevrpc.protocols.metadata import Metadatum
-from libevrpc.server.calls.call import call_of
 from libevrpc.server.calls.controller import ServerController
 from libevrpc.server.services.methods import FALLBACK, FALLBACK_STREAMS, MethodEntry
 from libevrpc.server.services.offers import ObjectOffer, Offer
@@ -236,11 +235,7 @@ def _service_of(path: str) -> str:
 
 
 def _details_of(controller: ServerController) -> HandlerCallDetails:
-    """Describe a call. A known method has its full name, also if the caller sent a short one."""
-    call = call_of(controller)
-    name = call.entry.service, call.entry.method
-    service, method = call.request.head.name if name == FALLBACK else name
-    return HandlerCallDetails(f"/{service}/{method}", metadata_of(controller))
+    return HandlerCallDetails(path_of(controller), metadata_of(controller))
 
 
 def _lookup_error(error: Exception, details: HandlerCallDetails) -> RpcError:

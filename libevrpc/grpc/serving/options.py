@@ -24,7 +24,16 @@ _SPANS = {
     "max_connection_age_ms": "connection_age_max_s",
     "server_handshake_timeout_ms": "handshake_timeout_s",
 }
-_METADATA_SIZES = "max_metadata_size", "absolute_max_metadata_size"
+_PING_TIMEOUT_MS = 20_000
+"""The default of `keepalive_timeout_ms`, by gRPC's "keepalive"."""
+_PING_PERMITS = (
+    "keepalive_permit_without_calls",
+    "http2.max_pings_without_data",
+    "http2.min_time_between_pings_ms",
+    "http2.min_ping_interval_without_data_ms",
+    "http2.max_ping_strikes",
+)
+"""Programs set these options to allow more pings. This server sends and accepts pings anyway."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +61,7 @@ def translate(
 ) -> tuple[CallOptions, dict[str, Any]]:
     """Return what the arguments mean for calls, and as settings; log the options that are left."""
     read = OptionReader(options)
-    default_compression = read.number("default_compression_algorithm") or 0
+    default_compression = read.take_compression() or 0
     compression = default_compression if compression is None else compression
     compress_type_of(compression)  # a wrong one is refused here, and not in each call
     receive = read.length("max_receive_message_length")
@@ -76,15 +85,30 @@ def translate(
         settings["reuse_port"] = bool(reuses)
     if (streams := read.number("max_concurrent_streams") or 0) > 0:
         settings["calls_per_connection_max"] = min(streams, 1_000_000)
-    if sizes := [size for size in map(read.number, _METADATA_SIZES) if size is not None]:
-        settings["header_bytes_max"] = max(KIB, *sizes)
-    for option, name in _SPANS.items():
-        if (span_ms := read.number(option)) is not None:
-            span_s = span_ms / 1000.0
-            settings[name] = span_s if span_s <= SPAN_MAX_S else 0.0  # INT_MAX means never
+    if (header_bytes := read.metadata_bytes_max()) is not None:
+        settings["header_bytes_max"] = header_bytes
+    settings |= _read_spans(read)
     if read.left:
         log.warning("these options have no effect on this server: %s", ", ".join(read.left))
     return calls, settings
+
+
+def _read_spans(read: OptionReader) -> dict[str, float]:
+    """Return the settings for the options that limit the life of a connection."""
+    spans_ms = {name: read.number(option) for option, name in _SPANS.items()}
+    spans_ms["ping_interval_s"] = read.count("keepalive_time_ms")
+    grace_ms = read.count("max_connection_age_grace_ms")
+    timeout_ms = read.count("keepalive_timeout_ms")
+    for option in _PING_PERMITS:
+        read.count(option)
+    # For these two settings, 0 would mean no limit.
+    if grace_ms is not None:
+        spans_ms["connection_age_grace_s"] = max(1, grace_ms)
+    if spans_ms["ping_interval_s"]:
+        spans_ms["ping_timeout_s"] = _PING_TIMEOUT_MS if timeout_ms is None else max(1, timeout_ms)
+    spans_s = {name: each / 1000.0 for name, each in spans_ms.items() if each is not None}
+    # INT_MAX means never.
+    return {name: each if 0.0 <= each <= SPAN_MAX_S else 0.0 for name, each in spans_s.items()}
 
 
 def beneath(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import grpc
 
 from libevrpc.config.settings import ServerSettings
 from libevrpc.errors import ConfigError
+from libevrpc.grpc.options import UnservedError
 from libevrpc.grpc.serving.credentials import ServerCredentials
 from libevrpc.net.addresses import Endpoint, parse_endpoint
 from libevrpc.net.listener import is_loopback, unbind
@@ -106,6 +107,14 @@ class _TlsByPort(ServerTls):
 def _address_of(sock: socket.socket) -> _Address:
     name = sock.getsockname()
     return (name, 0) if sock.family == socket.AF_UNIX else name[:2]
+
+
+def require_served_address(address: str) -> None:
+    """Raise UnservedError for an address that only grpcio can read, such as `unix-abstract:`."""
+    try:
+        parse_endpoint(_respelled(address), listening=True)
+    except ConfigError as error:
+        raise UnservedError(str(error)) from None
 
 
 def _respelled(address: str) -> str:

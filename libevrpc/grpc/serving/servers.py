@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 
 from libevrpc.errors import UsageError
+from libevrpc.grpc.installation import warn_of_skipped_agents
 from libevrpc.grpc.options import Options
 from libevrpc.grpc.serving.host import Host, ServerBase
 
@@ -75,4 +76,5 @@ def server(
     limit = maximum_concurrent_rpcs
     host = Host(thread_pool, interceptors, options, limit, compression, settings, on_loop=False)
     host.add_generic(handlers or ())
+    warn_of_skipped_agents("grpc.server")
     return Server(host)

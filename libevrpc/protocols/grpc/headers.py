@@ -29,10 +29,12 @@ NO_SERVICE_FIELD = (f"{OWN_PREFIX}no-service", "1")
 """The trailer that stands for `NO_SERVICE_MARK`."""
 
 _KEY = re.compile(
-    rf"(?!{OWN_PREFIX}|grpc-(?!.*-bin$|retry-pushback-ms$)|(te|host|user-agent|content-(type|length)"
+    rf"(?!{OWN_PREFIX}|grpc-internal-|(te|host|user-agent|content-(type|length)"
+    r"|grpc-(status|message|message-type|timeout|(accept-)?encoding|previous-rpc-attempts)"
     r"|(proxy-)?connection|keep-alive|upgrade|transfer-encoding)$)[0-9a-z_.-]+"
 )
-"""Not the headers of gRPC itself, nor those that RFC 9113, 8.2.2 forbids."""
+"""Not the headers of gRPC itself, nor those that RFC 9113, 8.2.2 forbids. gRPC reserves all
+names with `grpc-`, but its libraries pass the others on, such as those of grpc-gateway."""
 USUAL = frozenset(
     (":method", ":scheme", ":path", ":authority", ":status", "te", "content-type", "user-agent")
 ) | {"grpc-timeout", "grpc-accept-encoding", "grpc-status"}

@@ -14,7 +14,7 @@ from libevrpc.protocols.events import UNARY, Head, Rejected, Request
 from libevrpc.protocols.grpc import builtin
 from libevrpc.protocols.grpc.headers import CONTENT_TYPES, USUAL, invalid_keys, read_metadata
 from libevrpc.protocols.grpc.incoming import RESPONSE_HEADS, IncomingCall, response_head
-from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, timeout_ms_of
+from libevrpc.protocols.http.call_mapping import bearer_of, compression_of, grpc_timeout_ms_of
 from libevrpc.protocols.http2.hpack import Field
 from libevrpc.protocols.prpc.codec import ONEWAY_FIELD
 
@@ -46,7 +46,7 @@ def new_request(engine: ServerEngine, call: IncomingCall, content_type: int = 0)
 
 
 def read_request(
-    engine: ServerEngine, call: IncomingCall, overlong: RpcError | None
+    engine: ServerEngine, context: AdapterContext, call: IncomingCall, overlong: RpcError | None
 ) -> Request | RpcError:
     """Return the request that a call's headers describe, or what is wrong with them.
 
@@ -55,7 +55,9 @@ def read_request(
     headers = call.headers
     content_type = CONTENT_TYPES.get(headers.get("content-type", ""))
     if content_type is None:
-        content_type = CONTENT_TYPES.get(_media_type(headers))
+        media_type = _media_type(headers)
+        is_opaque = context.takes_any_grpc_subtype and media_type.startswith("application/grpc+")
+        content_type = CONTENT_TYPES.get(media_type, ContentType.PROTOBUF if is_opaque else None)
     if content_type is None or headers[":method"] != "POST":
         call.head = response_head(0, "415" if content_type is None else "405")
         return RpcError(StatusCode.INTERNAL, "gRPC takes a POST of application/grpc")
@@ -67,7 +69,7 @@ def read_request(
         if encoding is None:
             return RpcError(StatusCode.UNIMPLEMENTED, "grpc-encoding must be gzip or deflate")
         call.encoding = encoding
-    timeout_ms = timeout_ms_of(headers)
+    timeout_ms = grpc_timeout_ms_of(headers)
     if timeout_ms is None:
         return RpcError(StatusCode.INTERNAL, "grpc-timeout must be like 1500m")
     request = new_request(engine, call, content_type)

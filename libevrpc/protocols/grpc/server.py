@@ -175,7 +175,7 @@ class GrpcServer(GrpcEngine[IncomingCall], ServerEngine):
         if self._routes is not None and not is_grpc(call.headers):
             self._on_plain_http(call, fields, overlong, self._routes)
             return
-        request = read_request(self, call, overlong)
+        request = read_request(self, self._context, call, overlong)
         if isinstance(request, RpcError):
             self.fail_call(call, request)
             return

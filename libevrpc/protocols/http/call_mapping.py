@@ -160,6 +160,11 @@ def timeout_ms_of(headers: Mapping[str, str]) -> int | None:
     if text is not None:
         fit = text.isascii() and text.isdecimal() and len(text) <= _TIMEOUT_DIGITS_MAX
         return int(text) if fit and int(text) else None
+    return grpc_timeout_ms_of(headers)
+
+
+def grpc_timeout_ms_of(headers: Mapping[str, str]) -> int | None:
+    """Do `timeout_ms_of` for gRPC, where any other header is the application's metadata."""
     text = headers.get("grpc-timeout")
     if text is None:
         return 0

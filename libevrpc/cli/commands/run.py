@@ -1,0 +1,52 @@
+"""`libevrpc run`: run a program whose grpcio servers and channels become those of libevrpc."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+from typing import NoReturn
+
+from libevrpc.cli import preload
+from libevrpc.errors import UsageError
+
+_IGNORED_BY_PYTHON = signal.SIGPIPE, signal.SIGXFSZ
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the command's arguments."""
+    parser.add_argument(
+        "program",
+        nargs=argparse.REMAINDER,
+        metavar="COMMAND ...",
+        help="such as `python server.py`; its Python children move over too",
+    )
+    parser.usage = "%(prog)s [-h] COMMAND ..."
+    parser.epilog = (
+        "Settings come from the environment, such as LIBEVRPC_SERVER_REGISTRY. The exit status is"
+        " that of the command."
+    )
+
+
+def run(given: argparse.Namespace) -> NoReturn:
+    """Replace this process with the command, which therefore gets the signals itself.
+
+    Raises:
+        UsageError: there is no command, or it cannot be executed.
+    """
+    words = given.program[1:] if given.program[:1] == ["--"] else given.program
+    if not words or not words[0]:
+        raise UsageError("name a command, as in: libevrpc run python server.py")
+    folder = os.path.dirname(os.path.abspath(preload.__file__))
+    paths = filter(None, (folder, os.environ.get("PYTHONPATH")))
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
+    # Python ignores these two signals, which the command would inherit.
+    handlers = {each: signal.signal(each, signal.SIG_DFL) for each in _IGNORED_BY_PYTHON}
+    try:
+        os.execvpe(words[0], words, environment)
+    except OSError as exc:
+        hint = f"; write: libevrpc run python {words[0]}" if words[0].endswith(".py") else ""
+        raise UsageError(f"cannot run {words[0]}: {exc.strerror}{hint}") from None
+    finally:
+        for number, handler in handlers.items():
+            signal.signal(number, handler)

@@ -1,0 +1,464 @@
+"""`install` and `libevrpc run`. Each test has a process of its own, since they change `grpc`."""
+
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+
+import grpc
+import pytest
+from launch.process import free_ports
+
+from center.embed import CenterNode
+from unit_test.grpcio.differential.oracle import serving
+from unit_test.support.grpcio_servers import handler, no_leak  # noqa: F401 - a fixture
+from unit_test.support.proxy import connect_proxy
+from unit_test.support.rpc import WAIT_S
+
+pytestmark = [pytest.mark.live, pytest.mark.spread]
+
+RUN = sys.executable, "-m", "libevrpc", "run"
+HELPERS = """
+import asyncio, os, sys
+from concurrent.futures import ThreadPoolExecutor
+import grpc
+
+def maker(value):
+    return type(value).__module__.partition(".")[0]
+
+def handlers(function=lambda request, context: request, kind="unary_unary"):
+    method = getattr(grpc, f"{kind}_rpc_method_handler")(function)
+    return [grpc.method_handlers_generic_handler("t.T", {"M": method})]
+
+def serve(*given):
+    server = grpc.server(ThreadPoolExecutor(2))
+    server.add_generic_rpc_handlers(handlers(*given))
+    address = f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    server.start()
+    return server, address
+
+def call(channel):
+    with channel:
+        try:
+            return channel.unary_unary("/t.T/M")(b"echo", timeout=10).decode()
+        except grpc.RpcError as error:
+            return error.code().name
+"""
+TLS = """
+import trustme
+issuer = trustme.CA()
+own = issuer.issue_cert("127.0.0.1")
+pair = own.private_key_pem.bytes(), own.cert_chain_pems[0].bytes()
+trusting = grpc.ssl_channel_credentials(issuer.cert_pem.bytes())
+"""
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Return a function that runs a program, and returns its words and its standard error."""
+
+    def run_program(*parts, command=RUN, status=0, **variables):
+        (tmp_path / "program.py").write_text("".join(map(textwrap.dedent, parts)))
+        kept = {key: value for key, value in os.environ.items() if not key.endswith("_proxy")}
+        done = subprocess.run(
+            [*command, sys.executable, "program.py"],
+            cwd=tmp_path,
+            env=kept | variables,
+            capture_output=True,
+            text=True,
+            timeout=5 * WAIT_S,
+            check=False,
+        )
+        assert done.returncode == status, done.stderr
+        return done.stdout.split(), done.stderr
+
+    return run_program
+
+
+def test_an_unchanged_program_gets_our_servers_and_channels(run):
+    words, errors = run(
+        HELPERS,
+        """
+        from grpc.experimental import aio
+
+        async def main():
+            server = aio.server(handlers=handlers())
+            port = server.add_insecure_port("127.0.0.1:0")
+            await server.start()
+            async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+                response = await channel.unary_unary("/t.T/M")(b"async")
+            await server.stop(None)
+            print(maker(server), maker(channel), response.decode())
+
+        server, address = serve()
+        channel = grpc.insecure_channel(target=address, options=iter([("grpc.enable_retries", 0)]))
+        print(maker(server), maker(channel), call(channel))
+        asyncio.run(main())
+        print(grpc.__file__.endswith("grpc/__init__.py"), grpc.server.__name__)
+        """,
+    )
+    assert words == [
+        "libevrpc",
+        "libevrpc",
+        "echo",
+        "libevrpc",
+        "libevrpc",
+        "async",
+        "True",
+        "server",
+    ]
+    assert not errors
+
+
+def test_children_move_over_and_a_program_without_grpc_imports_nothing(run):
+    words, _ = run(
+        """
+        import subprocess, sys
+        print([name for name in sys.modules if name.startswith(("grpc", "libevrpc"))], flush=True)
+        import grpc
+        print("libevrpc.client.client" in sys.modules, "google.protobuf" in sys.modules, flush=True)
+        child = "import libevrpc.grpc.aio, grpc; print(type(grpc.server(None)).__module__)"
+        subprocess.run([sys.executable, "-c", child], check=True)
+        """
+    )
+    assert words == ["[]", "False", "False", "libevrpc.grpc.serving.installed"]
+
+
+def test_a_sitecustomize_of_an_agent_runs_and_wraps_our_factories(run, tmp_path):
+    (tmp_path / "agent").mkdir()
+    (tmp_path / "agent/sitecustomize.py").write_text(
+        "import sys\n"
+        "if 'program.py' in sys.orig_argv[:2]:\n"
+        "    import grpc\n"
+        "    inner = grpc.server\n"
+        "    grpc.server = lambda *given: print('traced') or inner(*given)\n"
+    )
+    launcher = "sh", "-c", 'PYTHONPATH="agent:$PYTHONPATH" exec "$@"', "sh"
+    program = HELPERS, "import libevrpc.grpc; libevrpc.grpc.install(); print(maker(serve()[0]))"
+    for command in ((*RUN, *launcher), (*launcher, *RUN)):
+        assert run(*program, command=command) == (["traced", "libevrpc"], "")
+
+
+def test_opentelemetry_traces_both_ends_after_install(run):
+    words, errors = run(
+        "import libevrpc.grpc; libevrpc.grpc.install()",
+        HELPERS,
+        """
+        import queue
+        from opentelemetry import trace
+        from opentelemetry.instrumentation import grpc as agent
+        from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+
+        class Spans(SpanProcessor):
+            on_end = (ended := queue.SimpleQueue()).put
+
+        (provider := TracerProvider()).add_span_processor(Spans())
+        trace.set_tracer_provider(provider)
+        agent.GrpcInstrumentorClient().instrument()
+        agent.GrpcInstrumentorServer().instrument()
+        server, address = serve()
+        print(maker(server), call(grpc.insecure_channel(address)))
+        spans = [Spans.ended.get(timeout=10) for _ in range(2)]
+        print(*sorted(each.kind.name for each in spans), len({s.context.trace_id for s in spans}))
+        """,
+        command=(),
+    )
+    assert (words, errors) == (["libevrpc", "echo", "CLIENT", "SERVER", "1"], "")
+
+
+WRAPPING = """
+import functools, libevrpc.grpc
+for module in (grpc, grpc.aio):
+    for name in ("server", "insecure_channel"):
+        inner = getattr(module, name)
+        setattr(module, name, functools.wraps(inner)(lambda *given: inner(*given)))
+"""
+
+
+def test_a_late_install_is_refused_and_changes_nothing(run):
+    words, errors = run(
+        HELPERS,
+        WRAPPING,
+        """
+        import atexit
+        atexit.register(lambda: print(grpc.secure_channel.__globals__["__name__"]))
+        libevrpc.grpc.install()
+        """,
+        command=(),
+        status=1,
+    )
+    assert words == ["grpc"]
+    assert "UsageError: grpc.server, grpc.insecure_channel, grpc.aio.server" in errors
+
+
+def test_our_own_factories_warn_once_of_each_wrapper_that_they_skip(run):
+    _, errors = run(
+        HELPERS,
+        WRAPPING,
+        """
+        for _ in range(2):
+            libevrpc.grpc.server(), libevrpc.grpc.aio.server()
+            libevrpc.grpc.channel("127.0.0.1:1").close()
+            libevrpc.grpc.aio.channel("127.0.0.1:1")
+            libevrpc.grpc.channel("127.0.0.1:1", grpc.local_channel_credentials()).close()
+        """,
+        command=(),
+    )
+    skipped = [line.partition(" is wrapped")[0] for line in errors.splitlines()]
+    expected = "server", "aio.server", "insecure_channel", "aio.insecure_channel"
+    assert skipped == [f"grpc.{each}" for each in expected]
+
+
+def test_an_agent_inside_of_grpcio_is_named(run):
+    _, errors = run(
+        HELPERS, "import grpc._server; grpc._server._call_behavior = lambda: None; serve()"
+    )
+    assert "grpc._server._call_behavior, and sees no call of libevrpc" in errors
+
+
+def test_the_credentials_of_a_server(run):
+    words, errors = run(
+        HELPERS,
+        TLS,
+        """
+        configuration = grpc.ssl_server_certificate_configuration(iter([pair]))
+        cases = [
+            (grpc.ssl_server_credentials([pair]), trusting),
+            (grpc.ssl_server_credentials([pair], issuer.cert_pem.bytes(), True), trusting),
+            (grpc.dynamic_ssl_server_credentials(configuration, lambda: configuration), trusting),
+            (grpc.local_server_credentials(), grpc.local_channel_credentials()),
+        ]
+        server = grpc.server(ThreadPoolExecutor(2), handlers())
+        ports = [server.add_secure_port("127.0.0.1:0", each) for each, _ in cases]
+        server.start()
+        for port, (_, credentials) in zip(ports, cases):
+            print(call(grpc.secure_channel(f"127.0.0.1:{port}", credentials)))
+        """,
+    )
+    assert words == ["echo", "UNAVAILABLE", "echo", "echo"]
+    assert "grpcio serves" not in errors
+
+
+@pytest.mark.parametrize("library", ["grpc", "grpc.aio"])
+def test_a_port_that_we_cannot_serve_gets_the_same_handlers_from_grpcio(run, library):
+    words, errors = run(
+        HELPERS,
+        TLS,
+        f"library = {library}",
+        """
+        async def wait(result):
+            return await result if asyncio.iscoroutine(result) else result
+
+        async def main():
+            server = library.server(ThreadPoolExecutor(2))
+            server.add_generic_rpc_handlers(iter(handlers()))
+            ours = server.add_insecure_port("127.0.0.1:0")
+            theirs = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([pair] * 2))
+            abstract = f"unix-abstract:libevrpc-test-{os.getpid()}"
+            server.add_insecure_port(abstract)
+            await wait(server.start())
+            for _ in range(2):
+                for channel in (
+                    grpc.insecure_channel(f"127.0.0.1:{ours}"),
+                    grpc.secure_channel(f"127.0.0.1:{theirs}", trusting),
+                    grpc.insecure_channel(abstract),
+                ):
+                    print(await asyncio.to_thread(call, channel))
+                await wait(server.stop(5))
+                print(await wait(server.wait_for_termination(10)))
+
+        asyncio.run(main())
+        """,
+    )
+    assert words == ["echo"] * 3 + ["False"] + ["UNAVAILABLE"] * 3 + ["False"]
+    assert "grpcio serves the port '127.0.0.1:0': 2 pairs" in errors
+    assert errors.count("grpcio serves the channel to 'unix-abstract:") == 1
+
+
+def test_what_only_grpcio_has_stays_with_it(run):
+    words, errors = run(
+        HELPERS,
+        """
+        policy = [("grpc.lb_policy_name", "weighted_round_robin")]
+        made = [
+            grpc.insecure_channel("xds:///shop"),
+            grpc.insecure_channel("http://127.0.0.1:1"),
+            grpc.insecure_channel("127.0.0.1:1", policy),
+            grpc.insecure_channel("127.0.0.1:2", [("grpc.service_config", "[")]),
+            grpc.secure_channel("127.0.0.1:3", grpc.alts_channel_credentials()),
+            grpc.secure_channel("127.0.0.1:4", grpc.ssl_channel_credentials(b"no PEM")),
+            grpc.server(ThreadPoolExecutor(1), xds=True),
+        ]
+        print(*map(maker, made), flush=True)
+        os._exit(0)
+        """,
+    )
+    assert words == ["grpc"] * 7
+    assert errors.count("grpcio serves") == 7
+
+
+def test_a_process_that_gevent_has_patched_keeps_grpcio(run):
+    words, errors = run(
+        "import select; del select.epoll",  # as gevent and eventlet do
+        HELPERS,
+        "server, address = serve(); print(maker(server), call(grpc.insecure_channel(address)))",
+    )
+    assert (words, errors.count("gevent or eventlet")) == (["grpc", "echo"], 2)
+
+
+@pytest.fixture
+def token_file(tmp_path):
+    path = tmp_path / "token"
+    path.touch(0o600)
+    path.write_text("a-token-of-the-cluster-that-is-long-enough")
+    return str(path)
+
+
+def test_no_port_escapes_the_protection_that_the_environment_asks_for(run, token_file):
+    program = HELPERS, "grpc.server(None).add_insecure_port('unix-abstract:shop')"
+    _, errors = run(*program, status=1, LIBEVRPC_SERVER_TOKEN_FILE=token_file)
+    assert "would ignore the tokens" in errors
+
+
+def test_a_wrong_variable_is_an_error_and_no_reason_for_grpcio(run):
+    _, errors = run(HELPERS, "serve()", status=1, LIBEVRPC_SERVER_WORKERS="many")
+    assert "LIBEVRPC_SERVER_WORKERS" in errors
+
+
+def test_only_our_own_targets_get_the_token_of_the_environment(run, token_file):
+    words, _ = run(
+        HELPERS,
+        """
+        def has_token(request, context):
+            return b"%d" % ("authorization" in dict(context.invocation_metadata()))
+
+        server, address = serve(has_token)
+        print(*(call(grpc.insecure_channel(each)) for each in (address, f"list://{address}")))
+        """,
+        LIBEVRPC_CLIENT_TOKEN_FILE=token_file,
+    )
+    assert words == ["0", "1"]
+
+
+def test_the_registry_comes_from_the_environment(run, tmp_path):
+    peer, client = free_ports(2)
+    (tmp_path / "list").write_text(f"1 127.0.0.1 {peer} {client}\n")
+    with CenterNode(1, tmp_path / "list", data_dir=str(tmp_path / "data"), in_process=True) as node:
+        words, _ = run(
+            HELPERS,
+            """
+            server, _ = serve()
+            with grpc.insecure_channel(os.environ["LIBEVRPC_SERVER_REGISTRY"]) as channel:
+                print(channel.unary_unary("/t.T/M")(b"found", 30, wait_for_ready=True).decode())
+            """,
+            LIBEVRPC_SERVER_REGISTRY=f"center://{node.address}",
+            LIBEVRPC_SERVER_STATE_DIR=str(tmp_path),
+            LIBEVRPC_CLIENT_STATE_DIR=str(tmp_path),
+        )
+    assert words == ["found"]
+
+
+def test_a_list_without_a_policy_stays_with_its_first_server_that_works(run):
+    words, _ = run(
+        HELPERS,
+        """
+        servers = [serve(lambda *_, own=each: own) for each in (b"a", b"b", b"c")]
+        with grpc.insecure_channel("ipv4:" + ",".join(each for _, each in servers)) as channel:
+            method = channel.unary_unary("/t.T/M")
+            print(b"".join(method(b"") for _ in range(8)).decode())
+            servers[0][0].stop(None)
+            print(b"".join(method(b"") for _ in range(8)).decode())
+        """,
+    )
+    assert words == ["a" * 8, "b" * 8]
+
+
+def test_the_wait_for_a_connection_raises_the_error_of_a_refused_stream(run):
+    """Google's clients retry only such an error, and not one that the first read raises."""
+    program = """
+        import threading
+
+        def refuse(request, context):
+            threading.Event().wait(0.2)
+            context.abort(grpc.StatusCode.UNAVAILABLE, "later")
+
+        async def main():
+            async with grpc.aio.insecure_channel(address) as channel:
+                try:
+                    await channel.unary_stream("/t.T/M")(b"").wait_for_connection()
+                except grpc.RpcError as error:
+                    print(error.details())
+
+        server, address = serve(refuse, "unary_stream")
+        asyncio.run(main())
+        """
+    assert run(HELPERS, program)[0] == run(HELPERS, program, command=())[0] == ["later"]
+
+
+def test_the_proxy_variables(run):
+    program = """
+        for name in ("http_proxy", "https_proxy", "grpc_proxy"):
+            os.environ[name] = f"http://{name}@{os.environ['PROXY']}"
+            print(call(grpc.insecure_channel(f"{name.replace('_', '-')}.invalid:1")))
+        os.environ["grpc_proxy"] = ""
+        print(call(grpc.insecure_channel(os.environ["SERVER"])))
+        """
+    echo = handler("unary_unary", lambda request, _: request)
+    with serving(grpc, M=echo) as site, connect_proxy(site.address) as proxy:
+        seen = []
+        for command in ((), RUN):
+            words, _ = run(
+                HELPERS, program, command=command, PROXY=proxy.address, SERVER=site.address
+            )
+            seen.append((words, proxy.requests.copy()))
+            proxy.requests.clear()
+    assert seen[0] == seen[1]
+    assert (seen[0][0], len(set(seen[0][1]))) == (["echo"] * 4, 3)
+
+
+def test_without_install_a_proxy_variable_is_named_once(run):
+    program = """
+        import libevrpc.grpc
+        server, address = serve()
+        libevrpc.grpc.channel(address, options=[("grpc.enable_http_proxy", 0)]).close()
+        libevrpc.grpc.channel("exempt.invalid:1").close()
+        print("quiet", file=sys.stderr)
+        print(call(libevrpc.grpc.channel(address)), call(libevrpc.grpc.channel(address)))
+        """
+    variables = {"https_proxy": "http://127.0.0.1:1", "no_proxy": ".invalid"}
+    words, errors = run(HELPERS, program, command=(), **variables)
+    quiet, warning = errors.splitlines()
+    assert (words, quiet) == (["echo", "echo"], "quiet")
+    assert "https_proxy has no effect" in warning
+
+
+# -- the command ----------------------------------------------------------------------------------
+
+
+def test_the_command_replaces_the_process_and_gets_its_own_arguments():
+    script = 'echo $$ "$@"; kill -PIPE $$'
+    command = [*RUN, "sh", "-c", script, "sh", "--json", "-h", "--"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        assert process.communicate(timeout=5 * WAIT_S)[0] == f"{process.pid} --json -h --\n"
+    assert process.returncode == -signal.SIGPIPE
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [([], "name a command"), (["--", "server.py"], "libevrpc run python server.py")],
+)
+def test_a_command_that_cannot_run(words, text):
+    done = subprocess.run([*RUN, *words], capture_output=True, text=True, check=False)
+    assert (done.returncode, text in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("program", "status", "text"),
+    [
+        ("sys.modules['libevrpc'] = None; import grpc; grpc.server", 0, "keeps grpcio"),
+        ("sys.path[:] = [e for e in sys.path if 'packages' not in e]; import grpc", 1, "No module"),
+    ],
+)
+def test_a_python_without_libevrpc_or_without_grpcio(run, program, status, text):
+    assert text in run(f"import sys; {program}", status=status)[1]
