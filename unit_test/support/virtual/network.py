@@ -4,8 +4,8 @@ Each TCP socket becomes a Unix socket with an abstract name (unix(7)). Unlike TC
 delivers bytes within `send`, and unlike a mock it has a descriptor for epoll and for the C code. A
 client is connected to the network, which carries the bytes to a second connection with the server.
 
-A socket that does not block connects at once, and a reset arrives as the end of the stream. Tests
-of those parts of TCP need real sockets.
+A socket that does not block gets EAGAIN until its handshake would be over, and a reset arrives as
+the end of the stream. Tests of those parts of TCP need real sockets.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import itertools
 import os
 import socket
 import uuid
+import weakref
 from collections import deque
 from math import inf
 from typing import NamedTuple
@@ -151,6 +152,7 @@ class Network:
         self._scheduler = scheduler
         self._prefix = f"\0{uuid.uuid4()} ".encode()
         self._ports = itertools.count(2001)
+        self._dialled_s = weakref.WeakKeyDictionary()  # of the sockets that do not block
         scheduler.move_bytes = self._move_bytes
 
     def install(self, patch) -> None:
@@ -205,6 +207,10 @@ class Network:
         link = self.links.get(format_address(*address[:2])) or Link()
         if sock.gettimeout() != 0:
             self._wait_for_handshake(link, sock.gettimeout() or inf)
+        else:
+            now_s = self._scheduler.now_s
+            if link.is_cut or now_s < self._dialled_s.setdefault(sock, now_s) + 2 * link.delay_s:
+                raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
         port = next(self._ports)
         sock.bind(("127.0.0.1", port))
         with contextlib.ExitStack() as on_error:
