@@ -38,6 +38,13 @@ class CallStatus:
         self.cancelled = call.cancelled()
 
 
+def status_lines(state: Any) -> str:
+    """Return the end of an asyncio call's `repr`, from which Datadog's tracer reads the status."""
+    if not state.outcome.done():
+        return ""
+    return f'\n\tstatus = {state.code()}\n\tdetails = "{state.details()}"\n'
+
+
 class _HasStatus:
     """Offers `error._state`, from which many programs read the status."""
 
@@ -175,6 +182,8 @@ class Unreadable(NamedTuple):
 
 LOCAL = Unreadable("LocalChannelCredentials")
 """This kind holds nothing that a channel needs."""
+INSECURE = Unreadable("InsecureChannelCredentials")
+"""grpcio's simple stubs pass this kind to `secure_channel` for a channel without TLS."""
 CredentialsPart = Certificates | AuthPlugin | Unreadable | str
 """A text is an access token."""
 

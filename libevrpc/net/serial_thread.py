@@ -49,9 +49,13 @@ class SerialThread:
         else:
             self._last_started = thread
 
+    def is_current(self) -> bool:
+        """Return True within a job."""
+        return threading.current_thread() is self._worker
+
     def excuse_caller(self) -> None:
         """Let `finish` return while the calling job runs, if any: the job may wait for that."""
-        if threading.current_thread() is self._worker:
+        if self.is_current():
             with self._lock:
                 self._excused = True
                 self._lock.notify_all()

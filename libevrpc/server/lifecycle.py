@@ -52,6 +52,7 @@ class Lifecycle:
         stop_begun: set by the first `stop`.
         hurry: once it is set, a stop no longer waits for running calls.
         stopped: set when the stop is complete.
+        log_level: of the lines about the start and the stop.
         probes: the port of `probe_listen`, while it is open.
     """
 
@@ -68,6 +69,7 @@ class Lifecycle:
         services: ServiceTable,
         membership: Membership,
     ) -> None:
+        self.log_level = logging.INFO
         self._server = server
         self._state = state
         self._policy = policy
@@ -250,7 +252,7 @@ class Lifecycle:
     def _shut_down(self, drain_s: float) -> None:
         self._membership.leave()
         self._threads.stop(drain_s, self.hurry, self._run_stop_hooks)
-        log.info("stopped")
+        log.log(self.log_level, "stopped")
 
     def _run_stop_hooks(self) -> None:
         self._hooks.stop(self._threads.wait_for)

@@ -280,7 +280,8 @@ class RpcServer:
             start_processes(self._parts)
         else:
             self._parts.lifecycle.start()
-        log.info("listening on %s", " ".join(self._parts.state.addresses))
+        addresses = " ".join(self._parts.state.addresses)
+        log.log(self._parts.lifecycle.log_level, "listening on %s", addresses)
 
     def after_fork(self) -> None:
         """Leave the server to the parent process. In a forked child, where it counts as stopped.

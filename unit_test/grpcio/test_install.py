@@ -462,3 +462,52 @@ def test_a_command_that_cannot_run(words, text):
 )
 def test_a_python_without_libevrpc_or_without_grpcio(run, program, status, text):
     assert text in run(f"import sys; {program}", status=status)[1]
+
+
+def test_the_order_of_the_path_does_not_matter(run):
+    words, _ = run(
+        """
+        import importlib.util, sys
+        sys.path.reverse()
+        print(bool(importlib.util.find_spec("grpc").submodule_search_locations))
+        """,
+        HELPERS,
+        "print(maker(serve()[0]))",
+    )
+    assert words == ["True", "libevrpc"]
+
+
+def test_what_programs_observe_beside_the_calls_is_as_on_grpcio(run):
+    program = """
+        import logging, queue, threading
+        logging.basicConfig(level=logging.INFO, stream=sys.stdout)
+        ends, hold = queue.SimpleQueue(), threading.Event()
+
+        def read(requests):
+            ends.put([*requests])
+
+        def answer_early(requests, context):
+            if next(requests) == b"hold":
+                hold.wait(10)
+            threading.Thread(target=read, args=[requests]).start()
+            return b""
+
+        def requests(first):
+            yield first
+            hold.wait(10)
+
+        server, address = serve(answer_early, "stream_unary")
+        with grpc.secure_channel(address, grpc.experimental.insecure_channel_credentials()) as c:
+            method = c.stream_unary("/t.T/M")
+            method(requests(b""))
+            print(ends.get(timeout=10))
+            print("Deadline Exceeded" in method.future(requests(b"hold"), timeout=0.1).details())
+            (future := method.future(requests(b"hold"))).cancel()
+            print(future.details())
+            threading.excepthook = lambda _: None
+            hold.set()
+        server.stop(None).wait()
+        """
+    theirs = run(HELPERS, "import grpc.experimental", program, command=())[0]
+    assert theirs == ["[]", "True", "Locally", "cancelled", "by", "application!"]
+    assert run(HELPERS, "import grpc.experimental", program) == (theirs, "")

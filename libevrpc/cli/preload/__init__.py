@@ -1,1 +1,1 @@
-"""The folder that `libevrpc run` puts first on `PYTHONPATH`. It must hold no module but `grpc`."""
+"""The folder that `libevrpc run` puts first on `PYTHONPATH`. Its modules hide those of others."""

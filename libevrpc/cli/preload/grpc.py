@@ -1,8 +1,8 @@
 """Stand in for the package `grpc` until it is imported: then become it, and call `install`.
 
-A `sitecustomize` module would not do. Agents put their own before it, and OpenTelemetry's runs no
-other. This module is part of the import of `grpc`, so it precedes any agent's wrappers, and costs a
-program without gRPC nothing.
+A `sitecustomize` module alone would not do. Agents put their own before it, and OpenTelemetry's
+runs no other. This module is part of the import of `grpc`, so it precedes any agent's wrappers, and
+costs a program without gRPC nothing.
 
 Any Python 3 that the command starts may import this file, with or without libevrpc.
 """

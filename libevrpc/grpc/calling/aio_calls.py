@@ -23,6 +23,7 @@ from libevrpc.aio import send_all
 from libevrpc.client.future import Completion, cancel_error
 from libevrpc.client.streaming import Exchange, StreamHandle
 from libevrpc.errors import RpcError
+from libevrpc.grpc import private
 from libevrpc.grpc.calling.calls import END, NO_CALL_CREDENTIALS, Arguments, CallState, Method
 from libevrpc.grpc.calling.metadata import received_pairs
 from libevrpc.net.asyncio_bridge import AsyncioLoop, working_loop
@@ -204,14 +205,20 @@ class Call(BaseCall):
 
     async def wait_for_connection(self) -> None:
         """Wait until the stream is open, or a unary call is done; raise if the call has failed."""
-        is_over = True
-        if (exchange := self._state.exchange) is not None:
-            if self._waits_for_headers:
-                await exchange.stream.initial_metadata_async()
-            # An error behind unread responses is raised when the program has read those.
-            is_over = not await exchange.stream.opened_async() and exchange.stream.drained
-        if is_over:
+        exchange = self._state.exchange
+        if exchange is None:
             await self._ended()
+        elif not self.done():
+            stream = exchange.stream
+            if self._waits_for_headers:
+                await stream.initial_metadata_async()
+            is_open = await stream.opened_async()
+            # grpcio returns before it sends the first request, and so before any answer to it.
+            if stream.streams.requests and (is_open or stream.connected):
+                return
+            # An error behind unread responses is raised when the program has read those.
+            if not is_open and stream.drained:
+                await self._ended()
         if self.done():
             await self._raise_error()
 
@@ -290,7 +297,7 @@ class Call(BaseCall):
             future.remove_done_callback(wake)
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} {self._state!r}>"
+        return f"<{type(self).__name__} {self._state!r}{private.status_lines(self._state)}>"
 
 
 def _wake(loop: AsyncioLoop, woken: asyncio.Future[None], _: object = None) -> None:

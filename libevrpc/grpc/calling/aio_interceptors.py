@@ -136,6 +136,10 @@ class InterceptedCall(BaseCall):
             return self._returned.cancel()
         return isinstance(status := self._status(), aio.Call) and status.cancel()
 
+    def __repr__(self) -> str:
+        status = self._status() if self._returned.done() else "running"
+        return f"<{type(self).__name__} {status!r}>"
+
     def time_remaining(self) -> float | None:
         """Return the seconds until the deadline that the program has set; None: there is none."""
         return None if self._deadline_s is None else max(0.0, self._deadline_s - monotonic_s())

@@ -35,6 +35,8 @@ from libevrpc.protocols.events import BOTH_STREAMS, REQUEST_STREAM, RESPONSE_STR
 from libevrpc.protocols.metadata import Metadatum
 
 _METHODS_KEPT_MAX = 1024
+_EXPIRY = "deadline reached"
+"""How the texts begin with which libevrpc itself ends a call at its deadline."""
 NO_CALL_CREDENTIALS = "credentials of calls need a channel with credentials or TLS"
 END = object()
 """Follows the last response of a stream."""
@@ -425,7 +427,14 @@ class CallState:
 
     def details(self) -> str:
         """Return the text of the status."""
-        return "" if self.error is None else self.error.text
+        if self.error is None:
+            return ""
+        if self._method.client.is_installed:  # programs compare the text with these two of grpcio
+            if self.outcome.cancelled():
+                return "Locally cancelled by application!"
+            if self.error.errno == Errno.TIMED_OUT and self.error.text.startswith(_EXPIRY):
+                return "Deadline Exceeded"
+        return self.error.text
 
     def debug_text(self) -> str:
         """Return the error with its number, and the server that was called last."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextvars
+import threading
 from collections.abc import Callable
 from functools import partial
 from types import TracebackType
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Self
 import grpc
 
 from libevrpc.client.streaming import StreamHandle
+from libevrpc.clock import monotonic_s
 from libevrpc.grpc import private
 from libevrpc.grpc.calling.calls import END, CallState
 from libevrpc.grpc.calling.metadata import received_pairs
@@ -23,6 +25,18 @@ if TYPE_CHECKING:
 else:
     # The subclasses inherit the other two through classes of grpcio, which differ in their order.
     _Bases = grpc.RpcError
+
+_NEW_S = 0.1
+"""For so long, a call that has failed at once takes callbacks as if it were running.
+
+grpcio learns of such a failure on another thread. Google's `ResumableBidiRpc` relies on that: it
+adds a callback that opens a new stream, and stores its call only afterwards.
+"""
+_CALLBACKS_FIRST_S = 0.1
+"""How long the reader of a stream that has ended waits for the callbacks, which may be blocked.
+
+With grpcio they usually come first. Pub/Sub's client loses the error if its reader comes first.
+"""
 
 
 class Call(_Bases):
@@ -38,6 +52,7 @@ class Call(_Bases):
         BaseException.__init__(self)  # grpcio's constructors need grpcio's own state
         self._call_state = state
         self._callbacks = callbacks
+        self._new_until_s = monotonic_s() + _NEW_S  # 0 once the program has seen the end
 
     def as_blocking(self) -> BlockingCall:
         """Return a failed call as the error that a blocking call raises. Not for users."""
@@ -45,16 +60,19 @@ class Call(_Bases):
 
     def is_active(self) -> bool:
         """Return True until the call is done."""
-        return not self._call_state.outcome.done()
+        return not self.done()
 
     running = is_active
 
     def done(self) -> bool:
         """Return True once the call has its status."""
-        return self._call_state.outcome.done()
+        if is_done := self._call_state.outcome.done():
+            self._new_until_s = 0.0
+        return is_done
 
     def cancel(self) -> bool:
         """Cancel the call, at the server too; return False if it is done already."""
+        self._new_until_s = 0.0
         return self._call_state.cancel()
 
     def cancelled(self) -> bool:
@@ -67,17 +85,23 @@ class Call(_Bases):
 
     def add_callback(self, callback: Callable[[], object]) -> bool:
         """Run `callback` at the end of the call; return False, and do not, if that is over."""
-        if self.done():
+        if self._is_over_for_callbacks():
             return False
         self._run_at_end(callback)
         return True
 
     def add_done_callback(self, fn: Callable[[Any], object]) -> None:
         """Call `fn` with this object at the end of the call; at once if that is over."""
-        if self.done():
+        if self._is_over_for_callbacks():
             fn(self)
         else:
             self._run_at_end(partial(fn, self))
+
+    def _is_over_for_callbacks(self) -> bool:
+        state = self._call_state
+        if not state.outcome.done():
+            return False
+        return state.error is None or monotonic_s() >= self._new_until_s
 
     def _run_at_end(self, callback: Callable[[], object]) -> None:
         callbacks = self._callbacks
@@ -140,6 +164,7 @@ class Call(_Bases):
                 state.outcome.exception(timeout_s)
             except TimeoutError:
                 raise grpc.FutureTimeoutError from None
+        self._new_until_s = 0.0
         return state
 
     def __repr__(self) -> str:
@@ -150,6 +175,9 @@ class Call(_Bases):
 
 class BlockingCall(Call, private.BlockingCallError):
     """The error of a call that its caller has waited for."""
+
+    def _is_over_for_callbacks(self) -> bool:
+        return True
 
 
 class FutureCall(Call, private.RunningCallError):
@@ -163,6 +191,13 @@ class StreamCall(Call, private.StreamingCallError):
         super().__init__(state, callbacks)
         assert state.exchange is not None
         self._handle = StreamHandle(state.exchange, ())
+        self._callbacks_ran: threading.Event | None = None
+
+    def _run_at_end(self, callback: Callable[[], object]) -> None:
+        ran = threading.Event()
+        self._callbacks_ran = ran
+        super()._run_at_end(callback)
+        super()._run_at_end(ran.set)
 
     def __iter__(self) -> Self:
         return self
@@ -170,6 +205,10 @@ class StreamCall(Call, private.StreamingCallError):
     def __next__(self) -> Any:
         if (response := self._call_state.read()) is not END:
             return response
+        self._new_until_s = 0.0
+        if (ran := self._callbacks_ran) is not None and not self._callbacks.is_current():
+            ran.wait(_CALLBACKS_FIRST_S)
+            self._callbacks_ran = None
         if self._call_state.error is not None:
             raise self
         raise StopIteration

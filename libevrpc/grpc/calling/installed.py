@@ -13,6 +13,7 @@ from typing import Any
 from libevrpc.balancing.balancers import Balancer
 from libevrpc.balancing.state import EndpointState
 from libevrpc.errors import ConfigError
+from libevrpc.grpc import private
 from libevrpc.grpc.calling import aio_channels, channels
 from libevrpc.grpc.calling.client import ChannelClient
 from libevrpc.grpc.calling.credentials import ChannelCredentials, secure_credentials
@@ -55,7 +56,7 @@ def secure_channel(
 ) -> Any:
     """Return what `grpc.secure_channel` does."""
     options = _listed(options)
-    client = _client(target, partial(secure_credentials, credentials), options, compression)
+    client = _client(target, _reader_of(credentials), options, compression)
     if client is None:
         return original(target, credentials, options, compression)
     return channels.Channel(client)
@@ -86,10 +87,17 @@ def aio_secure_channel(
 ) -> Any:
     """Return what `grpc.aio.secure_channel` does."""
     options = _listed(options)
-    client = _client(target, partial(secure_credentials, credentials), options, compression)
+    client = _client(target, _reader_of(credentials), options, compression)
     if client is None:
         return original(target, credentials, options, compression, interceptors)
     return aio_channels.Channel(client, interceptors)
+
+
+def _reader_of(credentials: Any) -> Callable[[], ChannelCredentials] | None:
+    """Return the function that reads the credentials of a channel; None if they ask for no TLS."""
+    if list(private.credentials_parts(credentials)) == [private.INSECURE]:
+        return None
+    return partial(secure_credentials, credentials)
 
 
 def _listed(options: Options | None) -> Options | None:

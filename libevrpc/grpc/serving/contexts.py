@@ -214,9 +214,15 @@ class AioServicerContext(_Context):
 
 
 class Requests:
-    """The requests of a stream, for `for` and for `async for`."""
+    """The requests of a stream, for `for` and for `async for`.
 
-    def __init__(self, call: ServerCall, load: Convert) -> None:
+    Args:
+        ends_with_reply: as in grpcio, a thread that still reads after the handler has ended the
+            call finds no further request, instead of an error. Apache Beam has such threads.
+    """
+
+    def __init__(self, call: ServerCall, load: Convert, ends_with_reply: bool = False) -> None:
+        self._ends_with_reply = ends_with_reply
         assert call.stream is not None
         self._call = call
         self._stream = call.stream
@@ -229,6 +235,9 @@ class Requests:
         try:
             data = next(self._stream)
         except RpcError as error:
+            call = self._call
+            if self._ends_with_reply and call.returned_s and not call.cancelled:
+                raise StopIteration from None
             raise _for_servicers(error) from None
         return self._load(self._call.decode_message(data))
 

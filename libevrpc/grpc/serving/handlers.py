@@ -95,6 +95,7 @@ class Runner:
     ) -> None:
         self._streams = streams_of(handler)
         self._compression = options.compression
+        self._is_installed = options.is_installed
         self._function: Function = getattr(handler, _FUNCTION_NAMES[self._streams])
         self.is_async = options.on_loop and is_async(self._function)
         self._plain_context = MigrationContext if options.on_loop else ServicerContext
@@ -141,7 +142,7 @@ class Runner:
         if self._compression:
             controller.set_compression(self._compression)
         if call.entry.streams.requests:
-            requests = Requests(call, self._load)
+            requests = Requests(call, self._load, self._is_installed)
             argument = requests if self._streams.requests else _present(next(requests, _NO_MESSAGE))
         else:
             argument = (

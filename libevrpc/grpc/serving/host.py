@@ -40,7 +40,8 @@ class Host(RpcServer):
     """Takes its ports and services in grpcio's way; the arguments are those of `grpc.server`.
 
     Args:
-        usual: further defaults of settings, which files and variables override.
+        usual: further defaults of settings, which files and variables override. Only the servers
+            of `install` have any.
 
     Attributes:
         started: `start` was called.
@@ -64,11 +65,14 @@ class Host(RpcServer):
         theirs, ours = _sorted(interceptors or (), on_loop)
         calls, defaults = translate(pool, options, compression, on_loop)
         defaults |= usual or {}
+        calls = replace(calls, is_installed=usual is not None)
         if theirs:  # they may authenticate callers, and would not guard addresses and error texts
             defaults["monitor_pages"] = False
         self._receive_bytes_max = calls.receive_bytes_max
         super().__init__(interceptors=ours, **beneath(defaults, settings))
         self.parts = parts_of(self)
+        if calls.is_installed:  # the log of a program that knows nothing of libevrpc stays as it is
+            self.parts.lifecycle.log_level = logging.DEBUG
         # The handlers may authenticate callers too, so error texts are shown only on request.
         if beneath({"monitor_pages": False}, settings).get("monitor_pages") is False:
             self.parts.own_pages.shows_error_texts = False

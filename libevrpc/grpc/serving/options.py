@@ -46,6 +46,8 @@ class CallOptions:
         pool: runs the plain handlers; None: the server's workers do.
         given_pool: the argument, even if it is plain; the asyncio loop cannot use the workers.
         on_loop: the server is one of `grpc.aio`.
+        is_installed: `install` has made the server, so it follows grpcio where programs of
+            `libevrpc.grpc` may rely on a difference.
     """
 
     receive_bytes_max: int
@@ -54,6 +56,7 @@ class CallOptions:
     pool: Executor | None
     given_pool: Executor | None
     on_loop: bool
+    is_installed: bool = False
 
 
 def translate(

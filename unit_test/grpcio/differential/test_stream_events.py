@@ -1,7 +1,9 @@
 """The order of a call's events, for seeded scripts of a handler and each way to read them."""
 
 import asyncio
+import queue
 import random
+import re
 import threading
 
 import grpc
@@ -167,3 +169,69 @@ def test_what_a_coroutine_sees(kind, first_step):
 
     with serving(grpc, M=plain_handler(kind)) as site:
         same(program, site)
+
+
+def fail_soon(requests, context):
+    context.abort(grpc.StatusCode.NOT_FOUND, next(requests).decode())
+
+
+def test_the_callbacks_of_a_stream_run_before_its_reader_gets_the_error(monkeypatch):
+    """Pub/Sub's client takes the error from its callback. grpcio usually keeps this order."""
+    monkeypatch.setattr("libevrpc.grpc.calling.futures._CALLBACKS_FIRST_S", WAIT_S)
+
+    def requests():
+        assert added.wait(WAIT_S)
+        yield b"gone"
+
+    failing = handler("stream_stream", fail_soon)
+    with serving(grpc, M=failing) as site, connect(libevrpc.grpc, site.address) as channel:
+        for _ in range(30):
+            order, added = [], threading.Event()
+            call = channel.stream_stream("/t.T/M")(requests())
+            call.add_done_callback(order.append)
+            added.set()
+            with pytest.raises(grpc.RpcError):
+                next(call)
+            assert order == [call]
+
+
+@pytest.mark.parametrize("kind", ["unary_unary", "stream_stream"])
+def test_a_call_that_fails_at_once_runs_its_callback_later_unless_its_end_was_seen(
+    monkeypatch, kind
+):
+    """Google's `ResumableBidiRpc` would lose a stream if its callback ran within `open`."""
+    monkeypatch.setattr("libevrpc.grpc.calling.futures._NEW_S", WAIT_S)
+    threads = queue.SimpleQueue()
+    with connect(libevrpc.grpc, "127.0.0.1:1") as channel:
+        method = getattr(channel, kind)("/t.T/M")
+        call = getattr(method, "future", method)(request_of(kind), timeout=-1)
+        call.add_done_callback(lambda _: threads.put(threading.current_thread()))
+        assert threads.get(timeout=WAIT_S) is not threading.current_thread()
+        assert call.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+        call.add_done_callback(lambda _: threads.put(threading.current_thread()))
+        assert threads.get_nowait() is threading.current_thread()
+
+
+def test_an_early_error_of_an_open_stream_is_raised_by_its_read():
+    async def program(address):
+        async with connect(libevrpc.grpc.aio, address) as channel:
+            call = channel.stream_stream("/t.T/M")(iter([b"gone"]))
+            asyncio.get_running_loop().call_soon(threading.Event().wait, 0.2)
+            await call.wait_for_connection()
+            with pytest.raises(grpc.RpcError, match="gone"):
+                await call.read()
+
+    with serving(grpc, M=handler("stream_stream", fail_soon)) as site:
+        run(program(site.address))
+
+
+def test_datadog_finds_the_status_in_the_repr_of_an_asyncio_call():
+    async def status_in_repr(library, address):
+        async with connect(library.aio, address) as channel:
+            call = channel.stream_stream("/t.T/M")(iter([b"gone"]))
+            await call.code()
+            return re.findall(r'status\s*=\s*StatusCode\.(\w+)|details\s*=\s*"([^"]*)"', repr(call))
+
+    with serving(grpc, M=handler("stream_stream", fail_soon)) as site:
+        found = same(lambda library: run(status_in_repr(library, site.address)))
+    assert found == [("NOT_FOUND", ""), ("", "gone")]
